@@ -12,19 +12,20 @@ from types import FrameType
 
 import tyro
 
-from experiments import launch
-from experiments.common.cli import make_console, reported
-from experiments.common.files import exists
 from experiments.links import records as link_records
 from experiments.links.namespaces import UNLIMITED, bits_per_second, inside, network, require_tools
 from experiments.links.worker import Job
-from experiments.report import links as link_report
-from experiments.report.summary import Results
-from experiments.tables import rows as tables
-from experiments.tables.rows import Row, Table
-from experiments.tasks.classification import ACCURACY
-from experiments.tasks.registry import TASKS
-from experiments.training.config import Config, DatasetName, ProtocolName
+from gossip_jax.cli import launch
+from gossip_jax.runner.config import Config, DatasetName, ProtocolName
+from gossip_jax.runner.report import links as link_report
+from gossip_jax.runner.report.summary import Results
+from gossip_jax.runner.sweep import rows as tables
+from gossip_jax.runner.sweep.rows import Row, Table
+from gossip_jax.runner.tasks.images.classification import ACCURACY
+from gossip_jax.runner.tasks.registry import TASKS
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.cli import make_console, reported
+from gossip_jax.runner.util.files import exists
 
 _PORT = 29_400  # of the coordinator: nobody else is in its namespace
 
@@ -151,6 +152,7 @@ class Options:
 
 def main() -> None:
     """Runs the command line: exits with 2 on bad input, with 130 or 143 on an interrupt."""
+    xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.network")
     console = make_console()
     signal.signal(signal.SIGTERM, _terminate)  # through the end of `network`, which clears up

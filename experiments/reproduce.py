@@ -6,18 +6,18 @@ from collections.abc import Iterator, Sequence
 
 import tyro
 
-from experiments.common import memory
-from experiments.common.cli import make_console, reported
-from experiments.common.interrupts import Interrupts
-from experiments.report.claims import CLAIMS, Claim, findings, verdict
-from experiments.report.comparison import show
-from experiments.report.requirements import Verdict
-from experiments.report.summary import Results
-from experiments.runs.faults import Diverged
-from experiments.tables import rows, sweep
-from experiments.tables.options import SweepOptions
-from experiments.tables.rows import Table
-from experiments.tables.sweep import Job
+from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.report.claims import CLAIMS, Claim, findings, verdict
+from gossip_jax.runner.report.comparison import show
+from gossip_jax.runner.report.requirements import Verdict
+from gossip_jax.runner.report.summary import Results
+from gossip_jax.runner.sweep import rows, sweep
+from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.rows import Table
+from gossip_jax.runner.sweep.sweep import Job
+from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util.cli import make_console, reported
+from gossip_jax.runner.util.interrupts import Interrupts
 
 _FIRST_SEEDS, _MORE_SEEDS = 3, 5  # of the rows that a claim rests on, and of those that is undecided
 
@@ -46,6 +46,7 @@ class Options(SweepOptions):
 
 def main() -> None:
     """Runs the command line: exits with 2 on bad input, with 130 or 143 on an interrupt."""
+    xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.reproduce")
     deadline = time.monotonic() + 60 * options.minutes
     console = make_console()

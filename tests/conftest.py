@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from hlo import AS_IN_USE, NOT_OPTIMIZED, OLDER_EMITTERS
+from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED, OLDER_EMITTERS
 
 os.environ["XLA_FLAGS"] = " ".join(
     [
@@ -31,8 +31,9 @@ import jax
 import numpy as np
 import pytest
 
-import experiments  # noqa: F401 - it adds flags that no test should be without
+from gossip_jax.runner.util import xla
 
+xla.configure()
 jax.config.update("jax_num_cpu_devices", 8)
 _KEPT = Path(__file__).parents[1] / ".pytest_cache"
 _PROGRAMS_KEPT = _KEPT / "jax"
@@ -55,7 +56,7 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 os.fsync = lambda fd: None
 
 
-collect_ignore = ["users_file.py"]  # it has no tests, and computes where it is imported
+collect_ignore = ["support/users_file.py"]  # it has no tests, and computes where it is imported
 
 _CRASHES = _KEPT / "crashes"
 
@@ -133,7 +134,7 @@ def small_disk(tmp_path) -> Iterator[Path]:
 @pytest.fixture
 def saved_at_every_epoch(monkeypatch) -> None:
     """Checkpoints of runs in this process that are not told how often: by time, few would have any."""
-    from experiments.runs.saving import Saving
+    from gossip_jax.runner.storage.saving import Saving
 
     is_due = Saving._is_due
     monkeypatch.setattr(
@@ -161,8 +162,8 @@ def few_programs() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def compiled_once() -> Iterator[None]:
     """Runs share their programs with those of all other tests, where data and settings are equal."""
-    from experiments.common import numerics  # not before JAX has been set up above
-    from experiments.training import run
+    from gossip_jax.runner.trainer import run
+    from gossip_jax.runner.util import numerics  # not before JAX has been set up above
 
     make = run.Programs
 
@@ -178,7 +179,7 @@ def compiled_once() -> Iterator[None]:
 @pytest.fixture
 def optimised(monkeypatch) -> None:
     """Runs in this process are compiled as users have it: for those that train for longer than that."""
-    from experiments.training import program
+    from gossip_jax.runner.trainer import program
 
     options = program.compiler_options
     monkeypatch.setattr(program, "compiler_options", lambda placement: options(placement) | AS_IN_USE)
@@ -203,7 +204,7 @@ def called(monkeypatch, capsys) -> Callable[..., tuple[int, str, str]]:
 @pytest.fixture
 def train_cli(compiled_once, called, monkeypatch, tmp_path):
     """Runs `python -m experiments.train` here, in an empty folder: as `called`."""
-    from experiments import train
+    from gossip_jax.cli import train
 
     monkeypatch.chdir(tmp_path)
     return functools.partial(called, train.main)

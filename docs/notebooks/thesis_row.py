@@ -16,7 +16,7 @@
 # model and fewer updates. It needs a checkout of the repository, because it uses `experiments`.
 
 # %%
-from experiments.tables import rows
+from gossip_jax.runner.sweep import rows
 
 (row,) = rows.load("mnist_protocols").select(["EG-4-0.031"])
 print(f"published: rank-0 {row.published.rank0}, aggregate {row.published.aggregate}")

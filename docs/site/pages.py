@@ -12,11 +12,11 @@ import jax.numpy as jnp
 import gossip_jax as gj
 import pictures
 import runs
-from experiments.training.config import Config
-from experiments.training.graphs import GraphName, make_graph
-from experiments.training.protocols import as_often
 from gossip_jax.graphs import measures
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.schedules import GraphName, make_graph
+from gossip_jax.runner.trainer.protocols import as_often
 from gossip_jax.spec import Option, Spec
 
 PROTOCOLS = {name: spec.label[0].upper() + spec.label[1:] for name, spec in SPECS.items()}

@@ -12,8 +12,8 @@ import numpy as np
 
 import gossip_jax as gj
 import runs
-from experiments.training.graphs import make_graph
 from gossip_jax.graphs import measures
+from gossip_jax.runner.config.schedules import make_graph
 
 COLORS = ("#1f77b4", "#ff7f0e", "#2ca02c", "#d62728", "#9467bd", "#8c564b", "#e377c2", "#17becf")
 FIGURES = Path(__file__).parents[1] / "figures"

@@ -9,8 +9,8 @@ import numpy as np
 import optax
 
 import gossip_jax as gj
-from experiments.training.config import Config
-from experiments.training.protocols import as_often
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.trainer.protocols import as_often
 
 WORKERS = 8
 UPDATES = 240

@@ -13,8 +13,12 @@ import tyro
 import gossip_jax as gj
 from experiments.bench import commands, exchanges, limits, steps, tables, tpu
 from experiments.bench.limits import Rates
-from experiments.common import strict_json
-from experiments.common.cli import (
+from gossip_jax import checks, traffic
+from gossip_jax.runner.config import ProtocolName
+from gossip_jax.runner.storage.provenance import surroundings
+from gossip_jax.runner.trainer.protocols import USUAL
+from gossip_jax.runner.util import strict_json, xla
+from gossip_jax.runner.util.cli import (
     flag,
     make_console,
     make_cpu_devices,
@@ -22,12 +26,8 @@ from experiments.common.cli import (
     reported,
     require_devices,
 )
-from experiments.common.files import write_whole
-from experiments.common.grids import Grid
-from experiments.runs.provenance import surroundings
-from experiments.training.config import ProtocolName
-from experiments.training.protocols import USUAL
-from gossip_jax import checks, traffic
+from gossip_jax.runner.util.files import write_whole
+from gossip_jax.runner.util.grids import Grid
 
 Section = Literal["steps", "exchanges", "commands", "tpu"]
 BackendName = Literal["pmap", "vmap"]
@@ -79,6 +79,7 @@ class Bench:
 
 def main() -> None:
     """Runs the command line: exits with 2 on bad input, with 130 on an interrupt."""
+    xla.configure()
     bench = tyro.cli(Bench, prog="python -m experiments.bench")
     console = make_console()
     jax.config.update("jax_enable_compilation_cache", False)  # what is timed is to be compiled

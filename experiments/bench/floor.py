@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from experiments.tasks.dense import multiply
+from gossip_jax.runner.tasks.images.dense import multiply
 
 LEARNING_RATE, MOMENTUM = 0.001, 0.99
 MEAN, STD = 0.1307, 0.3081  # of MNIST's pixels, scaled to [0, 1]

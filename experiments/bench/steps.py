@@ -13,12 +13,12 @@ import gossip_jax as gj
 from experiments.bench import floor, limits
 from experiments.bench.limits import Rates
 from experiments.bench.timing import in_turn, ratio
-from experiments.tasks.data import Dataset, Examples, Images
-from experiments.training import run
-from experiments.training.config import Config
-from experiments.training.program import compiler_options
-from experiments.training.protocols import as_often
 from gossip_jax import keys, traffic, training
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks.data import Dataset, Examples, Images
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.program import compiler_options
+from gossip_jax.runner.trainer.protocols import as_often
 
 IMAGE, NUM_INPUTS, CLASSES = (28, 28, 1), 28 * 28, 10  # MNIST's
 BATCH = 32  # of one worker, as the thesis has it for four

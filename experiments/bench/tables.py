@@ -7,7 +7,7 @@ from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
 from experiments.bench.steps import Step
 from experiments.bench.tpu import Compiled
-from experiments.common.grids import Grid, fraction
+from gossip_jax.runner.util.grids import Grid, fraction
 
 
 def rates(found: Rates) -> str:

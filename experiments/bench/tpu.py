@@ -13,8 +13,8 @@ from jax.experimental import topologies
 from jax.sharding import NamedSharding, PartitionSpec
 
 import gossip_jax as gj
-from experiments.training.config import Config, ProtocolName
 from gossip_jax import graphs, keys, training
+from gossip_jax.runner.config import Config, ProtocolName
 
 TOPOLOGIES = {4: "2x2", 8: "2x4", 16: "4x4", 32: "4x8", 64: "8x8"}  # of v5e, by number of workers
 _LEAVES, _WIDTH, _BATCH = 4, 1024, 32  # of a perceptron

@@ -5,10 +5,10 @@ import json
 from pathlib import Path
 from typing import Any
 
-from experiments.common import numerics, strict_json
-from experiments.common.files import write_whole
-from experiments.runs.records import require_equal
-from experiments.training.config import Config, completed
+from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.storage.records import require_equal
+from gossip_jax.runner.util import numerics, strict_json
+from gossip_jax.runner.util.files import write_whole
 
 FORMAT = 1
 """Of the files: to be raised where their content changes its meaning."""

@@ -17,20 +17,20 @@ import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
-from experiments.cluster.processes import Processes, is_first, joined
-from experiments.common import cache, memory, numerics
-from experiments.common.cli import make_console, make_cpu_devices, reported
 from experiments.links import records as link_records
 from experiments.links.namespaces import DEVICE, UNLIMITED, address, bits_per_second
 from experiments.links.records import LinkRecord
-from experiments.runs.provenance import surroundings
-from experiments.tasks.classification import ACCURACY
-from experiments.training import loop, run
-from experiments.training.config import Config, typed
-from experiments.training.loop import Epoch
-from experiments.training.program import Programs
-from experiments.training.run import Setup
 from gossip_jax import training
+from gossip_jax.runner.config import Config, typed
+from gossip_jax.runner.elastic.processes import Processes, is_first, joined
+from gossip_jax.runner.storage.provenance import surroundings
+from gossip_jax.runner.tasks.images.classification import ACCURACY
+from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.util import cache, memory, numerics, xla
+from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported
 from gossip_jax.traffic import Traffic
 
 _VALIDATION = 1_000  # examples: a validation is frequent, and its time is not measured
@@ -68,6 +68,7 @@ class Job:
 
 def main() -> None:
     """Runs the command line."""
+    xla.configure()
     make_console()  # Ctrl-C is then told to the others
     job, process = Job(**json.loads(sys.argv[1])), int(sys.argv[2])
     memory.return_large_blocks()

@@ -1,1 +1,0 @@
-"""What all other rooms use: files, strict JSON, the command line, interrupts, memory."""

@@ -1,1 +1,0 @@
-"""What is learnt, and by which model: data, models, losses and scores."""

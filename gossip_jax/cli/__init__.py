@@ -1,0 +1,46 @@
+"""The command `gossip-jax`. Each subcommand is a module with a `main(arguments)`."""
+
+import argparse
+import importlib
+import importlib.util
+import signal
+import sys
+from collections.abc import Sequence
+
+from gossip_jax import __version__
+
+COMMANDS = {
+    "demo": "Compare protocols on handwritten digits; needs no download.",
+    "train": "Train a model on several workers with one protocol.",
+    "launch": "Start several training processes on this machine.",
+    "table": "Run the missing rows of a table of experiments.",
+    "report": "Write a report with tables and plots of finished runs.",
+    "watch": "Show the progress of runs.",
+}
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Runs a subcommand. `arguments` default to those of the process."""
+    arguments = sys.argv[1:] if arguments is None else list(arguments)
+    command = _parser().parse_args(arguments[:1] or ["--help"]).command
+    if importlib.util.find_spec("fcntl") is None:
+        raise SystemExit("error: gossip-jax needs Linux, macOS, or Windows with WSL")
+    # A KeyboardInterrupt can be lost inside an import, so Ctrl-C ends the process until `make_console`.
+    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+    importlib.import_module("gossip_jax.runner.util.xla").configure()
+    importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
+
+
+def _parser() -> argparse.ArgumentParser:
+    """Parses the subcommand's name alone, so that no other subcommand is imported."""
+    parser = argparse.ArgumentParser(
+        "gossip-jax",
+        description="Decentralised and low-communication training in JAX.",
+        epilog="`gossip-jax COMMAND --help` lists the flags of a command.",
+    )
+    parser.add_argument("--version", action="version", version=f"gossip-jax {__version__}")
+    commands = parser.add_subparsers(title="commands", dest="command", metavar="COMMAND", required=True)
+    for name, summary in COMMANDS.items():
+        commands.add_parser(name, help=summary)
+    return parser

@@ -1,0 +1,1 @@
+"""The trainer as a Python API."""

@@ -1,0 +1,1 @@
+"""Recovery from non-finite workers and from lost processes."""

@@ -1,0 +1,194 @@
+"""Models of images, in flax: the thesis's, and two that need no statistics of a batch.
+
+With unequal data each worker's batches have statistics of their own, which no mean of replicas mends:
+decentralised training is compared on models without them.
+"""
+
+from collections.abc import Callable
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from gossip_jax.runner.tasks.images.convolution import convolve
+from gossip_jax.runner.tasks.images.dense import multiply
+
+_GROUPS = 32
+
+_he_normal = nn.initializers.variance_scaling(2.0, "fan_in", "normal")
+
+
+class MLP(nn.Module):
+    """Three hidden ReLU layers, dropout 0.2 on the input and 0.5 on each hidden layer.
+
+    Weights start He-normal (fan-in, not truncated), biases uniform(±1/√fan_in). With a width of 1024
+    and MNIST's images it has 2,913,290 parameters.
+    """
+
+    num_classes: int
+    width: int = 1024
+
+    @nn.compact
+    def __call__(self, images: Array, train: bool) -> Array:
+        """From images [B, ...], float32, to logits [B, num_classes]."""
+        x = images.reshape(images.shape[0], -1)
+        x = nn.Dropout(0.2, deterministic=not train)(x)
+        for _ in range(3):
+            x = nn.relu(_dense(x, self.width))
+            x = nn.Dropout(0.5, deterministic=not train)(x)
+        return _dense(x, self.num_classes)
+
+
+class PreActResNet18(nn.Module):
+    """ResNet-18 for small images, where norm and ReLU come before each convolution of a block.
+
+    Weights start He-normal (fan-in, not truncated), the last layer's biases uniform(±1/√fan_in). The
+    running statistics, in the collection `batch_stats`, are those of each worker; a batch trained on
+    enters them with a weight of 0.1. With CIFAR-10's images it has 11,171,146 parameters.
+
+    References:
+      He et al. (2016), Identity Mappings in Deep Residual Networks, https://arxiv.org/abs/1603.05027.
+    """
+
+    num_classes: int
+
+    @nn.compact
+    def __call__(self, images: Array, train: bool) -> Array:
+        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        x = _conv(images, 64, size=3)
+        for features, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
+            x = PreActBlock(features, stride)(x, train)
+            x = PreActBlock(features)(x, train)
+        # The paper has another norm and ReLU here; as in kuangliu's pytorch-cifar, the thesis has none.
+        return _dense(x.mean(axis=(1, 2)), self.num_classes)
+
+
+class ResNet20(nn.Module):
+    """ResNet-20 for small images, with EvoNorm-S0 before each convolution of a block.
+
+    Quasi-global momentum's authors have it after each first one, and after each second one a batch norm
+    that keeps no running statistics, but needs the batch's. With CIFAR-10's images it has 272,970
+    parameters.
+
+    References:
+      He et al. (2016), Identity Mappings in Deep Residual Networks, https://arxiv.org/abs/1603.05027.
+    """
+
+    num_classes: int
+
+    @nn.compact
+    def __call__(self, images: Array, train: bool) -> Array:
+        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        x = _conv(images, 16, size=3)
+        for features, stride in ((16, 1), (32, 2), (64, 2)):
+            for of_block in (stride, 1, 1):
+                x = PreActBlock(features, of_block, _evonorm)(x, train)
+        return _dense(_evonorm(x, train).mean(axis=(1, 2)), self.num_classes)
+
+
+class VGG11(nn.Module):
+    """VGG-11 for small images, without any norm, and with one dense layer at the end.
+
+    With CIFAR-10's images it has 9,225,610 parameters. Smaller ones are padded where they are pooled.
+
+    References:
+      Simonyan and Zisserman (2014), https://arxiv.org/abs/1409.1556.
+    """
+
+    num_classes: int
+
+    @nn.compact
+    def __call__(self, images: Array, train: bool) -> Array:
+        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        x = images
+        for stage in ((64,), (128,), (256, 256), (512, 512), (512, 512)):
+            for features in stage:
+                x = nn.relu(_conv(x, features, size=3, use_bias=True))
+            x = nn.max_pool(x, (2, 2), strides=(2, 2), padding="SAME")
+        return _dense(x.mean(axis=(1, 2)), self.num_classes)
+
+
+class EvoNormS0(nn.Module):
+    """Norm and activation in one, of each image by itself: x · sigmoid(v x) / std(x) · γ + β.
+
+    The deviation is that of a group of channels, of which there are 32, or as many as channels.
+
+    References:
+      Liu et al. (2020), Evolving Normalization-Activation Layers, https://arxiv.org/abs/2004.02967.
+    """
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """From [B, h, w, channels], float32, to the same."""
+        channels = x.shape[-1]
+        v, scale = (self.param(name, nn.initializers.ones, (channels,)) for name in ("v", "scale"))
+        bias = self.param("bias", nn.initializers.zeros, (channels,))
+        groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)
+        deviation = jnp.sqrt(groups.var(axis=(1, 2, 4), keepdims=True) + 1e-5)
+        v, scale, bias = (of.reshape(1, 1, 1, channels) for of in (v, scale, bias))
+        normed = (groups / deviation).reshape(x.shape)
+        return normed * nn.sigmoid(v * x) * scale + bias
+
+
+def _normed_relu(x: Array, train: bool) -> Array:
+    # Unlike PyTorch's, the batch's variance enters the running one without a factor of n / (n - 1).
+    return nn.relu(nn.BatchNorm(use_running_average=not train, momentum=0.9, epsilon=1e-5)(x))
+
+
+def _evonorm(x: Array, train: bool) -> Array:
+    return EvoNormS0()(x)
+
+
+class PreActBlock(nn.Module):
+    """Two 3 x 3 convolutions, with norm and ReLU, or what takes their place, before each.
+
+    They are added to a shortcut: the input as it came or, where the block changes the shape, a 1 x 1
+    convolution of what the first norm and ReLU give.
+    """
+
+    features: int
+    stride: int = 1
+    normed: Callable[[Array, bool], Array] = _normed_relu
+
+    @nn.compact
+    def __call__(self, x: Array, train: bool) -> Array:
+        """From [B, h, w, channels], float32, to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
+        out = self.normed(x, train)
+        if self.stride != 1 or x.shape[-1] != self.features:
+            x = _conv(out, self.features, size=1, stride=self.stride)
+        out = _conv(out, self.features, size=3, stride=self.stride)
+        out = _conv(self.normed(out, train), self.features, size=3)
+        return out + x
+
+
+def _conv(x: Array, features: int, size: int, stride: int = 1, use_bias: bool = False) -> Array:
+    # Padding alike on all sides, as in PyTorch: at stride 2, "SAME" would pad one side only.
+    return nn.Conv(
+        features,
+        kernel_size=(size, size),
+        strides=(stride, stride),
+        padding=size // 2,
+        use_bias=use_bias,
+        kernel_init=_he_normal,
+        conv_general_dilated=convolve,
+    )(x)
+
+
+def _dense(x: Array, features: int) -> Array:
+    bound = x.shape[-1] ** -0.5
+
+    def uniform(key: Array, shape: tuple[int, ...], dtype: jnp.dtype = jnp.float32) -> Array:
+        return jax.random.uniform(key, shape, dtype, -bound, bound)
+
+    return nn.Dense(features, kernel_init=_he_normal, bias_init=uniform, dot_general=multiply)(x)
+
+
+_IMAGE_MODELS = {"resnet18": PreActResNet18, "resnet20": ResNet20, "vgg11": VGG11}
+OF_FIXED_WIDTH = tuple(_IMAGE_MODELS)
+MODELS = ("mlp", *OF_FIXED_WIDTH)
+
+
+def make_model(name: str, num_classes: int, width: int) -> nn.Module:
+    """Makes the model of that name, one of `MODELS`; the width is the MLP's."""
+    return _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width)

@@ -1,0 +1,87 @@
+"""Least squares whose classes of examples pull apart, with an optimum that is known exactly."""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.task import Learner, Metric, Task
+
+_NUM_CLASSES, _OF_A_CLASS, _DIMENSION = 16, 64, 10
+
+DISTANCE = Metric(name="distance", label="distance to the optimum", is_higher_better=False)
+
+
+class Equations(NamedTuple):
+    """Linear equations, each with the class that it is of."""
+
+    inputs: Any  # float32 [n, d]
+    target: Any  # float32 [n]
+    label: Any  # int32 [n]
+
+
+def optimum(examples: Equations) -> np.ndarray:
+    """The least squares solution of all these equations: float64 [d]."""
+    inputs, target = (np.asarray(of, np.float64) for of in (examples.inputs, examples.target))
+    return np.linalg.lstsq(inputs, target, rcond=None)[0]
+
+
+def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
+    """Learns the parameters θ that minimise `mean (x θ - y)² / 2` over the training examples.
+
+    A replica is scored by how far it is from the optimum of all workers' examples, whatever examples
+    it is scored on.
+
+    Args:
+      dataset: of `Equations`.
+      train_examples: how many are trained on; None for all.
+    """
+    best = optimum(Equations(*(leaf[:train_examples] for leaf in dataset.train)))
+    best = jnp.asarray(best, jnp.float32)
+
+    def init(key: Array) -> tuple[Any, Any]:
+        return jnp.zeros(_DIMENSION), {}
+
+    def loss(params: Any, model_state: Any, batch: Equations, key: Array) -> tuple[Array, Any]:
+        return ((batch.inputs @ params - batch.target) ** 2).mean() / 2, model_state
+
+    def score(params: Any, model_state: Any, examples: Equations) -> dict[str, Array]:
+        return {DISTANCE.name: jnp.linalg.norm(params - best)}
+
+    return Learner(init, loss, score)
+
+
+def load(data_dir: Path | None) -> Dataset:
+    """Makes the equations, always the same: no file is read.
+
+    Each class has a solution of its own, and inputs that are longer in some directions than in others,
+    so that the optimum of all is not the mean of those of the classes.
+    """
+    random = np.random.default_rng(0)
+    label = np.repeat(np.arange(_NUM_CLASSES, dtype=np.int32), _OF_A_CLASS)
+    solutions = 1 + random.normal(size=(_NUM_CLASSES, _DIMENSION))
+    lengths = random.uniform(0.5, 1.5, size=(_NUM_CLASSES, _DIMENSION))
+    inputs = lengths[label] * random.normal(size=(len(label), _DIMENSION))
+    target = (inputs * solutions[label]).sum(axis=1)
+    # The first examples are of all classes, too.
+    order = random.permutation(len(label))
+    train = Equations(inputs.astype(np.float32), target.astype(np.float32), label)
+    train = Equations(*(leaf[order] for leaf in train))
+    # The distance to the optimum is not of the examples: any will do.
+    any_examples = Equations(*(leaf[:1] for leaf in train))
+    return Dataset(train, any_examples, num_validation=1, validation=any_examples)
+
+
+TASK = Task(
+    name="quadratic",
+    metrics=(DISTANCE,),
+    models=("linear",),
+    load=load,
+    make=least_squares,
+    options=("train_examples",),
+    labels=lambda examples: examples.label,
+)
+"""Least squares, whose classes have other solutions: by class, workers pull apart."""

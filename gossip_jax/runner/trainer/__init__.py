@@ -1,0 +1,1 @@
+"""The training loop, its compiled program, and evaluation."""

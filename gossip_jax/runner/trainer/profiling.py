@@ -1,0 +1,67 @@
+"""A trace of a few updates, by JAX's profiler."""
+
+import contextlib
+from pathlib import Path
+
+import jax
+import numpy as np
+
+import gossip_jax as gj
+from gossip_jax import training
+from gossip_jax.rounds import in_contact
+from gossip_jax.runner.elastic.processes import is_first, together
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.util.files import in_utf8
+
+_OF_EACH_KIND = 3  # updates
+_AMONG = 1_000  # updates: some protocols talk once in a hundred
+
+
+def profile(setup: Setup, directory: Path) -> None:
+    """Traces some silent updates and some that talk, of the run's first 1,000, on a state of its own.
+
+    Every update is a dispatch to itself here, and a step of the trace, which also names its exchanges.
+    In the program, operations carry the names of the gradient, the optimizer and each exchange.
+
+    Args:
+      setup: of the run.
+      directory: where the profiler writes: what XProf reads, and a perfetto_trace.json.gz.
+    """
+    rounds = training.draw_rounds(setup.draw, setup.key, 1, _AMONG)
+    chosen: dict[bool, dict[int, gj.Round]] = {False: {}, True: {}}  # whether they talk, by index
+    for i in range(_AMONG):
+        round = jax.tree.map(lambda leaf, i=i: leaf[i : i + 1], rounds)
+        of_kind = chosen[bool(run.sent(setup, round).bytes_sent.any())]
+        if len(of_kind) < _OF_EACH_KIND:
+            of_kind[i] = round
+        if sum(map(len, chosen.values())) == 2 * _OF_EACH_KIND:
+            break
+    each = chosen[False] | chosen[True]
+    state = run.start(setup).state
+    # Of a whole shard, each would draw an order, as an epoch does once.
+    batch = setup.config.batch_size // setup.config.workers
+    first = setup.program.placement.map(lambda of_worker: jax.tree.map(lambda x: x[:batch], of_worker))
+    examples, rest = first(setup.shards), (setup.key, setup.traced, None)
+    update = setup.program.compile_epoch(state, examples, each[0], *rest)
+    with together(update, rounds, "the profile"):  # warms up
+        state, *_ = jax.block_until_ready(update(state, examples, each[0], *rest))
+    options = jax.profiler.ProfileOptions()
+    options.python_tracer_level = 0  # Python's own calls would hide the rest
+    with in_utf8(directory) as here, contextlib.ExitStack() as traced:
+        if is_first():  # several would write into one file
+            trace = jax.profiler.trace(here, create_perfetto_trace=True, profiler_options=options)
+            traced.enter_context(trace)
+        for index in sorted(each):
+            name = _name(each[index]) if index in chosen[True] else "silence"
+            with (
+                jax.profiler.StepTraceAnnotation("update", step_num=index + 1),
+                jax.profiler.TraceAnnotation(name),
+            ):
+                state, *_ = jax.block_until_ready(update(state, examples, each[index], *rest))
+
+
+def _name(round: gj.Round) -> str:
+    """Who exchanges in a round in which some do, stacked as a single one."""
+    pairs = [f"{one}-{other}" for _, one, other in np.argwhere(np.triu(in_contact(round)))]
+    return f"exchange {', '.join(pairs) or 'of all workers'}"

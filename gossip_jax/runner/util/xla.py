@@ -1,0 +1,36 @@
+"""The XLA flags and compiler options that the trainer runs with."""
+
+import os
+from pathlib import Path
+from typing import Any
+
+import jaxlib.version
+
+_OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
+_FUSION_TYPE = "xla_cpu_experimental_ynn_fusion_type"
+
+
+def configure() -> None:
+    """Adds the flags that correct results need to `XLA_FLAGS`. Call it before JAX creates devices."""
+    # On CPU, these versions compute some multi-threaded reductions incorrectly.
+    if (0, 10, 2) <= jaxlib.version.__version_info__ < (0, 12) and _FUSION_TYPE not in flags():
+        os.environ["XLA_FLAGS"] = f"--{_FUSION_TYPE}=-reduce {flags()}".strip()
+
+
+def flags() -> str:
+    """Returns the flags that `XLA_FLAGS` holds, or that are in the file that it names."""
+    given = os.environ.get("XLA_FLAGS", "").strip()
+    if not given.startswith("-") and os.path.isfile(given):
+        return Path(given).read_text(encoding="utf-8").strip()
+    return given
+
+
+def compiler_options(platform: str) -> dict[str, Any]:
+    """Returns the options for the training program. They were measured on CPU and apply only there."""
+    if platform != "cpu":
+        return {}
+    # Region analysis finds that the parameters need no copy.
+    options: dict[str, Any] = {"xla_cpu_copy_insertion_use_region_analysis": True}
+    if _OPTIMIZATION_LEVEL not in flags():
+        options[_OPTIMIZATION_LEVEL] = 2  # compiles faster than level 3, into bit-identical results
+    return options

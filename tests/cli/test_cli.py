@@ -1,0 +1,364 @@
+"""The command line: what it writes, and that bad input ends in one message and loses nothing."""
+
+import contextlib
+import errno
+import fcntl
+import functools
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import jax
+import pytest
+from jax.errors import JaxRuntimeError
+
+from gossip_jax.cli import demo
+from gossip_jax.runner.trainer.protocols import USUAL
+from gossip_jax.runner.util.cli import make_console, reported, require_devices
+from gossip_jax.runner.util.files import only_one_process
+
+ROOT = Path(__file__).parents[2]
+SMALL = ["--width", "8", "--epochs", "1", "--backend", "vmap"]
+
+
+@pytest.fixture
+def run_train(train_cli):
+    """As `train_cli`, with a small model, for an epoch."""
+    return functools.partial(train_cli, *SMALL)
+
+
+def command(*arguments: str) -> list[str]:
+    return [sys.executable, "-m", "experiments.train", *SMALL, *arguments]
+
+
+def test_a_run_writes_its_settings_its_metrics_and_its_result(run_train, tmp_path):
+    code, shown, _ = run_train("--out", "out dir/ü", "--epochs", "2", "--p", "0.5", "--seed", "3")
+    assert code == 0
+    out = tmp_path / "out dir" / "ü"
+    assert sorted(path.name for path in out.iterdir()) == [
+        ".lock",
+        "checkpoints",
+        "config.json",
+        "metrics.jsonl",
+        "result.json",
+    ]
+
+    config = json.loads((out / "config.json").read_text(encoding="utf-8"))
+    assert (config["p"], config["seed"], config["alpha"], config["epochs"]) == (0.5, 3, 0.5, 2)
+    assert {"jax", "optax", "flax", "numpy", "python", "gossip_jax"} <= set(config["versions"])
+    assert config["devices"]
+
+    epochs = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
+    assert [epoch["epoch"] for epoch in epochs] == [1, 2]
+    for epoch in epochs:
+        low, mean, high = (epoch[f"validation_accuracy_{name}"] for name in ("min", "mean", "max"))
+        assert 0 <= low <= mean <= high <= 1
+        assert epoch["training_loss"] > 0
+        assert epoch["consensus_distance"] > 0
+
+    result = json.loads((out / "result.json").read_text(encoding="utf-8"))["result"]
+    assert result["updates"] == 18
+    assert len(result["worker_accuracy"]) == 4
+    assert result["rank0_accuracy"] == result["worker_accuracy"][0]
+    assert result["bytes_sent_per_worker"] == epochs[-1]["bytes_sent_per_worker"] > 0
+    assert result["exchanges"] == epochs[-1]["exchanges"] > 0
+    assert result["updates_per_second"] > 0
+    assert f"{result['rank0_accuracy']:.4f}" in shown
+    assert "epoch 2/2" in shown
+    assert "updates/s" in shown
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("name", ["a[/b]", "x[bold]y", "na\udcffme"])
+def test_a_path_is_shown_as_it_is(name, run_train, tmp_path):
+    code, shown, _ = run_train("--out", name)
+    assert code == 0
+    assert f"see {name}".encode(errors="backslashreplace").decode() in shown
+    assert (tmp_path / name / "result.json").exists()
+
+
+def test_a_run_that_diverged_says_so(run_train, tmp_path):
+    code, shown, _ = run_train("--learning-rate", "1e30", "--on-nan", "continue", "--out", "out")
+    assert code == 0
+    assert "worker 3 is NaN or infinite since epoch 1" in shown
+    assert "training diverged" in shown
+    assert (
+        json.loads((tmp_path / "out" / "result.json").read_text())["result"]["consensus_distance"]
+        is None
+    )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "warns"),
+    [
+        (["--period", "9"], False),  # an epoch is 9 updates: there is one in which they may talk
+        (["--period", "10"], True),
+        (["--period", "10", "--protocol", "elastic_averaging"], True),
+        (["--period", "10", "--protocol", "post_local_sgd"], False),  # it begins with all_reduce
+        (["--period", "10", "--protocol", "no_communication"], False),  # who has no period
+        (["--period", "10", "--protocol", "all_reduce"], False),
+    ],
+)
+@pytest.mark.slow_but_one
+def test_a_period_beyond_the_run_s_length_is_warned_of_once(arguments, warns, run_train):
+    code, shown, message = run_train("--out", "out", "--p", "1", *arguments)
+    assert code == 0
+    unused = [line for line in shown.splitlines() if line.startswith("warning: without an effect")]
+    assert bool(unused) == ("--protocol" in arguments), "these have no use for --p"
+    others = [line for line in (shown + message).splitlines() if line not in unused]
+    warnings = [line for line in others if line.startswith("warning: ")]
+    says = "warning: --period 10 is beyond the run's 9 updates: no worker will ever talk to another"
+    assert warnings == ([says] if warns else [])
+
+
+def test_of_two_runs_given_the_same_directory_one_fails(run_train, tmp_path):
+    with only_one_process(tmp_path / "out"):
+        code, _, message = run_train("--out", "out")
+    assert code == 2
+    assert "another process is writing to out" in message
+    assert [path.name for path in (tmp_path / "out").iterdir()] == [".lock"]
+    assert run_train("--out", "out")[0] == 0
+
+
+def test_who_takes_the_place_of_a_lost_process_does_not_wait_for_its_lock_for_ever(tmp_path):
+    """One that is frozen together with its program keeps it."""
+    with only_one_process(tmp_path), only_one_process(tmp_path, patience=0.3) as is_alone:
+        assert not is_alone
+
+
+@pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EIO])
+def test_where_a_file_system_has_no_locks_work_goes_on(number, tmp_path, monkeypatch):
+    def flock(*_: Any) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    fails = pytest.raises(OSError, match=r"\.lock cannot be locked: Input/output error")
+    with fails if number == errno.EIO else contextlib.nullcontext(), only_one_process(tmp_path):
+        pass
+
+
+def test_without_a_name_the_results_go_to_a_new_directory(run_train, tmp_path):
+    assert run_train()[0] == 0
+    (out,) = (tmp_path / "runs").iterdir()
+    assert out.name.startswith("digits-elastic_gossip-")
+    assert (out / "result.json").exists()
+
+
+BAD_INPUT = {
+    "no worker": (["--workers", "0"], ["--workers", "1 or more", "got 0"]),
+    "half a worker": (["--workers", "2.5"], ["--workers"]),
+    "p above 1": (["--p", "1.5"], ["--p", "[0, 1]", "1.5"]),
+    "p below 0": (["--p", "-0.1"], ["--p", "[0, 1]", "-0.1"]),
+    "p not a number": (["--p", "nan"], ["--p", "[0, 1]", "nan"]),
+    "alpha 0": (["--alpha", "0"], ["--alpha", "(0, 1]", "0"]),
+    "alpha above 1": (["--alpha", "1.01"], ["--alpha", "(0, 1]", "1.01"]),
+    "period 0": (["--period", "0"], ["--period", "1 or more", "got 0"]),
+    "period beyond 31 bits": (["--period", "3000000000"], ["--period", "2^31"]),
+    "no epoch": (["--epochs", "0"], ["--epochs", "1 or more"]),
+    "no width": (["--width", "-8"], ["--width", "1 or more", "-8"]),
+    "learning rate below 0": (["--learning-rate", "-1"], ["--learning-rate", "positive", "-1"]),
+    "infinite learning rate": (["--learning-rate", "inf"], ["--learning-rate", "finite"]),
+    "momentum 1": (["--momentum", "1"], ["--momentum", "[0, 1)"]),
+    "negative seed": (["--seed", "-1"], ["--seed", "-1"]),
+    "batch not divisible": (["--batch-size", "130"], ["--batch-size", "--workers", "130", "4"]),
+    "data not divisible": (["--workers", "7", "--batch-size", "7"], ["1200", "7 workers"]),
+    "batch too large": (["--batch-size", "4000"], ["--batch-size", "4000", "1200"]),
+    "too much validation": (["--validation-examples", "1437"], ["1 to 1436", "1437"]),
+    "unknown dataset": (["--dataset", "imagenet"], ["digits", "mnist", "cifar10"]),
+    "unknown protocol": (["--protocol", "gossip"], ["elastic_gossip", "all_reduce"]),
+    "unknown backend": (["--backend", "tpu"], ["pmap", "vmap", "shard_map"]),
+    "unknown flag": (["--gossip"], ["--gossip"]),
+    "one-way graph": (["--peers", "graph", "--graph", "exponential"], ["exponential(4) is directed"]),
+    "several routes for pull": (
+        ["--protocol", "gossiping_sgd", "--peers", "graph"],
+        ["draw them by at_random"],
+    ),
+    "too few devices": (
+        ["--workers", "12", "--batch-size", "12", "--backend", "pmap"],
+        ["12 workers", "8 cpu", "jax_num_cpu_devices", "backend auto"],
+    ),
+    "a profile where none can be": (
+        ["--profile", "/dev/null/here"],
+        ["--profile /dev/null/here cannot be made: Not a directory"],
+    ),
+    "unprepared data": (
+        ["--dataset", "mnist", "--data-dir", "nowhere"],
+        ["mnist", "nowhere", "tfds build", "--data-dir"],
+    ),
+}
+
+
+@pytest.mark.parametrize(("arguments", "words"), BAD_INPUT.values(), ids=BAD_INPUT.keys())
+def test_bad_input_ends_in_a_message_and_writes_nothing(arguments, words, run_train, tmp_path):
+    code, shown, message = run_train("--out", "out", *arguments)
+    assert code == 2
+    for word in words:
+        assert word in message
+    assert "Traceback" not in shown + message
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_directory_that_holds_another_run_is_left_alone(run_train, tmp_path):
+    assert run_train("--out", "out")[0] == 0
+    before = contents(tmp_path / "out")
+    code, _, message = run_train("--out", "out")
+    assert code == 2
+    assert "out holds another run" in message
+    assert contents(tmp_path / "out") == before
+
+
+def test_a_directory_that_holds_other_files_is_left_alone(run_train, tmp_path):
+    (tmp_path / "out").mkdir()
+    (tmp_path / "out" / "thesis.tex").write_text("all of it")
+    code, _, message = run_train("--out", "out")
+    assert code == 2
+    assert "out holds other files" in message
+    assert [path.name for path in (tmp_path / "out").iterdir()] == ["thesis.tex"]
+
+
+@pytest.mark.parametrize("out", ["file", "file/below", "/proc/gossip_jax"])
+def test_a_place_that_cannot_be_written_is_named(out, run_train, tmp_path):
+    (tmp_path / "file").write_text("content")
+    code, shown, message = run_train("--out", out)
+    assert code == 2
+    assert f"--out {out} cannot be used" in message
+    assert "reading" not in shown or out.startswith("/proc")  # where only trying tells
+    assert (tmp_path / "file").read_text() == "content"
+
+
+@pytest.mark.parametrize(
+    "error", [MemoryError(), JaxRuntimeError("RESOURCE_EXHAUSTED: Failed to allocate request for 8GiB")]
+)
+def test_memory_that_is_not_to_be_had_is_a_message_too(error, capsys):
+    with pytest.raises(SystemExit), reported():
+        raise error
+    assert capsys.readouterr().err.startswith("error: out of memory: use a smaller model")
+
+
+def test_devices_that_are_not_there_are_a_message_too(monkeypatch, capsys):
+    def devices():
+        raise AssertionError  # as where JAX_PLATFORMS is cuda, and there is no GPU
+
+    monkeypatch.setattr(jax, "devices", devices)
+    monkeypatch.setenv("JAX_PLATFORMS", "cuda")
+    with pytest.raises(SystemExit), reported(ValueError):
+        require_devices()
+    assert capsys.readouterr().err.startswith("error: JAX finds no device of JAX_PLATFORMS=cuda: ")
+
+
+def test_a_fault_of_a_device_is_no_want_of_memory():
+    """Of several processes, all then begin again from the last checkpoint."""
+    error = JaxRuntimeError("INTERNAL: CUDA_ERROR_ILLEGAL_ADDRESS: an illegal memory access")
+    with pytest.raises(JaxRuntimeError), reported():
+        raise error
+
+
+@pytest.mark.slow
+def test_too_large_a_model_is_a_message(tmp_path):
+    wide = command("--width", str(10**8), "--out", str(tmp_path / "out"))
+    done = subprocess.run(wide, cwd=ROOT, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 2
+    assert "out of memory" in done.stderr
+    assert "Traceback" not in done.stderr
+
+
+@pytest.mark.slow
+def test_on_cpu_as_many_devices_are_made_as_the_backend_needs(tmp_path):
+    environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
+    arguments = command(
+        "--backend", "pmap", "--workers", "3", "--batch-size", "30", "--out", str(tmp_path / "o")
+    )
+    done = subprocess.run(
+        arguments, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300
+    )
+    assert done.returncode == 0, done.stderr
+    config = json.loads((tmp_path / "o" / "config.json").read_text())
+    assert config["placement"] == "pmap"
+    assert len(config["devices"]) == 3
+
+
+@pytest.mark.slow
+def test_the_demo_compares_the_usual_protocols(monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr(sys, "argv", ["demo", "--epochs", "1", "--out", str(tmp_path / "demo")])
+    demo.main()
+    shown = capsys.readouterr().out
+    for protocol in USUAL:
+        assert (tmp_path / "demo" / protocol / "result.json").exists()
+        assert shown.count(protocol) >= 2  # in the progress and in the table
+    assert (tmp_path / "demo" / "accuracy.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path):
+    """Gossip comes near All-reduce with a few percent of its bytes; training alone stays below."""
+    names = ["all_reduce", "elastic_gossip", "gossiping_sgd", "no_communication"]
+    monkeypatch.setattr(sys, "argv", ["demo", "--out", str(tmp_path / "demo"), "--protocols", *names])
+    demo.main()
+    result = {
+        protocol: json.loads((tmp_path / "demo" / protocol / "result.json").read_text())["result"]
+        for protocol in names
+    }
+    accuracy = {protocol: sum(r["worker_accuracy"]) / 4 for protocol, r in result.items()}
+    # The demo's own figures are 0.954 (All-reduce), 0.948 and 0.939 (gossip), 0.884 (alone); of 4 x 360
+    # test images the standard error is 0.005, and the bounds leave three of it.
+    for protocol in ("elastic_gossip", "gossiping_sgd"):
+        assert accuracy[protocol] > accuracy["all_reduce"] - 0.02
+        assert result[protocol]["share_of_all_reduce_bytes"] < 0.06
+    assert accuracy["no_communication"] < accuracy["elastic_gossip"] - 0.03
+
+
+@pytest.mark.slow
+def test_mnist_at_the_thesis_s_settings(shared, tmp_path):
+    """Above the author's 0.923 after one epoch, and the same whatever the backend."""
+    results = {}
+    # The flags of the tests train at half the speed. More devices have more threads, among which
+    # XLA divides a sum: of another last bit, 800 updates make 8 of 10,000 images.
+    env = os.environ | {"XLA_FLAGS": "", "JAX_NUM_CPU_DEVICES": "4"}
+    for backend in ("pmap", "vmap"):
+        out = tmp_path / backend
+        arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "2"]
+        arguments += ["--validate-every", "2", "--checkpoint-every", "0"]
+        subprocess.run(
+            [
+                sys.executable,
+                "-m",
+                "experiments.train",
+                *arguments,
+                "--backend",
+                backend,
+                "--out",
+                str(out),
+            ],
+            cwd=ROOT,
+            env=env,
+            check=True,
+            timeout=900,
+        )
+        results[backend] = json.loads((out / "result.json").read_text())["result"]
+    assert results["pmap"]["rank0_accuracy"] > 0.93
+    for name in ("rank0_accuracy", "aggregate_accuracy"):
+        # Replicas are equal to rounding; of 10,000 images a handful may fall on the other side.
+        assert results["vmap"][name] == pytest.approx(results["pmap"][name], abs=5e-4)
+    assert results["vmap"]["exchanges"] == results["pmap"]["exchanges"]
+
+
+def test_a_command_goes_on_where_nobody_reads_any_more(monkeypatch):
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "w") as gone:
+        monkeypatch.setattr(sys, "stdout", gone)
+        console = make_console()
+        for text in ("first", "second"):
+            console.print(text)
+
+
+def test_a_command_goes_on_where_its_output_was_closed(monkeypatch):
+    monkeypatch.setattr(sys, "stdout", None)
+    make_console().print("lost")
+    sys.stdout.close()

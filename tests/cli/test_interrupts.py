@@ -1,0 +1,98 @@
+"""Signals that come more than once: a later one ends what an epoch keeps waiting, at once."""
+
+import contextlib
+import io
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from rich.console import Console
+
+from gossip_jax.runner.util import interrupts
+from gossip_jax.runner.util.interrupts import Interrupts
+from tests.support.commands import PATIENCE, wait_for
+
+TERM, INT = signal.SIGTERM, signal.SIGINT
+
+
+ENDLESS = """
+import time
+from rich.console import Console
+from gossip_jax.runner.util.interrupts import Interrupts
+with Interrupts(Console(), "so it goes on") as received:
+    print("begins", flush=True)
+    time.sleep(600)
+"""
+
+
+def test_a_second_ctrl_c_ends_at_once_though_the_first_ended_who_read_the_output():
+    """As with `| tee log`, which a terminal interrupts as well."""
+    process = subprocess.Popen(
+        [sys.executable, "-c", ENDLESS], stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
+    assert process.stdout is not None
+    assert process.stdout.readline() == b"begins\n"
+    process.stdout.close()
+    code = None
+    while code is None:
+        process.send_signal(INT)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            code = process.wait(1)
+    assert code == 128 + INT
+
+
+@pytest.mark.parametrize(
+    ("apart", "signals", "code"),
+    [
+        (0, [TERM, TERM], 128 + TERM),
+        (0, [INT, TERM], 128 + TERM),
+        # One SIGTERM that is sent several times, as `timeout` does, is one.
+        (1e9, [TERM, TERM, INT], 128 + INT),
+        (1e9, [INT, INT], 128 + INT),
+    ],
+)
+def test_a_second_signal_ends_at_once_but_for_an_echo_of_the_first(apart, signals, code, monkeypatch):
+    exit_at_once = mock.Mock()
+    monkeypatch.setattr(interrupts, "_APART", apart)
+    monkeypatch.setattr(interrupts.os, "_exit", exit_at_once)
+    console = Console(file=io.StringIO())
+    with Interrupts(console, "so it goes on") as received:
+        os.kill(os.getpid(), signals[0])
+        wait_for(lambda: received.received is not None)
+        for number in signals[1:]:
+            os.kill(os.getpid(), number)
+        wait_for(lambda: exit_at_once.called)
+    assert received.received == signals[0]
+    exit_at_once.assert_called_once_with(code)
+
+
+def test_while_it_is_imported_a_command_ends_without_a_traceback(tmp_path):
+    """A KeyboardInterrupt can be lost there: one of several processes then waited for the others."""
+    program = [sys.executable, "-m", "experiments.train", "--out", str(tmp_path / "out")]
+    # Tests in the background ignore it, and so would what they start.
+    heard = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL)"
+    command = [sys.executable, "-c", f"{heard}; os.execv({sys.executable!r}, {program})"]
+    with subprocess.Popen(command, cwd=Path(__file__).parents[2], stderr=subprocess.PIPE) as started:
+        maps = Path(f"/proc/{started.pid}/maps")
+        wait_for(lambda: "tensorstore" in maps.read_text())
+        started.send_signal(signal.SIGINT)
+        _, said = started.communicate(timeout=PATIENCE)
+    assert (started.returncode, said) == (-signal.SIGINT, b"")
+
+
+@pytest.mark.parametrize(("before", "is_heard"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
+def test_a_terminal_that_is_closed_saves_the_run_but_not_under_nohup(before, is_heard):
+    was = signal.signal(signal.SIGHUP, before)
+    try:
+        with Interrupts(Console(quiet=True), "so it goes on") as interrupts:
+            os.kill(os.getpid(), signal.SIGHUP)
+            os.kill(os.getpid(), signal.SIGTERM)  # which is always heard, but may come second
+            wait_for(lambda: interrupts.received is not None)
+        assert interrupts.received == (signal.SIGHUP if is_heard else signal.SIGTERM)
+        assert signal.getsignal(signal.SIGHUP) == before
+    finally:
+        signal.signal(signal.SIGHUP, was)

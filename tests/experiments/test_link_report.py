@@ -1,0 +1,365 @@
+"""The section on slow links says what the records say, and tells measured from extrapolated."""
+
+import dataclasses
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import jax
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from experiments import network
+from experiments.links import records as link_records
+from experiments.links import worker
+from experiments.links.records import LinkRecord
+from gossip_jax.cli import report
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.report import links as link_report
+from gossip_jax.runner.report.claims import CLAIMS, findings
+from gossip_jax.runner.report.gallery import Gallery
+from gossip_jax.runner.report.requirements import Verdict
+from gossip_jax.runner.report.summary import Results
+from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.traffic import Traffic
+from gossip_jax.training import draw_rounds
+from tests.support.fabricated import write_choices, write_run
+
+
+def record(rate: str, protocol: Any, updates_per_second: float, **changes: Any) -> LinkRecord:
+    """A hundred seconds behind a link, in which a worker sent a tenth more than was counted."""
+    config = Config(dataset="mnist", protocol=protocol, p=1 / 32).checked()
+    made = LinkRecord(
+        settings=link_records.settings(config, rate, 0.9, straggler=1),
+        updates=round(100 * updates_per_second),
+        seconds=100.0,
+        exchanges=7,
+        bytes_counted=[1e6] * 4,
+        bytes_sent=[1.1e6] * 4,
+        bytes_framed=[1.2e6] * 4,
+        samples=[],
+        reached=None,
+        provenance={},
+    )
+    return dataclasses.replace(made, **changes)
+
+
+@pytest.fixture
+def records() -> list[LinkRecord]:
+    silent = {"bytes_counted": [0.0] * 4, "exchanges": 0}
+    return [
+        record("100mbit", "no_communication", 20, reached=[500, 25.0], **silent),
+        record("100mbit", "all_reduce", 0.7),
+        record("100mbit", "elastic_gossip", 8.4),
+        record("unlimited", "all_reduce", 10, reached=[350, 35.0], bytes_framed=None),
+        record("unlimited", "elastic_gossip", 12),
+    ]
+
+
+def lines(records: list[LinkRecord]) -> dict[tuple[str, str], dict[str, str]]:
+    grid = link_report.measured(records, "mnist")
+    return {
+        (line[0], line[1]): dict(zip(grid.header[2:], line[2:], strict=True)) for line in grid.lines
+    }
+
+
+def test_rates_are_beside_all_reduce_s_over_links_of_the_same_rate(records):
+    line = lines(records)["100mbit", "elastic_gossip p = 1/32"]
+    assert (line["updates/s"], line["× All-reduce"]) == ("8.4", "12")
+    assert (line["updates"], line["exchanges"]) == ("840", "7")
+    assert lines(records)["unlimited", "all_reduce"]["× All-reduce"] == "1"
+
+
+def test_bytes_sent_are_beside_those_counted(records):
+    line = lines(records)["100mbit", "all_reduce"]
+    assert (line["MB counted"], line["MB sent"]) == ("1.0", "1.1")
+    assert (line["sent"], line["framed"]) == ("+10.0%", "+20.0%")
+    assert lines(records)["unlimited", "all_reduce"]["framed"] == ""
+    assert lines(records)["100mbit", "no_communication"]["sent"] == ""
+
+
+def test_a_time_is_measured_or_extrapolated_or_not_known(records):
+    times = {where: line["s to 90%"] for where, line in lines(records).items()}
+    assert times["unlimited", "all_reduce"] == "35"
+    assert times["100mbit", "no_communication"] == "25"
+    assert times["100mbit", "all_reduce"] == "≈ 500"  # 350 updates at 0.7 a second
+    assert times["100mbit", "elastic_gossip p = 1/32"] == ""  # none got so far
+
+
+def test_the_figure_has_a_marker_for_each_time_and_open_ones_for_those_extrapolated(records):
+    (axes,) = link_report.time_to_accuracy(records, "mnist").axes
+    points: list[Any] = [line for line in axes.lines if line.get_marker() == "o"]
+    drawn = {
+        (int(x), round(y), line.get_markerfacecolor() == "white")
+        for line in points
+        for x, y in line.get_xydata()
+    }
+    assert drawn == {(0, 25, False), (0, 500, True), (1, 35, False)}
+    assert [text.get_text() for text in axes.get_xticklabels()] == ["100mbit/s", "unlimited"]
+
+
+def test_a_time_to_an_accuracy_lies_between_two_validations():
+    samples = [[100, 10.0, 0.5], [200, 20.0, 0.8], [600, 60.0, 0.96], [700, 70.0, 0.97]]
+    found = record("unlimited", "all_reduce", 10, reached=[600, 60.0], samples=samples)
+    assert found.arrival == pytest.approx((450, 45))
+    first = dataclasses.replace(found, samples=samples[2:])
+    assert first.arrival == (600, 60)
+
+
+def test_rows_that_share_a_name_are_told_apart_and_lend_each_other_no_time():
+    slow, fast = (
+        dataclasses.replace(one, settings=one.settings | {"learning_rate": rate})
+        for rate, reached in ((0.001, 4000), (0.01, 400))
+        for one in [record("unlimited", "elastic_gossip", 10, reached=[reached, reached / 10])]
+    )
+    behind = [
+        dataclasses.replace(one, settings=one.settings | {"rate": "10mbit"}, reached=None)
+        for one in (slow, fast)
+    ]
+    found = lines([slow, fast, *behind])
+    name = "elastic_gossip p = 1/32 learning_rate = "
+    assert found["10mbit", f"{name}0.01"]["s to 90%"] == "≈ 40"
+    assert found["10mbit", f"{name}0.001"]["s to 90%"] == "≈ 400"
+
+
+def test_the_fastest_all_reduce_is_what_others_are_measured_by():
+    def one(protocol: str, rate: float, seconds: float) -> LinkRecord:
+        made = record("unlimited", protocol, 10, reached=[100, seconds])
+        return dataclasses.replace(made, settings=made.settings | {"learning_rate": rate})
+
+    both = [one("all_reduce", 0.001, 400), one("all_reduce", 0.01, 40)]
+    (said,) = link_report.first_to_arrive([*both, one("elastic_gossip", 0.01, 30)])
+    assert said.endswith("after 30 s, 1.33 times as fast as all_reduce.")
+    (said,) = link_report.first_to_arrive(both)
+    assert said.endswith("after 40 s.")
+
+
+def test_groups_of_one_title_have_files_and_headings_of_their_own(records, tmp_path):
+    (tmp_path / "tables").mkdir()
+    (tmp_path / "figures").mkdir()
+    others = [
+        dataclasses.replace(one, settings=one.settings | changes)
+        for changes in (
+            {"validation_examples": 8800, "accuracy": 0.985},
+            {"shards": "dirichlet", "dirichlet_alpha": 0.1},
+            {"shards": "dirichlet", "dirichlet_alpha": 1.0},
+        )
+        for one in records
+    ]
+    text = link_report.section([*records, *others], tmp_path, Gallery(tmp_path))
+    for beside in (
+        "accuracy = 0.985, validation_examples = 8800",
+        "accuracy = 0.9, validation_examples",
+    ):
+        assert f"## mnist, W = 4, MLP of width 1,024, {beside}" in text
+    assert "s to 98.5%" in text
+    assert len(list(tmp_path.glob("tables/*.tex"))) == len(list(tmp_path.glob("figures/*.png"))) == 4
+
+
+def test_records_survive_being_written(records, tmp_path):
+    path = tmp_path / "network" / "one.json"
+    link_records.write(path, records[0])
+    assert link_records.read_all(tmp_path) == [records[0]]
+    assert link_records.read_expected(path, records[0].settings) == records[0]
+    with pytest.raises(ValueError, match="rate '100mbit' there, 'unlimited' here"):
+        link_records.read_expected(path, records[3].settings)
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", '{"format": 2}', '{"format": 1}', "\0"])
+def test_a_damaged_record_is_named(text, tmp_path):
+    path = tmp_path / "one.json"
+    path.write_text(text)
+    with pytest.raises(ValueError, match=r"one\.json is damaged, or of another version: move it"):
+        link_records.read(path)
+
+
+@pytest.mark.parametrize(
+    ("gossip", "verdict"), [(7.1, Verdict.HOLDS), (6.9, Verdict.FAILS), (None, Verdict.UNDECIDED)]
+)
+def test_the_fifth_claim_is_decided_by_what_was_measured(gossip, verdict, tmp_path):
+    table = rows.load("mnist_protocols")
+    for row in table.select(["EG-4-0.031", "AR-4"]):
+        write_run(tmp_path, table, row, 0.98)
+    measured = {"all_reduce": 0.7} | ({"elastic_gossip": gossip} if gossip else {})
+    for protocol, updates_per_second in measured.items():
+        one = record("100mbit", protocol, updates_per_second)
+        link_records.write(tmp_path / "network" / f"{protocol}.json", one)
+    for name, changed in (
+        ("a slow worker", {"straggler": 5}),
+        ("a slower link", {"rate": "10mbit"}),
+        ("a run of another kind", {"learning_rate": 0.1}),
+    ):
+        other = record("100mbit", "all_reduce", 1e-3)
+        other = dataclasses.replace(other, settings=other.settings | changed)
+        link_records.write(tmp_path / "network" / f"{name}.json", other)  # which comes first
+    (claim,) = (claim for claim in CLAIMS if claim.number == 5)
+    (finding,) = findings(claim, Results(tmp_path, [table]))
+    assert finding.verdict is verdict
+
+
+def test_the_report_has_the_section(records, tmp_path, monkeypatch):
+    for number, one in enumerate(records):
+        link_records.write(tmp_path / "network" / f"{number}.json", one)
+    monkeypatch.setattr(sys, "argv", ["report", "--results", str(tmp_path)])
+    report.main()
+    text = (tmp_path / "links.md").read_text(encoding="utf-8")
+    assert "# Slow links" in text
+    assert "| 100mbit | all_reduce | 70 | 0.7 | 1 |" in text
+    assert (tmp_path / "figures" / "links-mnist-W-4-MLP-of-width-1-024.png").exists()
+    assert (tmp_path / "tables" / "links-mnist-W-4-MLP-of-width-1-024.tex").exists()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (["--rate", "fast"], "--rate must be"),
+        (["--workers", "1"], "--workers must be 2 to 64; got 1"),
+        (["--accuracy", "1"], "--accuracy must be between 0 and 1; got 1"),
+        (["--seconds", "0"], "--seconds must be positive; got 0"),
+        (["--p", "1.5"], "--p must be a number in [0, 1]"),
+    ],
+)
+def test_bad_input_ends_in_a_message(arguments, says, monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr(network, "require_tools", lambda: None)
+    monkeypatch.setattr(sys, "argv", ["network", "--out", str(tmp_path), *arguments])
+    with pytest.raises(SystemExit) as ended:
+        network.main()
+    assert ended.value.code == 2
+    assert says in capsys.readouterr().err
+    assert not list(Path(tmp_path).iterdir())
+
+
+def all_runs(**settings: Any) -> list[Config]:
+    return list(network.Options(**settings).runs.values())
+
+
+@pytest.mark.parametrize("protocol", SPECS)
+@pytest.mark.slow_but_one
+def test_a_protocol_runs_once_for_each_p_where_its_rounds_depend_on_it_and_else_once(protocol):
+    runs = all_runs(protocols=(protocol,), p=(0.5, 0.25))
+    key = gj.keys.run_key(0)
+    drawn = {
+        p: draw_rounds(Config(protocol=protocol, p=p).checked().draw, key, 1, 500) for p in (0.5, 0.25)
+    }
+    alike = jax.tree.map(np.array_equal, drawn[0.5], drawn[0.25])
+    assert len(runs) == (1 if all(jax.tree.leaves(alike)) else 2)
+
+
+@pytest.mark.parametrize(
+    ("settings", "depends"),
+    [
+        ({"protocol": "elastic_gossip"}, True),
+        ({"protocol": "elastic_gossip", "peers": "pairing"}, True),
+        ({"protocol": "all_reduce"}, False),
+        ({"protocol": "dpsgd"}, False),  # on a ring, all neighbours at every update
+        ({"protocol": "dpsgd", "graph": "exponential", "routes": "in_turn"}, False),
+        ({"protocol": "dpsgd", "graph": "exponential", "routes": "at_random"}, True),
+    ],
+    ids=str,
+)
+def test_p_is_in_the_name_of_what_was_measured_where_it_made_a_difference(settings, depends):
+    config = Config(p=1 / 32, **settings).checked()
+    one = record("100mbit", "all_reduce", 1, settings=link_records.settings(config, "100mbit", 0.9, 1))
+    protocol = settings["protocol"]
+    assert link_report.label(one, [one]) == (f"{protocol} p = 1/32" if depends else protocol)
+
+
+def test_a_run_is_named_by_its_protocol_and_size_and_by_p_where_it_made_a_difference():
+    options = network.Options(protocols=("all_reduce", "elastic_gossip"), p=(0.5,))
+    assert [*options.runs] == ["all_reduce-W4-width1024", "elastic_gossip-p0.5-W4-width1024"]
+
+
+def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
+    runs = network.Options(table="race").runs
+    race = rows.load("race")
+    assert runs == {f"race-{row.label}": row.config for row in race.rows}
+    protocols = {config.protocol for config in runs.values()}
+    assert {"all_reduce", "elastic_gossip", "local_sgd", "diloco", "sparse_loco"} <= protocols
+    with pytest.raises(ValueError, match=r"first run python -m experiments\.table topologies --out "):
+        network.Options(table="topologies", out=tmp_path).check()
+    table = rows.load("topologies")
+    for row in table.rows:
+        write_choices(tmp_path, table, row)
+    runs = network.Options(table="topologies", out=tmp_path).runs
+    best = {f"topologies-{row.label}": max(row.choices) for row in table.rows}
+    assert {name: (config.learning_rate,) for name, config in runs.items()} == best
+    with pytest.raises(
+        ValueError, match="the rows of --table language must all have the same workers and dataset"
+    ):
+        network.Options(table="language").check()
+
+
+def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
+    """But for workers that never talk, which get there alone where they see the same data."""
+    records[2] = record("100mbit", "elastic_gossip", 8.4, reached=[210, 25.0])
+    assert link_report.first_to_arrive(records) == [
+        "At 100mbit, elastic_gossip p = 1/32 had 90% first, after 25 s, ≈ 20 times as fast as "
+        "all_reduce.",
+        "At unlimited, all_reduce had 90% first, after 35 s.",
+    ]
+    assert not link_report.first_to_arrive([records[1]])
+
+
+def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkeypatch):
+    """In the first, connections are made. Here, the second worker takes twice as long."""
+    counted = [[0, 0], [100, 110], [100, 110], [250, 270], [250, 270], [450, 480], [450, 480]]
+    of_all = SimpleNamespace(process_allgather=lambda own: np.stack([own, 2 * own]))
+    monkeypatch.setattr(worker, "_counters", map(np.array, counted).__next__)
+    monkeypatch.setattr(worker, "multihost_utils", of_all)
+    scores = SimpleNamespace(scores=lambda *_: {"accuracy": np.array([0.5, 0.9])})
+    monkeypatch.setattr(worker, "run", scores)
+    monkeypatch.setattr(worker, "link_records", SimpleNamespace(settings=lambda *_: {}))
+    monkeypatch.setattr(worker, "surroundings", lambda _: {})
+    job = worker.Job(
+        runs={},
+        rate="100mbit",
+        workers=2,
+        port=0,
+        accuracy=0.6,
+        straggler=1,
+        seconds=10.0,
+        longest=99.0,
+        is_race=False,
+        data_dir=None,
+    )
+    program = SimpleNamespace(placement=None)
+    setup: Any = SimpleNamespace(updates_per_epoch=5, validation=None, program=program)
+    measure = worker._Measure(job, Config(), setup)
+    ends = []
+    for epoch in (1, 2, 3):
+        sent = Traffic(epoch, np.full(2, 90.0 * epoch))
+        progress: Any = SimpleNamespace(epoch=epoch, seconds=3.0 * epoch, state=None, traffic=sent)
+        ends.append(measure([Epoch(progress, None)]))
+    assert ends == [False, False, True], "after ten seconds without the first part"
+    found = measure.record()
+    assert (found.updates, found.seconds, found.exchanges) == (10, 12.0, 2)
+    assert found.reached == [5, 6.0]
+    assert (found.bytes_counted, found.bytes_sent) == ([180, 180], [350, 700])
+
+
+def test_what_is_there_is_not_run_again(monkeypatch, tmp_path, capsys):
+    arguments = ["--rate", "10mbit", "--protocols", "all_reduce", "--out", str(tmp_path)]
+    path = tmp_path / "network" / "all_reduce-W4-width1024-10mbit.json"
+    ran: list[dict[str, Any]] = []
+
+    def run(options: network.Options, rate: str, runs: dict[str, dict[str, Any]]) -> int:
+        ran.append(runs)
+        samples = [[2, options.seconds, 0.1]]
+        measured = record("10mbit", "all_reduce", 0.1, samples=samples, seconds=options.seconds)
+        link_records.write(path, measured)
+        return 0
+
+    monkeypatch.setattr(network, "require_tools", lambda: None)
+    monkeypatch.setattr(network, "_run", run)
+    monkeypatch.setattr(sys, "argv", ["network", *arguments])
+    network.main()
+    network.main()
+    assert [list(runs) for runs in ran] == [[str(path)]]
+    assert "1 records in" in capsys.readouterr().out
+    monkeypatch.setattr(sys, "argv", ["network", *arguments, "--seconds", "30"])
+    network.main()
+    assert len(ran) == 2, "it is to be measured for longer than it was"

@@ -1,0 +1,135 @@
+"""What is run first within a time budget, and what the command refuses."""
+
+import functools
+
+import pytest
+
+from experiments import reproduce
+from gossip_jax.runner.sweep import rows, sweep
+from tests.support.fabricated import write_choices, write_run
+
+MNIST = ("mnist_protocols", "mnist_alpha", "mnist_pairing", "mnist_period")
+
+
+def planned(tmp_path, *tables: str, **options) -> list[list[sweep.Job]]:
+    """The stages, of which nothing has been run yet."""
+    wanted = [rows.load(name) for name in tables]
+    wanted = wanted or [table for table in rows.load_all() if table.is_of_thesis]
+    chosen = reproduce.Options(minutes=1.0, out=tmp_path, **options)
+    return list(reproduce.stages(chosen, wanted))
+
+
+def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_rest(tmp_path):
+    first, undecided, one_seed, all_seeds = planned(tmp_path, *MNIST)
+    seeds = [job.config.seed for job in first]
+    assert seeds == sorted(seeds)
+    assert {*seeds} == {0, 1, 2}
+    labels = [job.label for job in first if job.config.seed == 0]
+    assert labels[:7] == [
+        *("AR-4", "EG-4-0.125", "EG-4-0.031", "GS-4-0.031", "EG-4-0.002", "GS-4-0.002", "EG-8-0.031")
+    ]
+    # Those of α, of which 0.5 is the main table's in one case, and the pairs.
+    assert labels[7:] == [
+        *("EG-4-0.0312-0.05", "EG-4-0.0312-0.95", "EG-4-0.0005-0.05", "EG-4-0.0005-0.50"),
+        *("EG-4-0.0005-0.95", "EG-8-0.0005-0.05", "EG-8-0.0005-0.50"),
+        *("EG-4-0.031-pairing", "EG-4-0.002-pairing"),
+    ]
+    assert {job.config.seed for job in undecided} == {0, 1, 2, 3, 4}
+    assert {job.label for job in undecided} == {*labels}  # as nothing is decided yet
+    assert {job.config.seed for job in one_seed} == {0}
+    names = [(job.group, job.name) for job in one_seed]
+    assert len(set(names)) == len(names) == 36  # the distinct rows of these tables
+    assert len(all_seeds) == 5 * 36
+
+
+def test_where_a_table_has_a_grid_of_learning_rates_they_are_tried_before_other_seeds(tmp_path):
+    table = rows.load("topologies")
+    *_, one_seed, all_seeds = planned(tmp_path, table.name)
+    assert one_seed == all_seeds
+    tried = [(job.label, job.config.learning_rate, job.config.seed) for job in one_seed]
+    assert tried == [(row.label, rate, 0) for row in table.rows for (rate,) in row.choices]
+    for row in table.rows:
+        write_choices(tmp_path, table, row)
+    *_, all_seeds = planned(tmp_path, table.name)
+    best = {row.label: max(row.choices) for row in table.rows}
+    assert {job.label: (job.config.learning_rate,) for job in all_seeds} == best
+    assert len(all_seeds) == sum(len(row.choices) + 4 for row in table.rows)  # with five seeds
+
+
+def test_a_claim_that_is_decided_asks_for_no_more_seeds(tmp_path):
+    table = rows.load("mnist_protocols")
+    for row in table.select(["EG-4-0.125", "EG-4-0.002", "EG-4-0.031", "EG-8-0.031"]):
+        for seed in range(3):
+            accuracy = 0.98 - (0.01 if "0.002" in row.label or "EG-8" in row.label else 0)
+            write_run(tmp_path, table, row, accuracy + 1e-4 * seed, seed)
+    _, undecided, *_ = planned(tmp_path, "mnist_protocols")
+    # Claim 4 holds, so that EG-8-0.031 and EG-4-0.125 are not asked for.
+    assert {job.label for job in undecided} == {
+        *("AR-4", "EG-4-0.031", "GS-4-0.031", "EG-4-0.002", "GS-4-0.002")
+    }
+
+
+def test_cifar10_comes_after_mnist(tmp_path):
+    first, *_ = planned(tmp_path, seeds=1)
+    groups = [job.group for job in first]
+    assert groups == sorted(groups, reverse=True)
+    assert {*groups} == {"mnist", "cifar10"}
+
+
+def test_no_run_is_planned_twice(tmp_path):
+    *_, jobs = planned(tmp_path, seeds=2)
+    assert len(jobs) == 2 * (34 + 9)  # the distinct rows of the MNIST tables, and CIFAR-10's
+    assert len({(job.group, job.name, job.config.seed) for job in jobs}) == len(jobs)
+
+
+def test_seeds_that_train_together_follow_each_other(tmp_path):
+    *_, jobs = planned(tmp_path, seeds=5, seeds_at_once=2)
+    later = [job.config.seed for job in jobs if job.config.seed > 0]
+    assert later[:4] == [1, 2, 1, 2]
+    assert later[-2:] == [3, 4]
+
+
+@pytest.fixture
+def run_command(called, tmp_path):
+    """Runs, here, the command with its results in tmp_path: exit code, what it showed, its errors."""
+    return functools.partial(called, reproduce.main, "--out", tmp_path / "results")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--minutes", "0"], "--minutes must be positive"),
+        (["--minutes", "nan"], "--minutes must be positive"),
+        (["--minutes", "1", "--tables", "nowhere"], "no table 'nowhere'"),
+        (["--minutes", "1", "--seeds", "0"], "--seeds must be a whole number"),
+        (["--minutes", "1", "--seeds", "1000000000"], "--seeds must be 1000 or less"),
+        (["--minutes", "1", "--epochs", "0"], "--epochs must be a whole number"),
+        (["--minutes", "1", "--train-examples", "2564"], "a multiple of that; got 2564"),
+        (["--minutes", "1", "--data-dir", "/nowhere"], "/nowhere"),
+    ],
+)
+def test_bad_input_gets_a_message(arguments, message, run_command):
+    code, _, errors = run_command(*arguments)
+    assert code == 2
+    (line,) = errors.splitlines()
+    assert line.startswith("error: ")
+    assert message in line
+
+
+def test_it_runs_what_is_missing_and_shows_a_table_last(run_command, monkeypatch, tmp_path):
+    (tmp_path / "tables").mkdir()
+    (tmp_path / "tables" / "tiny.toml").write_text(
+        'title = "Tiny"\ngroup = "tiny"\n'
+        '[settings]\ndataset = "digits"\nwidth = 8\nepochs = 1\n[rows]\n'
+        'A = { protocol = "all_reduce", published = { rank0 = 0.5 } }\n'
+    )
+    monkeypatch.setattr(rows, "DIRECTORY", tmp_path / "tables")
+    minutes = ["--minutes", "10", "--backend", "vmap"]
+    code, shown, _ = run_command(*minutes, "--seeds", "2")
+    assert code == 0
+    assert "Tiny" in shown
+    assert "50.00" in shown  # the published accuracy, in percent
+    assert shown.splitlines()[-1].startswith("2 of 2 runs are done")
+    code, shown, _ = run_command(*minutes, "--seeds", "3")
+    assert "2 of 3 runs are there already" in shown
+    assert shown.splitlines()[-1].startswith("3 of 3 runs are done")

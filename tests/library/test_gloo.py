@@ -1,0 +1,87 @@
+"""CPUs of several processes swap replicas by a sum over each pair. Forced here, in one process:
+test_backends_agree.py does it over several.
+"""
+
+import itertools
+import re
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import exchange
+from gossip_jax.runner.elastic import gloo
+from tests.support.cases import AXES, PAIRWISE, possible_exchanges, telling_peers
+from tests.support.hlo import collectives, computations
+
+
+@pytest.fixture
+def over_gloo(monkeypatch):
+    monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
+
+
+def moved(case, num_workers, params, updates, peers):
+    update = gj.place(num_workers, "pmap").map(case.one_update(), AXES)
+    state = case.state(params)
+    return [jax.device_get(update((params, state), updates, gj.Round(peer))[0]) for peer in peers]
+
+
+# Every protocol, and every kind of W: two, even and odd.
+@pytest.mark.parametrize(
+    ("case", "num_workers"),
+    [*((case, 5) for case in PAIRWISE), (PAIRWISE[0], 2), (PAIRWISE[0], 4)],
+    ids=lambda value: getattr(value, "name", value),
+)
+@pytest.mark.slow_but_one
+def test_a_sum_over_each_pair_swaps_replicas_to_the_bit(case, num_workers, rng, request):
+    """Also what no sum of floats would leave alone: infinite, NaN, and very unequal values."""
+    params = {
+        "large": rng.normal(size=(num_workers, 200, 201)).astype(np.float32),
+        "small": rng.normal(size=(num_workers, 7)).astype(jnp.bfloat16),
+        "odd": np.tile(np.array([np.inf, -np.inf, np.nan, 1e38, -0.0], np.float32), (num_workers, 1)),
+    }
+    params["odd"][0] = 1e-30
+    updates = jax.tree.map(np.ones_like, params)
+    peers = telling_peers(rng, num_workers)
+    want = moved(case, num_workers, params, updates, peers)
+    request.getfixturevalue("over_gloo")
+    got = moved(case, num_workers, params, updates, peers)
+    jax.tree.map(np.testing.assert_array_equal, got, want)
+
+
+@pytest.mark.parametrize("num_workers", [4, 5])
+def test_each_sum_is_over_one_pair_or_a_whole_matching_in_bits(over_gloo, num_workers):
+    move: Any = gj.place(num_workers, "pmap").map(PAIRWISE[0].one_update(), AXES)
+    replicas = jnp.zeros((num_workers, 200, 201))
+    arguments = (replicas, ()), replicas, gj.Round([-1] * num_workers)
+    program = move.lower(*arguments).compile().as_text()
+    seen = set()
+    for instruction in (i for part in computations(program)[0].values() for i in collectives(part)):
+        assert instruction.opcode.startswith("all-reduce")
+        assert instruction.shape.startswith("u32[200,201]")
+        listed = re.search(r"replica_groups=\{((?:\{[\d,]+\},?)+)\}", instruction.line)
+        assert listed
+        groups = [tuple(map(int, group.split(","))) for group in re.findall(r"\{([\d,]+)\}", listed[1])]
+        assert sorted(itertools.chain(*groups)) == list(range(num_workers))
+        seen.add(frozenset(group for group in groups if len(group) > 1))
+    assert seen == possible_exchanges(num_workers)
+
+
+@pytest.mark.parametrize("num_devices", [1, 4, 5])
+def test_all_devices_are_put_in_contact_and_each_two(num_devices, monkeypatch):
+    devices, psum, talked = jax.devices()[:num_devices], jax.lax.psum, list[list[int]]()
+
+    def sum_of(x, axis_name, axis_index_groups=None):
+        talked.extend(axis_index_groups or [list(range(num_devices))])
+        return psum(x, axis_name, axis_index_groups=axis_index_groups)
+
+    monkeypatch.setattr(jax, "devices", lambda: devices)
+    monkeypatch.setattr(jax.lax, "psum", sum_of)
+    gloo.contact()()
+    everyone = list(range(num_devices))
+    assert talked[0] == everyone
+    every_two = set(map(frozenset, itertools.combinations(everyone, 2)))
+    assert {frozenset(group) for group in talked[1:] if len(group) > 1} == every_two

@@ -1,0 +1,65 @@
+"""XLA on CPU keeps messages in order, but not conditionals and loops that hold several of them.
+
+Where two such are side by side, one device may be in the one while another is in the other: they then
+read each other's memory beyond its end, or wait for ever.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import exchange, wire
+from tests.support.cases import AXES, CASES
+from tests.support.hlo import holders
+
+W = 4
+
+
+@pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=lambda case: case.name)
+@pytest.mark.slow_but_one
+def test_no_two_conditionals_that_hold_messages_are_side_by_side(case):
+    """Whatever the number of leaves, small and large."""
+    replicas = {name: jnp.zeros((W, 200, 201)) for name in "abc"} | {"small": jnp.zeros((W, 3))}
+    arguments = (replicas, case.state(replicas)), replicas, gj.Round([-1] * W)
+    program = gj.place(W, "pmap").map(case.one_update(), AXES).lower(*arguments).compile().as_text()
+    found = holders(program or "")
+    assert found, "the checker must see the conditionals that there are"
+    assert all(len(side_by_side) == 1 for side_by_side in found)
+
+
+def test_nor_are_loops_where_devices_have_many_workers():
+    """All send to the other device, in eight hops; in a loop, each part of a replica would have one."""
+    halves = gj.Graph("halves", [np.arange(16) ^ 8], np.full((1, 16), 0.5))
+    replicas = {name: jnp.zeros((16, 200, 201)) for name in "abc"}
+
+    def mixed(params: Any, round: gj.Round) -> Any:
+        protocol = gj.dpsgd()
+        return protocol.update(params, protocol.init(params), params, round=round)[0]
+
+    place = gj.place(16, devices=jax.devices()[:2])
+    round = gj.every(halves)(gj.keys.run_key(0), 1)
+    program = place.map(mixed, (0, None)).lower(replicas, round).compile().as_text() or ""
+    assert program.count(" collective-permute(") == 8 * len(replicas)
+    assert all(len(side_by_side) == 1 for side_by_side in holders(program))
+
+
+@pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
+@pytest.mark.slow_but_one
+def test_a_replica_in_parts_arrives_as_one_that_is_sent_at_once(case, monkeypatch, rng):
+    """As on a GPU or TPU. Leaves are small here, so that a CPU does keep the order."""
+    values = {name: rng.normal(size=(W, 2, 3)).astype(np.float32) for name in "abcd"}
+    arguments = (values, case.state(values)), values, gj.Round([1, -1, 3, -1])
+
+    def update() -> jax.stages.Compiled:
+        return gj.place(W, "pmap").map(case.one_update(), AXES).lower(*arguments).compile()
+
+    at_once = update()
+    monkeypatch.setattr(exchange, "_keeps_conditionals_in_order", lambda: True)
+    monkeypatch.setattr(wire, "SMALL", 0)
+    in_parts = update()
+    assert max(map(len, holders(in_parts.as_text() or ""))) == 4
+    jax.tree.map(np.testing.assert_array_equal, in_parts(*arguments), at_once(*arguments))

@@ -1,0 +1,178 @@
+"""The documentation site: it is built strictly, and read in a browser, without a network."""
+
+import functools
+import http.server
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from filelock import FileLock
+
+import gossip_jax as gj
+from tests.support import browser
+from tests.support.browser import Page
+
+ROOT = Path(__file__).parents[2]
+NEEDED = ("mkdocs", "material", "mkdocstrings", "jupytext", "nbclient", "ipykernel")
+MISSING = [name for name in NEEDED if find_spec(name) is None]
+GRAPHS = ("complete", "ring", "chain", "star", "torus", "hypercube", "exponential", "base")
+PAGES = [
+    "",
+    "start/",
+    "rounds/",
+    "pictures/",
+    "reference/",
+    "errors/",
+    "report/",
+    "notebooks/consensus/",
+]
+PAGES += ["protocols/elastic_gossip/", "graphs/ring/"]
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(MISSING), reason=f"pip install '.[docs]' brings {', '.join(MISSING)}"),
+]
+in_browser = pytest.mark.skipif(browser.PROGRAM is None, reason="needs Chromium")
+
+
+@pytest.fixture(scope="session")
+def site(tmp_path_factory) -> Path:
+    """The site, built once for all of xdist's workers."""
+    base = tmp_path_factory.getbasetemp()
+    shared = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
+    built = shared / "site"
+    with FileLock(shared / "site.lock"):
+        if not built.exists():
+            build(shared / "building").rename(built)
+    return built
+
+
+def build(out: Path) -> Path:
+    """Builds the site: a broken link or reference, or a notebook that fails, is an error."""
+    environment = {name: value for name, value in os.environ.items() if name != "XLA_FLAGS"}
+    environment |= {"PYTHONPATH": str(ROOT), "NO_MKDOCS_2_WARNING": "1"}
+    done = subprocess.run(
+        [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(out)],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=900,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return out
+
+
+class _Quiet(http.server.SimpleHTTPRequestHandler):
+    def log_message(self, format, *args):
+        pass
+
+
+@pytest.fixture(scope="session")
+def address(site) -> Iterator[str]:
+    """Where the site is served, on this machine alone."""
+    handler = functools.partial(_Quiet, directory=str(site))
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+@pytest.fixture
+def page(tmp_path) -> Iterator[Page]:
+    with browser.opened(tmp_path / "profile") as opened:
+        yield opened
+
+
+def test_every_protocol_and_graph_has_a_page_with_a_picture_and_its_docstring(site):
+    for kind, names in (("protocols", gj.protocols.SPECS), ("graphs", GRAPHS)):
+        for name in names:
+            text = (site / kind / name / "index.html").read_text(encoding="utf-8")
+            assert "<svg" in text.split("<h1")[1]
+            assert f'.{name}"' in text
+
+
+def test_everything_public_is_in_the_reference(site):
+    pages = "".join(path.read_text(encoding="utf-8") for path in site.rglob("index.html"))
+    modules = {"absence", "compression", "graphs", "health", "keys", "metrics", "protocols", "spec"}
+    for name in {*gj.__all__} - modules - {"traffic", "training", "ElasticAveragingState"}:
+        assert f'.{name}"' in pages, name
+
+
+PRINTED = {  # as their cells do not say it themselves
+    "ten_lines": r"mean replica: 0\.\d{3}",
+    "consensus": r"ring\(16\) +gap 0\.051",
+    "thesis_row": r"AR: rank-0 \d+\.\d%",
+}
+
+
+@pytest.mark.parametrize(
+    "path", sorted((ROOT / "docs" / "notebooks").glob("*.py")), ids=lambda p: p.stem
+)
+def test_a_notebook_shows_what_its_cells_print_and_draw(site, path):
+    text = (site / "notebooks" / path.stem / "index.html").read_text(encoding="utf-8")
+    assert "data:image/png;base64," in text
+    assert re.search(PRINTED[path.stem], text)
+
+
+@in_browser
+@pytest.mark.parametrize("scheme", ["light", "dark"])
+@pytest.mark.parametrize("width", [390, 1280])
+def test_pages_load_without_an_error_or_the_network_and_fit(page, address, width, scheme):
+    page.show(width, scheme)
+    for path in PAGES:
+        page.open(address + path)
+        assert page.value("document.querySelector('h1').innerText")
+        chosen = page.value("document.body.getAttribute('data-md-color-scheme')")
+        assert chosen == {"light": "default", "dark": "slate"}[scheme]
+        # Wide tables and code scroll by themselves: the page does not.
+        assert page.value("document.documentElement.scrollWidth") <= width, path
+    assert page.errors == []
+    assert {urlsplit(url).hostname for url in page.requests if not url.startswith("data:")} == {
+        "127.0.0.1"
+    }
+
+
+@in_browser
+def test_search_finds_a_protocol_by_its_name(page, address):
+    page.show(1280, "light")
+    page.open(address)
+    page.value("document.querySelector('.md-search__input').focus()")
+    for letter in "elastic_gossip":  # as one types: the page looks for something when a key is released
+        page.call("Input.dispatchKeyEvent", type="keyDown", key=letter, text=letter)
+        page.call("Input.dispatchKeyEvent", type="keyUp", key=letter)
+    links = "[...document.querySelectorAll('.md-search-result__link')].map(a => a.pathname)"
+    found = page.wait(links, holds=lambda value: bool(value))
+    assert any("/protocols/elastic_gossip/" in path for path in found[:5]), found
+    assert page.errors == []
+
+
+@in_browser
+def test_a_reader_can_switch_to_the_dark(page, address):
+    page.show(1280, "light")
+    page.open(address)
+    page.value("document.querySelector('#__palette_2').click()")
+    scheme = "document.body.getAttribute('data-md-color-scheme')"
+    assert page.wait(scheme, holds=lambda value: value == "slate")
+
+
+def test_the_pictures_of_the_readme_are_those_that_the_script_draws(tmp_path):
+    folder = tmp_path / "docs" / "site"
+    shutil.copytree(ROOT / "docs" / "site", folder, ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "docs" / "figures").mkdir()
+    environment = {name: value for name, value in os.environ.items() if name != "XLA_FLAGS"}
+    environment |= {"PYTHONPATH": str(ROOT)}
+    subprocess.run([sys.executable, str(folder / "pictures.py")], env=environment, check=True)
+    drawn = list((tmp_path / "docs" / "figures").iterdir())
+    assert len(drawn) == 3
+    for path in drawn:
+        kept = (ROOT / "docs" / "figures" / path.name).read_text(encoding="utf-8")
+        assert path.read_text(encoding="utf-8") == kept

@@ -1,0 +1,241 @@
+"""A setting says in its declaration whether it is of the result, of the program or of the place."""
+
+import dataclasses
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import traffic
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config, _with_options, completed, names_of, names_that_may_change
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.spec import Option, Spec, communication_period, moving_rate
+from tests.support.decentral_cases import drawn, pairs, run, values
+
+
+@pytest.fixture(scope="module")
+def programs():
+    return Programs(data.load("digits"))
+
+
+def test_every_setting_is_of_the_result_or_of_the_place_and_of_one_of_them_only():
+    declared = [field.name for field in dataclasses.fields(Config)]
+    assert sorted(names_of("result") + names_of("place")) == sorted(declared)
+
+
+def test_what_is_done_with_sick_workers_is_of_the_result():
+    isolated = Config(on_nan="isolate").settings()
+    assert isolated["on_nan"] == "isolate"
+    old = {name: value for name, value in isolated.items() if name != "on_nan"}
+    assert completed(old)["on_nan"] == "stop"  # of records from before it counted
+
+
+def test_a_run_that_goes_on_may_be_longer_and_elsewhere_but_is_otherwise_the_same():
+    """A text may have moved; that it is the same is known by its checksum."""
+    may_change = set(names_of("result")) & set(names_that_may_change())
+    assert may_change == {"epochs", "on_nan", "text_file"}
+
+
+def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(programs, monkeypatch):
+    seen = []
+
+    def patient(alpha: Any, period: int) -> optax.GradientTransformationExtraArgs:
+        seen.append((alpha, period))
+        return gj.elastic_gossip(alpha)
+
+    spec = Spec(
+        factory=patient,
+        label="Patient Gossip",
+        summary="nothing yet",
+        color="red",
+        line="-",
+        rounds="peers",
+        traffic=lambda rounds, params, period: traffic.counted_routes(rounds, params),
+        options=(moving_rate(0.5), communication_period()),
+    )
+    monkeypatch.setitem(SPECS, "patient", spec)
+    config = Config(protocol="patient", backend="vmap").checked()
+    often, seldom = (programs(dataclasses.replace(config, period=period), 9) for period in (1, 8))
+    assert often is not seldom
+    assert programs(dataclasses.replace(config, period=8, alpha=0.1), 9) is seldom  # α is a value
+    seldom._optimizer({"learning_rate": jnp.float32(0.1), "alpha": jnp.float32(0.25)})
+    assert seen == [(0.25, 8)]
+
+
+def test_a_program_can_read_nothing_that_it_is_not_known_by(programs):
+    config = Config(p=0.5, seed=3, alpha=0.1, period=8, backend="vmap")
+    assert config.compiled() == Config(backend="vmap")
+    easgd = dataclasses.replace(config, protocol="elastic_averaging")
+    assert easgd.compiled() == Config(backend="vmap", protocol="elastic_averaging", period=8)
+
+
+def test_protocols_in_which_nobody_may_be_missing_refuse_what_would_hold_them_up():
+    for name, spec in SPECS.items():
+        for config in (Config(drop_rate=0.5), Config(on_nan="isolate"), Config(on_nan="restart")):
+            config = dataclasses.replace(config, protocol=name)
+            if not spec.may_miss_workers:
+                with pytest.raises(ValueError, match=name):
+                    config.checked()
+            else:
+                config.checked()
+
+
+def mine(momentum: float = 0.3, weights: float = 0.5, also: bool = True) -> Any:
+    """A protocol of a user's own."""
+
+
+@pytest.mark.parametrize(
+    ("option", "said"),
+    [
+        (
+            Option(name="momentum", kind=float, help="", default=0.3),
+            "'momentum' is a setting of all runs",
+        ),
+        (
+            Option(name="weights", kind=float, help="", default=0.5),
+            "exact_diffusion has another kind of",
+        ),
+        (
+            Option(name="also", kind=bool, help="", default=True),
+            "a switch is off by default, 'also' too",
+        ),
+    ],
+)
+def test_an_option_that_would_be_taken_for_another_setting_is_refused(option, said, monkeypatch):
+    spec = Spec(
+        factory=mine,
+        label="",
+        summary="",
+        color="",
+        line="",
+        rounds="none",
+        traffic=mine,
+        options=(option,),
+    )
+    monkeypatch.setitem(SPECS, "mine", spec)
+    declared = {field.name: field for field in dataclasses.fields(Config)}
+    of_all = type(
+        "Config", (), {"__annotations__": {"momentum": float}, "momentum": declared["momentum"]}
+    )
+    with pytest.raises(ValueError, match=said):
+        _with_options(of_all)
+
+
+def test_every_option_of_a_protocol_can_be_set_by_its_name():
+    settings = {field.name for field in dataclasses.fields(Config)}
+    for spec in SPECS.values():
+        assert {option.name for option in spec.options} <= settings
+        config = Config(protocol=spec.name).checked()
+        for option in spec.options:
+            default = option.default_for(config.workers)
+            assert getattr(config, option.name) == default
+
+
+@pytest.mark.parametrize(
+    ("given", "unused"),
+    [
+        ({"protocol": "all_reduce", "p": 0.5, "period": 8}, ["p", "period"]),
+        ({"protocol": "dpsgd", "p": 0.5, "alpha": 0.3}, ["alpha", "p"]),
+        ({"protocol": "dpsgd", "routes": "at_random", "p": 0.5}, []),
+        ({"protocol": "local_sgd", "period": 8}, []),
+        ({"protocol": "local_sgd", "routes": "pairs"}, ["routes"]),
+        ({"routes": "pairs"}, []),
+        ({"protocol": "dpsgd", "routes": "pairs"}, ["routes"]),
+        ({"routes": "in_turn"}, ["routes"]),
+        ({"protocol": "elastic_gossip", "p": 0.5, "alpha": 0.3, "period": 2}, []),
+        ({"protocol": "all_reduce", "peers": "pairing"}, ["peers"]),
+        ({"optimizer": "adamw", "momentum": 0.5, "width": 8}, ["momentum"]),
+        ({"dataset": "text", "width": 8, "augment": True, "layers": 3}, ["augment", "width"]),
+        ({"layers": 3, "text_bytes": 100, "train_examples": 64}, ["layers", "text_bytes"]),
+        ({"model": "resnet20", "dataset": "cifar10", "width": 8}, ["width"]),
+        ({"protocol": "choco", "bits": 2, "fraction": 0.2}, ["bits"]),
+        ({"protocol": "choco", "compressor": "quantise", "bits": 2, "fraction": 0.2}, ["fraction"]),
+    ],
+)
+def test_settings_that_a_run_has_no_use_for_are_known(given, unused):
+    config = Config(**given)
+    assert config.checked().without_effect(config) == unused
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "direct"),
+    [
+        (
+            "noloco",
+            {"period": 1, "pair_momentum": 0.3, "pair_learning_rate": 0.6},
+            lambda: gj.noloco(1, 0.3, 0.6, pull=0.6),
+        ),
+        (
+            "diloco",
+            {"period": 1, "outer_learning_rate": 0.6, "outer_momentum": 0.3},
+            lambda: gj.diloco(optax.sgd(0.6, momentum=0.3, nesterov=True), 1),
+        ),
+        (
+            "sparse_loco",
+            {"compressor": "identity", "fraction": 0.1, "bits": 4, "period": 1}
+            | {"error_decay": 0.3, "sparse_learning_rate": 0.6},
+            lambda: gj.sparse_loco(gj.compression.identity(), 1, 0.3, 0.6),
+        ),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_an_option_reaches_the_argument_that_it_is_for(name, given, direct, rng):
+    make: Any = SPECS[name].make
+    (start, gradients), rounds = values(rng, 4), drawn(pairs(1)(4))
+    found, wanted = (run(one, rounds, start, gradients)[0] for one in (make(**given), direct()))
+    np.testing.assert_array_equal(found, wanted)
+
+
+RING = gj.graphs.ring(4)
+
+
+@pytest.mark.parametrize(
+    ("given", "draw"),
+    [
+        ({}, gj.every(RING, 3)),
+        ({"routes": "in_turn"}, gj.in_turn(RING, 3)),
+        ({"routes": "at_random"}, gj.at_random(RING, 0.5, 3)),
+        ({"peers": "pairing"}, gj.pairing(4, 0.5, 3)),
+        ({"peers": "uniform", "workers": 10}, gj.uniform_peers(10, 0.5, 3)),
+        (
+            {"peers": "uniform", "workers": 10, "routes": "pairs"},
+            gj.uniform_peers(10, 0.5, 3, routes="pairs"),
+        ),
+    ],
+    ids=str,
+)
+def test_the_rounds_of_a_run_are_those_of_its_settings(given, draw):
+    config = Config(protocol="dpsgd", p=0.5, period=3, batch_size=120, **given).checked()
+    assert config.draw.graph == draw.graph
+    jax.tree.map(np.testing.assert_array_equal, drawn(config.draw, 30), drawn(draw, 30))
+
+
+BEFORE_DEVICES = """
+import jax
+from experiments.tables import rows
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.optimizers import OPTIMIZERS
+rows.load_all()
+for name in OPTIMIZERS:
+    Config(optimizer=name).checked()
+jax.config.update("jax_num_cpu_devices", 3)
+assert len(jax.devices("cpu")) == 3
+"""
+
+
+def test_settings_are_checked_before_jax_makes_its_devices():
+    """Only then can there be as many as there are workers, and can a process train with others."""
+    of_tests = {"XLA_FLAGS", "JAX_NUM_CPU_DEVICES"}
+    here = {name: value for name, value in os.environ.items() if name not in of_tests}
+    command = [sys.executable, "-c", BEFORE_DEVICES]
+    subprocess.run(command, cwd=Path(__file__).parents[3], env=here, check=True, timeout=300)

@@ -1,0 +1,89 @@
+"""Whoever waits is told what for: for an epoch; and after a loss, how to go on."""
+
+import io
+import re
+import socket
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from gossip_jax.cli.train import how_to_go_on
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic.connection import Connection
+from gossip_jax.runner.elastic.supervisor import PEER_LOST, Address, Keeper
+from gossip_jax.runner.trainer import progress as console
+from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer.progress import EpochProgress
+
+
+def test_a_process_that_ends_for_another_says_how_to_go_on(capsys, tmp_path):
+    keeper = Keeper(Address("localhost", 1), b"", {"process": 1, "of": 2, "peer_timeout": 5}, print)
+    keeper._how_to_go_on = how_to_go_on(tmp_path / "my run", Config())
+    own, other = socket.socketpair()
+    other.close()
+    keeper._connection = Connection(own, 5)
+    with pytest.raises(SystemExit) as ended:
+        keeper._obey({"end": "process 0 failed: the disk is full"})
+    assert ended.value.code == PEER_LOST
+    assert capsys.readouterr().err == (
+        "error: process 0 failed: the disk is full; this process ends too; to go on: "
+        f"gossip-jax train --resume '{tmp_path}/my run'\n"
+    )
+
+
+class Clock:
+    now = 100.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+
+def test_progress_is_shown_from_the_start_and_runs_within_an_epoch(monkeypatch):
+    clock, terminal = Clock(), io.StringIO()
+    monkeypatch.setattr(console, "time", clock)
+    setup: Any = SimpleNamespace(config=SimpleNamespace(epochs=4), updates_per_epoch=10)
+    shown = EpochProgress(
+        Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", setup
+    )
+
+    def line() -> str:
+        shown._bar.refresh()
+        *_, last = re.sub(r"\x1b\[[^a-zA-Z]*[a-zA-Z]", "\n", terminal.getvalue()).split(
+            "elastic_gossip"
+        )
+        return " ".join(last.split())
+
+    with shown:
+        assert "epoch 0/4" in line()
+        shown.enter("compiling")
+        clock.now += 7
+        assert "compiling 0:00:07" in line()
+        shown.enter("training")
+        clock.now += 60
+        assert "training 0:01:00" in line()
+        progress: Any = SimpleNamespace(epoch=1, seconds=60.0)
+        shown.update([Epoch(progress, None)])
+        shown.enter("training")
+        clock.now += 30
+        assert "epoch 1/4" in line()
+        assert shown._now()[0] == pytest.approx(1.5)  # the epoch before took a minute
+        clock.now += 3_000
+        assert 1.9 < shown._now()[0] < 2  # it is not over yet
+
+
+def test_what_is_compiled_once_does_not_count_for_the_time_that_is_left(monkeypatch):
+    clock, log = Clock(), io.StringIO()
+    monkeypatch.setattr(console, "time", clock)
+    setup: Any = SimpleNamespace(config=SimpleNamespace(epochs=300), updates_per_epoch=10)
+    with EpochProgress(Console(file=log, width=120), "dpsgd", setup, done=100) as shown:
+        shown.enter("compiling")
+        clock.now += 90
+        for epoch, took in ((101, 4), (102, 3), (103, 3)):  # it also compiles how to score
+            shown.enter("training")
+            clock.now += took
+            progress: Any = SimpleNamespace(epoch=epoch, seconds=1.0 * epoch)
+            shown.update([Epoch(progress, None)])
+    left = [line.rpartition(" ")[2] for line in log.getvalue().splitlines() if "left" in line]
+    assert left == ["0:13:16", "0:09:54", "0:09:51"]

@@ -1,0 +1,124 @@
+"""Workers that are gone: those that are left do what they would if the others were isolated."""
+
+import functools
+from typing import Any
+
+import jax
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import absence, mixing, traffic, training
+from gossip_jax.protocols._pushing import PushState
+from gossip_jax.rounds import initiated
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.schedules import make_graph
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer.program import Programs
+from tests.support.decentral_cases import of_type
+
+GONE, LEFT = 2, (0, 1, 3)
+GRAPHS = ["ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
+KEY = gj.keys.run_key(3)
+
+
+@pytest.mark.parametrize("name", GRAPHS)
+@pytest.mark.parametrize("num_workers", [4, 8])
+@pytest.mark.slow_but_one
+def test_rounds_among_those_left_mix_as_where_the_others_are_away(name, num_workers, rng):
+    graph = make_graph(name, num_workers)
+    draw = gj.in_turn(graph) if name == "base" else gj.every(graph)
+    rounds = training.draw_rounds(draw, KEY, 1, 6)
+    away = np.isin(np.arange(num_workers), rng.choice(num_workers, num_workers // 2, replace=False))
+    left = np.flatnonzero(~away)
+    absent = rng.random((6, num_workers)) < 0.3  # of those that are left, too
+    isolated = mixing.mixing_matrix(absence.without(rounds, away | absent))
+    found = mixing.mixing_matrix(absence.among(absence.without(rounds, absent), left.tolist()))
+    np.testing.assert_allclose(found, np.asarray(isolated)[:, left][:, :, left], atol=1e-7)
+
+
+@pytest.mark.parametrize("routes", ["pairs", "matchings"])
+def test_contacts_among_those_left_are_those_of_before_renumbered(routes):
+    rounds = training.draw_rounds(gj.uniform_peers(5, 0.7, routes=routes), KEY, 1, 30)
+    found = initiated(absence.among(rounds, [0, 1, 4]))
+    np.testing.assert_array_equal(found, np.asarray(initiated(rounds))[:, [0, 1, 4]][..., [0, 1, 4]])
+    assert np.asarray(found).any()
+
+
+def test_a_graph_has_only_workers_of_its_own():
+    with pytest.raises(
+        ValueError, match=r"some of the workers 0 to 3, in ascending order; got \[1, 4\]"
+    ):
+        gj.graphs.ring(4).among([1, 4])
+
+
+@pytest.fixture(scope="module")
+def digits():
+    return data.load("digits")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"protocol": "elastic_gossip", "p": 0.5},
+        {"protocol": "push_sum", "graph": "exponential"},
+        pytest.param({"protocol": "gosgd", "p": 0.5, "drop_rate": 0.2}, marks=pytest.mark.slow),
+        pytest.param({"protocol": "dpsgd", "graph": "ring"}, marks=pytest.mark.slow),
+        pytest.param({"protocol": "noloco", "delayed": False}, marks=pytest.mark.slow),
+    ],
+    ids=lambda settings: settings["protocol"],
+)
+@pytest.mark.slow_but_one
+def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits):
+    """The replicas of all others, after an epoch of four and two of three workers."""
+    config = Config(width=8, epochs=3, backend="vmap", **settings).checked()
+    programs = Programs(digits)
+    whole = run.set_up(config, digits, programs)
+    (first, _) = next(loop.epochs_of_one(whole, run.start(whole)))
+    first = first._replace(isolated={GONE: whole.updates_per_epoch + 1})
+    state = jax.tree.map(lambda leaf: np.array(leaf), first.state)
+    *_, (isolated, metrics) = loop.epochs_of_one(whole, first)
+
+    three = run.set_up(config, digits, programs, LEFT)
+    rows = jax.tree.map(lambda leaf: leaf[list(LEFT)], state)
+    begun = first._replace(state=three.program.placement.scatter(rows))
+    *_, (left, own) = loop.epochs_of_one(three, begun)
+    theirs = jax.tree.map(lambda leaf: leaf[np.array(LEFT)], isolated.state)
+    same = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-6)
+    jax.tree.map(same, left.state.params, theirs.params)
+    # Momentum grows to 20, where float32 has no steps as small as 1e-6.
+    jax.tree.map(functools.partial(same, rtol=2**-23), left.state, theirs)
+    assert own is not None
+    assert metrics is not None
+    free: dict[str, Any] = {"seconds": 0}
+    if config.peers == "graph":  # whose routes are in use whether somebody is there or not
+        free["bytes_sent_per_worker"] = 0
+    assert own._replace(**free).flat() == pytest.approx(metrics._replace(**free).flat(), rel=1e-5)
+    (here, there) = run.result(three, left), run.result(whole, isolated)
+    assert np.isnan(here.scores["worker_accuracy"][GONE])
+    assert here.scores["aggregate_accuracy"] == pytest.approx(there.scores["aggregate_accuracy"])
+
+
+def test_nothing_is_given_where_nothing_can_come_back(digits):
+    """Of these, each hears of those before it only: worker 0 would give all its weight away."""
+    config = Config(protocol="push_sum", workers=8, graph="exponential", width=8, backend="vmap")
+    setup = run.set_up(config, digits, workers=(0, 1, 2, 3))
+    (progress, _) = next(loop.epochs_of_one(setup, run.start(setup)))
+    assert of_type(progress.state, PushState).weight.tolist() == [1, 1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    ("graph", "left", "replicas"),
+    [
+        ("ring", (0, 1, 2), [2, 2, 2, 0]),
+        ("ring", (0,), [0, 0, 0, 0]),
+        ("star", (1, 2, 3), [0, 0, 0, 0]),  # without its hub
+    ],
+)
+def test_workers_that_are_gone_send_nothing_and_get_nothing(graph, left, replicas, digits):
+    config = Config(protocol="dpsgd", graph=graph, width=8, backend="vmap")
+    setup = run.set_up(config, digits, workers=left)
+    rounds = absence.among(training.draw_rounds(setup.draw, setup.key, 1, 5), left)
+    found, size = run.sent(setup, rounds), traffic.num_bytes(run.replica(setup))
+    np.testing.assert_array_equal(found.bytes_sent, 5 * size * np.array(replicas))

@@ -1,0 +1,50 @@
+"""How soon workers agree who only mix: by the rounds of a table's graphs, and as theory has it."""
+
+import numpy as np
+import pytest
+
+from gossip_jax.runner.report import consensus
+from gossip_jax.runner.sweep import rows
+
+GRAPHS = {graph.name: graph for graph in consensus.compared(rows.load("topologies"))}
+
+
+def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are():
+    """Takezawa et al. (https://arxiv.org/abs/2305.11420): 25 workers."""
+    exact = {name: graph.exact_after for name, graph in GRAPHS.items() if graph.exact_after}
+    assert exact == {"base(25)": 9}
+    assert GRAPHS["base(25)"].messages == 1
+    assert GRAPHS["base(25)"].left[8] > 1e-3
+
+
+@pytest.mark.parametrize("name", [name for name, graph in GRAPHS.items() if graph.promised])
+def test_what_is_left_falls_by_the_factor_that_the_spectral_gap_promises(name):
+    graph = GRAPHS[name]
+    assert graph.found == pytest.approx(graph.promised, rel=0.01)
+    whole = np.arange(0, 41, graph.period)  # at the end of each period no disagreement is above it
+    assert (graph.left[whole] <= graph.promised**whole * (1 + 1e-9)).all()
+
+
+def test_the_figure_has_theory_beside_every_graph_that_only_approaches_the_mean():
+    (axes,) = consensus.draw(list(GRAPHS.values())).axes
+    dashed = [line for line in axes.get_lines() if line.get_linestyle() == "--"]
+    assert len(axes.get_lines()) - len(dashed) == len(GRAPHS)
+    assert len(dashed) == len(GRAPHS) - 1
+
+
+def test_a_complete_graph_in_turn_is_mixed_as_it_is_trained():
+    """Four workers in matchings, and not in single pairs: all agree after two rounds."""
+    shared = 'title = "x"\ngroup = "g"\n[settings]\nprotocol = "dpsgd"\npeers = "graph"\n[rows]\n'
+    lines = (
+        'complete = { graph = "complete", routes = "in_turn" }',
+        *(f'{name} = {{ graph = "{name}" }}' for name in ("ring", "star")),
+        "alone = { workers = 1 }",  # with whom there is nothing to mix
+    )
+    graphs = consensus.compared(rows.parse("t", shared + "\n".join(lines)))
+    assert len(graphs) == 3
+    (complete,) = (graph for graph in graphs if graph.name.startswith("complete"))
+    assert (complete.exact_after, complete.messages) == (2, 1)
+
+
+def test_tables_that_do_not_compare_graphs_have_none():
+    assert not consensus.compared(rows.load("heterogeneous"))

@@ -1,0 +1,356 @@
+"""A table can give several values of a setting: the one that validates best is reported, row by row."""
+
+import dataclasses
+import io
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from gossip_jax.cli import report as document
+from gossip_jax.runner.report import comparison, figures, selections
+from gossip_jax.runner.report.against_bytes import loss_against_bytes
+from gossip_jax.runner.report.summary import Length, Results
+from gossip_jax.runner.storage import records
+from gossip_jax.runner.sweep import rows, sweep, tuning
+from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.rows import Table
+from gossip_jax.runner.tasks.images.classification import ACCURACY
+from gossip_jax.runner.tasks.text.language import LOSS
+from tests.support.fabricated import report_in, write_choices, write_run
+
+HEAD = 'title = "Rates"\ngroup = "rates"\n[settings]\nlearning_rate = [0.01, 0.1]\n'
+IMAGES = rows.parse(
+    "images",
+    f"{HEAD}epochs = 3\nshards = 'dirichlet'\n[rows]\n"
+    'DP-1 = { protocol = "dpsgd", dirichlet_alpha = 1.0 }\n'
+    'QG-1 = { protocol = "quasi_global_momentum", dirichlet_alpha = 1.0 }\n'
+    'EG-1 = { protocol = "elastic_gossip", dirichlet_alpha = 1.0 }\n'
+    'DP-2 = { protocol = "dpsgd", dirichlet_alpha = 0.1 }\n'
+    'NC-2 = { protocol = "no_communication", dirichlet_alpha = 0.1 }\n'
+    'AR-2 = { protocol = "all_reduce", dirichlet_alpha = 0.1 }\n',
+)
+LANGUAGE = rows.parse(
+    "language_here",
+    f"{HEAD}dataset = 'text'\nepochs = 3\n[rows]\n"
+    'AR = { protocol = "all_reduce" }\nDP = { protocol = "dpsgd" }\n',
+)
+COUNTS = {"label_counts": [[300, 0], [0, 300], [150, 150], [300, 0]]}
+
+
+def write(results: Path, table: Table, label: str, score: float, rate: float, seed: int = 0) -> Path:
+    (row,) = table.select([label])
+    return write_run(results, table, row.at((rate,)), score, seed, provenance=COUNTS)
+
+
+@pytest.fixture
+def results(tmp_path) -> Path:
+    """Every row of both tables at each rate; the higher one is better on images, and worse on text."""
+    for row in IMAGES.rows:
+        for rate, score in ((0.01, 0.5), (0.1, 0.75)):
+            write(tmp_path, IMAGES, row.label, score, rate)
+        write(tmp_path, IMAGES, row.label, 0.77, 0.1, seed=1)
+    for row in LANGUAGE.rows:
+        for rate, score in ((0.01, 0.5), (0.1, 3.5)):
+            write(tmp_path, LANGUAGE, row.label, score, rate)
+    return tmp_path
+
+
+def read(path: Path) -> Results:
+    return Results(path, [IMAGES, LANGUAGE])
+
+
+def _written(found: Results, directory: Path) -> str:
+    document.write(found, directory)
+    return report_in(directory)
+
+
+def test_the_best_is_the_lowest_where_lower_is_better():
+    scores = {(0.01,): 0.5, (0.1,): 0.7, (1.0,): 0.7}
+    assert tuning.best(ACCURACY, scores) == (0.1,)  # of equals, the lowest rate
+    assert tuning.best(LOSS, scores) == (0.01,)
+
+
+def test_a_score_that_is_no_number_is_the_worst():
+    for metric in (ACCURACY, LOSS):
+        scores = [float("nan"), 0.5, 0.9]
+        assert metric.best(scores, key=metric.or_worst) == metric.best(scores[1:])
+
+
+def test_a_run_that_diverged_is_never_the_best(results):
+    """The first of several: `max` and `min` pass over a NaN that comes later."""
+    for table in (IMAGES, LANGUAGE):
+        write(results, table, table.rows[0].label, float("nan"), 0.01)
+        assert read(results).runs(table, table.rows[0])[0].choice == (0.1,)
+
+
+def test_the_report_has_the_runs_of_the_rate_that_validated_best(results):
+    found = read(results)
+    for row in IMAGES.rows:
+        (runs,) = found.runs(IMAGES, row)
+        assert runs.choice == (0.1,)
+        assert runs.scores("rank0").tolist() == [0.75, 0.77]
+        assert list(runs.tried) == [(0.01,), (0.1,)]
+    (runs,) = found.runs(LANGUAGE, LANGUAGE.rows[0])
+    assert runs.scores("rank0").tolist() == [0.5]
+    assert not found.strangers
+
+
+def test_a_table_can_choose_by_the_mean_replica(results):
+    text = 'chosen_by = "aggregate"\n' + HEAD + "epochs = 3\n[rows]\nDP = { protocol = 'dpsgd' }\n"
+    table = rows.parse("own", text)
+    (row,) = table.rows
+    for rate, score in ((0.01, 0.5), (0.1, 0.75)):
+        path = write(results, table, "DP", score, rate)
+    (runs,) = Results(results, [table]).runs(table, row)
+    assert runs.choice == (0.01,)
+    assert "that of the mean replica, with seed 0" in comparison.of_choices([runs]).note
+
+    record = records.read(path)
+    older = [epoch._replace(scores={"validation_accuracy_mean": 0.5}) for epoch in record.metrics]
+    records.write(path, dataclasses.replace(record, metrics=tuple(older)))
+    with pytest.raises(ValueError, match=r"DP was run with {'learning_rate': 0.1} before there was a"):
+        Results(results, [table]).runs(table, row)
+
+
+def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
+    """The best may be among those to come."""
+    for rate, is_full in ((0.01, False), (0.1, True)):
+        write(tmp_path, IMAGES, "DP-1", 0.5, rate)
+        found = read(tmp_path)
+        assert found.runs(IMAGES, IMAGES.rows[0])[0].is_full == is_full
+        (note,) = {comparison.beside_published(found, IMAGES).note}
+        assert ("before all values of the table's settings were tried" in note) == (not is_full)
+
+
+def test_a_run_without_a_fault_is_as_long_as_the_table_s_whatever_was_to_be_done_with_one(tmp_path):
+    table = rows.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
+    (row,) = table.rows
+    write(tmp_path, table, "A", 0.4, 0.01)
+    path = write(tmp_path, table, "A", 0.5, 0.1)
+    write(tmp_path, table, "A", 0.5, 0.1, seed=1)  # one seed that was helped is enough
+    for said, is_full in (("stop", True), ("continue", True), ("restart", False)):
+        record = records.read(path)
+        records.write(path, dataclasses.replace(record, settings=record.settings | {"on_nan": said}))
+        assert Results(tmp_path, [table]).runs(table, row)[0].is_full == is_full
+
+
+def test_a_run_that_was_helped_does_not_keep_others_from_being_read(tmp_path):
+    """All-reduce cannot isolate a worker, and has a row in the same table."""
+    both = "[rows]\nAR = { protocol = 'all_reduce' }\nEG = { protocol = 'elastic_gossip' }\n"
+    table = rows.parse("own", HEAD + "epochs = 3\n" + both)
+    path = write(tmp_path, table, "EG", 0.5, 0.1)
+    record = records.read(path)
+    records.write(path, dataclasses.replace(record, settings=record.settings | {"on_nan": "isolate"}))
+    assert len(Results(tmp_path, [table]).of(table)) == 1
+
+
+def test_p_is_shown_only_where_it_makes_a_difference(results):
+    grid = comparison.beside_published(read(results), P_VARIES)
+    column = grid.header.index("p")
+    assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
+
+
+P_VARIES = rows.parse(
+    "p_varies",
+    f"{HEAD}[rows]\n"
+    'EG-2 = { protocol = "elastic_gossip", p = 0.5 }\n'
+    'EG-4 = { protocol = "elastic_gossip", p = 0.25 }\n'
+    'DP = { protocol = "dpsgd" }\n',
+)
+
+
+def test_the_test_score_does_not_choose(results):
+    """The rate that validates best is taken, though another seed, or the test set, says otherwise."""
+    write(results, IMAGES, "DP-1", 0.99, 0.01, seed=1)
+    assert read(results).runs(IMAGES, IMAGES.rows[0])[0].choice == (0.1,)
+
+
+def test_the_grid_is_in_the_report_with_what_was_chosen(results):
+    found = read(results)
+    grid = comparison.of_choices(found.of_length(IMAGES, Length(3, None)))
+    assert grid.header == ("row", "0.01", "0.1", "chosen")
+    # The fabricated validation score of the last epoch lies 0.1 / 3 below the test score.
+    assert grid.lines[0] == ("DP-1", "46.67", "71.67", "0.1‡")
+    text = _written(found, results)
+    assert grid.markdown() in text
+
+
+def test_a_rate_is_marked_where_a_better_one_may_lie_beyond_the_grid(results):
+    grid = (("learning_rate", (0.01, 0.1, 1.0)),)
+    wider_rows = tuple(dataclasses.replace(row, grid=grid) for row in IMAGES.rows)
+    wider = dataclasses.replace(IMAGES, rows=wider_rows)
+    write(results, wider, "DP-1", 0.7, 1.0)
+    grid = comparison.of_choices(Results(results, [wider]).of_length(wider, Length(3, None)))
+    assert grid.lines[0][-1] == "0.1"
+    assert grid.lines[1][-1] == "0.1"
+    assert "edge" not in grid.note
+
+
+def test_a_table_of_losses_is_reported_without_a_word_of_accuracy(results):
+    found = Results(results, [LANGUAGE])
+    text = _written(found, results)
+    assert "Test loss (nats a byte), after the last update" in text
+    own = text.split("# Provenance")[0]
+    assert not [word for word in ("accuracy", "image", "thesis:", "difference") if word in own]
+    assert (results / "figures" / "language_here-3-epochs-loss.png").exists()
+    (line,) = [line for line in text.splitlines() if line.startswith("| DP |") and "–" in line]
+    # Of four workers, the worst is the one with the highest loss.
+    assert line.startswith("| DP | 1 | 0.5000 | 0.5010 |")
+    assert "| 0.5003 | 0.5003 – 0.5000 |" in line
+
+
+def test_unequal_data_have_a_panel_for_each_division_and_a_picture_of_the_shards(results):
+    found = Results(results, [IMAGES])
+    text = _written(found, results)
+    assert (
+        "![How many training examples of each class each worker has](figures/images-shards.png)" in text
+    )
+    for draw in (figures.score_over_updates, loss_against_bytes):
+        figure = draw(found.of_length(IMAGES, Length(3, None)))
+        assert figure is not None
+        titles = " ".join(axes.get_title() for axes in figure.axes)
+        assert "Dirichlet 1" in titles
+        assert "Dirichlet 0.1" in titles
+
+
+def test_the_command_shows_own_tables_without_columns_of_what_was_published(results):
+    console = Console(file=io.StringIO(), width=200)
+    comparison.show(console, results, [IMAGES])
+    text = console.file.getvalue()  # type: ignore[attr-defined]
+    assert "thesis" not in text
+    assert "Dirichlet α" in text
+
+
+def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
+    selected = IMAGES.select(["DP-1"])
+    tried = SweepOptions(out=tmp_path / "nothing yet").jobs(IMAGES, selected, [1])
+    assert [(job.config.learning_rate, job.config.seed) for job in tried] == [(0.01, 0), (0.1, 0)]
+    assert len({job.name for job in tried}) == 2
+    write(tmp_path / "stopped", IMAGES, "DP-1", 0.5, 0.01)  # before the second rate was tried
+    assert SweepOptions(out=tmp_path / "stopped").jobs(IMAGES, selected, [1]) == tried
+    *others, job = SweepOptions(out=results).jobs(IMAGES, selected, [1])
+    assert others == tried  # also then: what a choice rests on may be of older code
+    assert (job.config.learning_rate, job.config.seed) == (0.1, 1)
+    assert job.record(results) is not None
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("learning_rate = []", r"learning_rate must be a number; got \[\]"),
+        ("learning_rate = [0.1, 0.1]", "learning_rate must have different values"),
+        ("learning_rate = [0.1, -1]", "--learning-rate must be positive; got -1"),
+        ("learning_rate = [0.1, 'high']", "learning_rate must be a number; got 'high'"),
+        ("workers = [4, 8]", r"workers must be a whole number; got \[4, 8\]"),
+    ],
+)
+def test_what_is_no_grid_is_refused(line, said):
+    with pytest.raises(ValueError, match=said):
+        rows.parse("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
+
+
+def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
+    """Beside the learning rate, that is γ for CHOCO; and nothing is lost where all diverge but one."""
+    table = rows.parse(
+        "own",
+        f"{HEAD}gamma = [0.1, 0.4]\nepochs = 3\n[rows]\n"
+        "CH = { protocol = 'choco' }\nDP = { protocol = 'dpsgd' }\n",
+    )
+    choco, dpsgd = table.rows
+    assert choco.choices == [(0.1, 0.01), (0.1, 0.1), (0.4, 0.01), (0.4, 0.1)]
+    assert dpsgd.choices == [(0.01,), (0.1,)]
+    assert {row.config.on_nan for row in table.rows} == {"continue"}
+    write_choices(tmp_path, table, choco)
+    *_, job = SweepOptions(out=tmp_path).jobs(table, [choco], [1])
+    assert (job.config.gamma, job.config.learning_rate) == (0.4, 0.1)  # pyright: ignore
+    found = Results(tmp_path, [table])
+    grid = comparison.of_choices(found.of_length(table, Length(3, None)))
+    assert grid.header == ("row", "0.01", "0.1", "chosen")
+    assert [(line[0], line[-1]) for line in grid.lines] == [
+        ("CH, gamma 0.1", ""),
+        ("CH, gamma 0.4", "0.1‡"),
+    ]
+
+
+def test_tables_show_what_was_chosen(tmp_path):
+    table = rows.parse(
+        "own",
+        f"{HEAD}epochs = 3\n[rows]\nEG = {{ protocol = 'elastic_gossip', p = [0.125, 0.5] }}\n"
+        "GS = { protocol = 'gossiping_sgd', p = 0.25 }\n",
+    )
+    first, second = table.rows
+    write_choices(tmp_path, table, first)
+    write_run(tmp_path, table, second.at((0.1,)), 0.5, 0)
+    grid = comparison.beside_published(Results(tmp_path, [table]), table)
+    assert [line[grid.header.index("p")] for line in grid.lines] == ["1/2", "1/4"]
+
+
+def test_a_fixed_value_can_stand_beside_a_list_with_it():
+    """Both are then one run."""
+    table = rows.parse(
+        "own",
+        "title = 'T'\ngroup = 'g'\n[settings]\nprotocol = 'choco'\n[rows]\n"
+        "fixed = { gamma = 0.2 }\ntuned = { gamma = [0.2, 0.45] }\n",
+    )
+    assert len(sweep.distinct(SweepOptions().jobs(table, table.rows, [0]))) == 2
+
+
+def test_what_rows_share_is_for_those_that_have_a_use_for_it():
+    table = rows.parse(
+        "own",
+        'title = "T"\ngroup = "g"\n[settings]\ngraph = "exponential"\npeers = "graph"\n'
+        "variant = ['pull', 'push']\n[rows]\nAR = { protocol = 'all_reduce' }\n"
+        "DP = { protocol = 'dpsgd' }\nGS = { protocol = 'gossiping_sgd', peers = 'uniform' }\n",
+    )
+    assert [row.config.graph for row in table.rows] == ["ring", "exponential", "ring"]
+    assert [len(row.choices) for row in table.rows] == [1, 1, 2]
+    with pytest.raises(ValueError, match="--graph has no effect with all_reduce"):
+        rows.parse(
+            "own",
+            'title = "T"\ngroup = "g"\n[rows]\nAR = { protocol = "all_reduce", graph = "star" }\n',
+        )
+
+
+@pytest.mark.parametrize(
+    ("name", "protocols"),
+    [
+        (
+            "heterogeneous",
+            "all_reduce choco dpsgd elastic_gossip exact_diffusion gradient_tracking local_sgd "
+            "no_communication push_sum quasi_global_momentum",
+        ),
+        (
+            "language",
+            "all_reduce diloco dpsgd elastic_gossip local_sgd noloco push_sum streaming_diloco",
+        ),
+    ],
+)
+def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
+    of_group = [table for table in rows.load_all() if table.group == name]
+    found = [row for table in of_group for row in table.rows]
+    assert sorted({row.config.protocol for row in found}) == protocols.split()
+    assert min(len(row.choices) for row in found) >= 3
+    if name == "heterogeneous":
+        assert {row.config.dirichlet_alpha for row in found} == {0.1, 1}
+        assert {(row.config.workers, row.config.shards) for row in found} == {(16, "dirichlet")}
+    else:
+        assert {row.config.workers for row in found} == {4, 8}
+        assert {row.config.task.name for row in found} == {"text"}
+    # Rows of one protocol and another division are the same otherwise, and no two are one.
+    assert len({row.name(row.run(0)) for row in found}) == len(found)
+
+
+def test_a_row_that_sets_what_others_have_tuned_is_not_joined_to_them(tmp_path):
+    """As a method with a tuned momentum, and the same without any."""
+    table = rows.parse(
+        "own",
+        "title = 'T'\ngroup = 'g'\n[settings]\nepochs = 3\n[rows]\n"
+        "A = { p = 0.5, momentum = [0.2, 0.4] }\nB = { momentum = [0.2, 0.4] }\n"
+        "C = { momentum = 0.0 }\n",
+    )
+    for row in table.rows:
+        write_choices(tmp_path, table, row)
+    found = Results(tmp_path, [table]).of_length(table, Length(3, None))
+    groups = selections.joined([*found], lambda config: config.protocol).values()
+    assert [[runs.row.label for runs in group] for group in groups] == [["A", "B"], ["C"]]

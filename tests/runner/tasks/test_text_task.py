@@ -1,0 +1,175 @@
+"""The text task: windows are of the text, no prediction sees the future, and what is learnt is told."""
+
+import hashlib
+import json
+import math
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import tensorflow_datasets
+
+from gossip_jax import keys
+from gossip_jax.cli import train
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks.text import corpus
+from gossip_jax.runner.tasks.text import language as text
+from gossip_jax.runner.tasks.text.corpus import Corpus
+from gossip_jax.runner.tasks.text.transformer import Transformer
+from gossip_jax.runner.trainer import run
+
+ALPHABET = Corpus("alphabet", b"abcdefghijklmnopqrstuvwxyz" * 2_000)
+
+
+@pytest.fixture(autouse=True)
+def promotion():
+    """flax's attention and optax's Adam mix types."""
+    with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
+        yield
+
+
+@pytest.fixture
+def file(tmp_path) -> Path:
+    """A text of which the next byte is always known."""
+    path = tmp_path / "alphabet.txt"
+    path.write_bytes(ALPHABET.content)
+    return path
+
+
+def test_every_window_is_of_the_text_and_no_two_begin_alike():
+    content = np.random.default_rng(0).integers(0, 256, 60_000, dtype=np.uint8).tobytes()
+    found = corpus.windows_of(Corpus("noise", content), 10**9, context=16)
+    sets = (found.train, found.validation, found.test)
+    begins = [content.index(window.tobytes()) for of in sets for window in of.text]
+    assert len(begins) == len(set(begins))
+    assert all(begin % 16 == 0 for begin in begins)
+    assert found.train.text.shape[1] == 17
+    assert len(found.train.text) % 240 == 0
+    assert len(found.train.text) > 0.8 * len(content) / 16
+    parts = np.array([begin * 10 // 60_000 for begin in begins])
+    of = np.concatenate([windows.part for windows in sets])
+    assert (of == parts).mean() > 0.98  # blocks do not reach to the last byte
+
+
+def test_a_part_of_a_text_is_spread_over_all_of_it():
+    found = corpus.windows_of(ALPHABET, 26_000, context=16)
+    assert set(found.train.part) == set(range(10))
+    assert len(found.train.text) * 16 < 26_000
+
+
+def test_the_data_are_known_by_their_hash():
+    found = corpus.windows_of(ALPHABET, 10**9, context=16).about
+    expected = hashlib.sha256(ALPHABET.content).hexdigest()
+    assert found == {"text": "alphabet", "bytes": 52_000, "sha256": expected}
+
+
+def test_the_standard_library_of_this_python_is_there():
+    found = corpus.standard_library()
+    assert f"Python {sys.version_info.major}.{sys.version_info.minor}" in found.name
+    assert Path(json.__file__).parents[1].joinpath("abc.py").read_bytes() in found.content
+
+
+def test_shakespeare_is_read_where_it_is_prepared(monkeypatch, tmp_path):
+    splits = {"train": b"Enter ", "validation": b"a ", "test": b"ghost"}
+
+    def builder(name, data_dir):
+        assert (name, data_dir) == ("tiny_shakespeare", tmp_path)
+        return SimpleNamespace(
+            info=SimpleNamespace(splits=splits), as_data_source=lambda split: [{"text": splits[split]}]
+        )
+
+    with pytest.raises(ValueError, match=r"tiny_shakespeare .*cannot be read.*tfds build"):
+        corpus.tiny_shakespeare(tmp_path)
+    monkeypatch.setattr(tensorflow_datasets, "builder", builder)
+    assert corpus.tiny_shakespeare(tmp_path).content == b"Enter a ghost"
+
+
+def test_a_text_that_is_too_short_is_refused():
+    with pytest.raises(
+        ValueError, match=r"alphabet has 52,000 bytes.*with --context 100, at least 64,001"
+    ):
+        corpus.windows_of(ALPHABET, 10**9, context=100)
+
+
+def test_a_file_that_is_not_there_is_named(tmp_path):
+    with pytest.raises(OSError, match=r"the text cannot be read: .*none\.txt: No such file"):
+        Config(dataset="text", text_file=tmp_path / "none.txt").load()
+    with pytest.raises(ValueError, match="--text-file must be left out with --dataset digits"):
+        Config(text_file=Path("a.txt")).checked()
+
+
+def test_no_prediction_sees_what_comes_after():
+    model = Transformer(layers=2, features=32, context=8)
+    seen = jnp.arange(8, dtype=jnp.uint8)[None]
+    variables, apply = jax.jit(model.init)(keys.run_key(0), seen), jax.jit(model.apply)
+    logits, changed = (np.asarray(apply(variables, of)) for of in (seen, seen.at[0, 5].set(99)))
+    np.testing.assert_array_equal(logits[0, :5], changed[0, :5])
+    assert np.abs(logits[0, 5:] - changed[0, 5:]).min(axis=0).max() > 1e-3
+
+
+def test_a_model_that_knows_nothing_needs_eight_bits_a_byte():
+    data = corpus.windows_of(ALPHABET, 10**9, context=16)
+    learner = text.language(data, context=16, layers=1, features=32)
+    params, _ = jax.eval_shape(learner.init, keys.run_key(0))
+    params = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), params)
+    scores = jax.jit(learner.score)(params, {}, data.test)
+    of_all = {
+        metric.name: float(metric.of(scores[metric.name], len(data.test.part))) for metric in METRICS
+    }
+    assert of_all == pytest.approx({"loss": math.log(256), "bits_per_byte": 8.0}, rel=1e-5)
+    loss, _ = jax.jit(learner.loss)(params, {}, data.test, keys.run_key(0))
+    assert float(loss) == pytest.approx(math.log(256), rel=1e-5)
+
+
+METRICS = (text.LOSS, text.BITS)
+
+
+@pytest.mark.slow
+def test_a_run_learns_the_alphabet_writes_it_and_goes_on_with_the_same_text_only(train_cli, file):
+    options = f"--dataset text --text-file {file} --context 16 --layers 1 --features 32 --epochs 3 "
+    options += "--workers 2 --backend vmap --learning-rate 0.01 --clip 1 --schedule constant --out run"
+    code, shown, said = train_cli(*options.split())
+    assert code == 0, said
+    assert "the mean replica writes:" in shown
+    assert "mnopqrstuv" in shown
+    assert "accuracy" not in shown
+    record = json.loads(Path("run/result.json").read_text())
+    assert record["result"]["aggregate_bits_per_byte"] < 0.5
+    assert record["settings"]["optimizer"] == "adamw"
+    assert record["settings"]["text_file"] == str(file)
+    digest = hashlib.sha256(ALPHABET.content).hexdigest()
+    assert record["provenance"][0]["data"]["sha256"] == digest
+    file.write_bytes(ALPHABET.content.upper())
+    code, _, said = train_cli("--resume", "run", "--epochs", "4")
+    assert code == 2
+    assert "is of a run on other data" in said
+    file.write_bytes(ALPHABET.content)
+    renamed = file.rename(file.with_name("renamed.txt")).name
+    assert train_cli("--resume", "run", "--epochs", "4", "--text-file", renamed)[0] == 0
+
+
+def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
+    """What validates chooses settings: it must not be what tests."""
+    config = Config(dataset="text", text_file=file, context=16, features=32, backend="vmap")
+    dataset = config.load()
+    setup = run.set_up(config, dataset)
+    assert setup.validation is dataset.validation
+    assert setup.test is dataset.test
+
+
+def test_processes_that_read_another_text_are_told(monkeypatch):
+    setup = SimpleNamespace(about={"sha256": "a"})
+    train.require_same_data(cast(run.Setup, setup))
+    monkeypatch.setattr(train, "from_first", lambda text, what: text.replace('"a"', '"b"'))
+    with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
+        train.require_same_data(cast(run.Setup, setup))
+
+
+def test_what_is_no_text_is_shown_as_question_marks():
+    assert corpus.as_text(b"a\tb\n\x1b[31m\x00") == "a\tb\n?[31m?"
+    assert corpus.as_text(b"\xff") == "\N{REPLACEMENT CHARACTER}"

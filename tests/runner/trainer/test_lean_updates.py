@@ -1,0 +1,128 @@
+"""An update does no more than it must: no copies of parameters, no growth. And it can be looked at."""
+
+import gzip
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import jax
+import pytest
+
+import gossip_jax as gj
+from experiments.bench import steps
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer.profiling import profile
+from gossip_jax.workers import Backend
+from tests.support.hlo import turns
+
+WIDTH, WORKERS = 416, 4  # a width that nothing else in the program has, of a state above 4 MiB
+
+
+@pytest.fixture(scope="module")
+def dataset() -> data.Dataset:
+    return steps.synthetic(WORKERS * 2 * steps.BATCH)
+
+
+_BY_HAND: dict[str, int] = {}
+
+
+def copied_by_hand(backend: Backend, dataset: data.Dataset) -> int:
+    """How often the update written by hand copies parameters on a backend, compiled by default."""
+    if backend not in _BY_HAND:
+        _BY_HAND[backend] = copies(steps.floor_program(dataset, WORKERS, backend, WIDTH, options={}))
+    return _BY_HAND[backend]
+
+
+def copies(program: steps.Program) -> int:
+    """How often an update, silent or not, copies arrays of the parameters' shapes, at most."""
+    shape = re.compile(rf"[fu]32\[({WORKERS},|1,)?(784|{WIDTH}),{WIDTH}\]")
+    of_parameters = [
+        [i for i in turn if shape.match(i.shape)] for turn in turns(program.compiled.as_text())
+    ]
+    assert any(of_parameters), "the checker must see the parameters"
+    return max(sum(i.opcode.startswith("copy") for i in turn) for turn in of_parameters)
+
+
+# Those that send gradients, or parameters from before the update. To mix what comes after it, or to
+# keep more than one replica, takes copies.
+LEAN = [
+    spec.name
+    for spec in SPECS.values()
+    if spec.can_be_late or spec.averages_gradients or spec.name == "no_communication"
+]
+
+
+@pytest.mark.parametrize("protocol", LEAN)
+@pytest.mark.parametrize("backend", ["pmap", "vmap"])
+@pytest.mark.slow
+def test_parameters_are_copied_no_more_often_than_in_an_update_written_by_hand(
+    backend, protocol, dataset
+):
+    config = steps.configured(protocol, WORKERS, backend, WIDTH)
+    assert copies(steps.protocol_program(config, dataset)) <= copied_by_hand(backend, dataset)
+
+
+@pytest.mark.slow
+def test_the_checker_sees_a_copy(dataset):
+    """Of what is returned beside what it was made into."""
+    program = steps.floor_program(dataset, WORKERS, "vmap", WIDTH)
+    before = copies(program)
+    keep = jax.jit(lambda state: (state, jax.tree.map(jax.numpy.copy, state)))
+    program.compiled = keep.lower(program._state).compile()
+    assert copies(program) > before
+
+
+@pytest.mark.slow
+def test_memory_does_not_grow_over_a_run():
+    setup = run.set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), data.load("digits"))
+    sizes = []
+    for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
+        jax.block_until_ready(progress.state)
+        sizes.append(sum(array.nbytes for array in jax.live_arrays()))
+    assert len(set(sizes[1:])) == 1, "live arrays are the same after every epoch"
+
+
+@pytest.fixture
+def named() -> Iterator[None]:
+    """No program is taken from the tests' cache whose operations have other names."""
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
+    yield
+    jax.config.update("jax_compilation_cache_include_metadata_in_key", False)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("named")
+@pytest.mark.parametrize(
+    ("settings", "exchange"),
+    [
+        ({"backend": "pmap", "p": 0.125}, r"exchange \d-\d(, \d-\d)*"),
+        ({"backend": "vmap", "p": 0.125}, r"exchange \d-\d(, \d-\d)*"),
+        ({"backend": "vmap", "protocol": "local_sgd", "period": 3}, "exchange of all workers"),
+    ],
+)
+def test_a_trace_names_updates_and_exchanges(settings, exchange, tmp_path):
+    setup = run.set_up(Config(width=16, **settings).checked(), data.load("digits"))
+    profile(setup, tmp_path)
+    (path,) = tmp_path.rglob("perfetto_trace.json.gz")
+    events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
+    names = [str(event.get("name")) for event in events]
+    assert names.count("update") == 6
+    assert names.count("silence") == 3
+    assert sum(bool(re.fullmatch(exchange, name)) for name in names) == 3
+
+
+@pytest.mark.usefixtures("named")
+@pytest.mark.slow
+def test_operations_carry_the_names_of_what_they_are_for():
+    setup = run.set_up(Config(width=16, backend="pmap", p=0.125), data.load("digits"))
+    state = run.start(setup).state
+    rounds = gj.training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
+    arguments: Any = (state, setup.shards, rounds, setup.key, setup.traced, None)
+    program = setup.program.compile_epoch(*arguments).as_text()
+    scopes = set(re.findall(r"/(gradient|optimizer|exchange_\d-\d(?:_\d-\d)*)/", program))
+    pairs = {f"exchange_{i}-{k}" for i in range(4) for k in range(i + 1, 4)}
+    assert scopes == {"gradient", "optimizer"} | pairs

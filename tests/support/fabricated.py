@@ -1,0 +1,98 @@
+"""Records of runs that never took place, for tests of what is made of records."""
+
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.sweep.rows import Row, Table
+from gossip_jax.runner.trainer.results import EpochMetrics, Result
+
+PROVENANCE = {
+    "from_epoch": 0,
+    "began": "2026-01-01T00:00:00+00:00",
+    "placement": "pmap",
+    "devices": ["cpu:0 cpu", "cpu:1 cpu"],
+    "platform": "Linux",
+    "versions": {"jax": "0.10.2"},
+    "commit": "0123456789abcdef",
+}
+
+
+def accuracy_of(workers: list[float], aggregate: float) -> dict[str, Any]:
+    """The scores of a run whose workers and mean replica have these accuracies."""
+    return {
+        "rank0_accuracy": workers[0],
+        "aggregate_accuracy": aggregate,
+        "worker_accuracy": workers,
+    }
+
+
+def write_choices(results: Path, table: Table, row: Row) -> None:
+    """A run for each choice of a row, each better than the one before."""
+    for number, choice in enumerate(row.choices):
+        write_run(results, table, row.at(choice), 0.5 + number / 100)
+
+
+def write_run(
+    results: Path,
+    table: Table,
+    row: Row,
+    rank0: float,
+    seed: int = 0,
+    epochs: int | None = None,
+    train_examples: int | None = None,
+    provenance: dict[str, Any] | None = None,
+    worker_step: float = 0.0001,
+) -> Path:
+    """A run with that rank-0 score, of the table's metric; other figures follow by simple rules."""
+    name = table.metric.name
+    config = row.run(seed, epochs, train_examples)
+    share = 1.0 if config.protocol == "all_reduce" else config.p / config.period
+    share *= config.protocol != "no_communication"
+    measured = [
+        epoch
+        for epoch in range(1, config.epochs + 1)
+        if epoch % config.validate_every == 0 or epoch == config.epochs
+    ]
+    metrics = tuple(
+        EpochMetrics(
+            epoch=epoch,
+            updates=400 * epoch,
+            training_loss=1 / epoch,
+            scores={
+                f"validation_{name}_mean": rank0 - 0.1 / epoch,
+                f"validation_{name}_min": rank0 - 0.1 / epoch - 0.01,
+                f"validation_{name}_max": rank0 - 0.1 / epoch + 0.01,
+                f"validation_{name}_aggregate": -rank0,  # so that tests can tell by what was chosen
+            },
+            consensus_distance=10.0 + epoch,
+            exchanges=int(400 * epoch * share),
+            bytes_sent_per_worker=1e7 * 400 * epoch * share,
+            seconds=8.0 * epoch,
+        )
+        for epoch in measured
+    )
+    result = Result(
+        scores={
+            f"rank0_{name}": rank0,
+            f"aggregate_{name}": rank0 + 0.001,
+            f"worker_{name}": [rank0 + worker_step * worker for worker in range(config.workers)],
+        },
+        consensus_distance=10.0 + config.epochs,
+        exchanges=metrics[-1].exchanges,
+        bytes_sent_per_worker=metrics[-1].bytes_sent_per_worker,
+        share_of_all_reduce_bytes=share,
+        updates=400 * config.epochs,
+        updates_per_second=50.0,
+    )
+    path = records.path_of(results, table.group, row.name(config), seed)
+    about = [PROVENANCE | (provenance or {})]
+    records.write(path, Record(config.settings(), result, metrics, about))
+    return path
+
+
+def report_in(results: Path) -> str:
+    """All pages of a report, the first one first."""
+    first, *others = sorted(results.glob("*.md"), key=lambda path: path.name != "REPORT.md")
+    return "\n".join(path.read_text(encoding="utf-8") for path in (first, *others))
