@@ -9,6 +9,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
+from gossip_jax import _deprecated
+
+__getattr__ = _deprecated.module_getattr(__name__)
+
 
 def at_least_one(owner: str, name: str, value: Any) -> int:
     """`value` as an int; ValueError where it is not a whole number of 1 or more, of 31 bits."""

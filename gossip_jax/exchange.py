@@ -15,11 +15,13 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Bool, Float, Num
 
-from gossip_jax import axis, wire
+from gossip_jax import _deprecated, axis, wire
 from gossip_jax.axis import Axis, AxisName
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.rounds import Round, routes_in_use
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, of one leaf each"""

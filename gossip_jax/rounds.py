@@ -12,9 +12,12 @@ from jax import Array
 from jax.core import Tracer
 from jaxtyping import Bool, Int32
 
+from gossip_jax import _deprecated
 from gossip_jax._typing import Values, jitted
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import complete
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -56,12 +59,12 @@ class Round:
     peer: Int32[Array, "... W"]  # None in a round of routes
     step: Int32[Array, "..."]
     graph: Graph
-    num_routes: range = dataclasses.field(repr=False)
+    num_routes: range = dataclasses.field(init=False, repr=False)
     """How many routes may be in use, as far as is known when one compiles: static. range(1) is a
     silent round, range(E, E + 1) one with all routes of its graph in use. What may differ between
     stacked rounds is known for all of them together."""
-    routes: Bool[Array, "... E"]  # None in one of peers
-    away: Bool[Array, "... W"] | None  # None for nobody
+    routes: Bool[Array, "... E"] = dataclasses.field(init=False)  # None in one of peers
+    away: Bool[Array, "... W"] | None = dataclasses.field(init=False)  # None for nobody
     """In a round of routes, the workers that neither send nor receive."""
 
     def __init__(
@@ -128,6 +131,11 @@ class Round:
     def num_workers(self) -> int:
         """W, the number of workers that the round is about."""
         return self.graph.num_workers
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it is known at compile time that no worker communicates in this round."""
+        return self.num_routes == range(1)
 
     def replace(self, **fields: Any) -> "Round":
         """The same round but for some fields, which are taken as they are: `num_routes` must stay true.

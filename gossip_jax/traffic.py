@@ -18,9 +18,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Bool, Float64
 
+from gossip_jax import _deprecated
 from gossip_jax.draws import Draw
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.rounds import Round, in_contact, routes_in_use
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -8,7 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import axis
+from gossip_jax import _deprecated, axis
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 SMALL = 128 * 1024  # bytes up to which copying a leaf costs less than a message of its own
 _CHUNKS = 8  # in which a replica travels, or fewer: what has arrived of one is used before the next

@@ -11,7 +11,7 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import commands, exchanges, limits, steps, tables, tpu
+from experiments.bench import commands, compiling, exchanges, limits, steps, tables, tpu
 from experiments.bench.limits import Rates
 from gossip_jax import checks, traffic
 from gossip_jax.runner.config import ProtocolName
@@ -29,8 +29,8 @@ from gossip_jax.runner.util.cli import (
 from gossip_jax.runner.util.files import write_whole
 from gossip_jax.runner.util.grids import Grid
 
-Section = Literal["steps", "exchanges", "commands", "tpu"]
-BackendName = Literal["pmap", "vmap"]
+Section = Literal["steps", "compile", "exchanges", "commands", "tpu"]
+BackendName = Literal["pmap", "shard_map", "vmap"]
 _EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
 
 
@@ -55,7 +55,7 @@ class Bench:
     """Numbers of workers to measure the steps with."""
 
     backends: tuple[BackendName, ...] = ("pmap", "vmap")
-    """pmap is left out where it needs more devices than there are. shard_map costs the same."""
+    """pmap and shard_map are skipped if there are fewer devices than workers. They cost the same."""
 
     width: int = 1024
     """Units in each of the three hidden layers."""
@@ -117,6 +117,11 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
                     bench.protocols, number, backend, bench.width, bench.updates, bench.repeats, rates
                 )
                 yield "steps", rows, tables.steps(rows)
+    if "compile" in bench.sections:
+        for backend in bench.backends:
+            if _fits(compiling.NUM_WORKERS, backend):
+                rows = compiling.measure(compiling.NUM_WORKERS, backend, bench.width)
+                yield "compile", rows, tables.compile_times(rows)
     if "exchanges" in bench.sections:
         size = traffic.num_bytes(steps.params(bench.width)) // 4
         for backend in bench.backends:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from experiments.bench import compiling
 from experiments.bench.commands import Command
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
@@ -39,6 +40,15 @@ def steps(rows: Sequence[Step]) -> Grid:
         ("protocol", "p", "ms", "x floor", "of limit", "compile s", "MB"),
         tuple(lines),
     )
+
+
+def compile_times(rows: Sequence[compiling.Compiled]) -> Grid:
+    """Shows programs that were compiled but not run."""
+    lines = [
+        (row.program, f"{row.compile_seconds:.1f}", f"{row.memory_bytes / 1e6:,.0f}") for row in rows
+    ]
+    title = f"Compilation, W = {rows[0].workers}, {rows[0].backend}"
+    return Grid(title, ("program", "compile s", "MB"), tuple(lines))
 
 
 def commands(rows: Sequence[Command]) -> Grid:

@@ -1,0 +1,70 @@
+"""The table of old public names, all of which keep working.
+
+Using one gives no warning, because a program that runs with warnings as errors would break.
+
+To rename something public, add a row to `OLD_NAMES`. Then put
+`__getattr__ = _deprecated.module_getattr(__name__)` in its module or, for a member of a class,
+`@_deprecated.with_old_members` on the class.
+"""
+
+import pkgutil
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+OLD_NAMES: dict[str, dict[str, str]] = {
+    "gossip_jax.checks": {
+        "floating_dtype": "gossip_jax._legacy:floating_dtype",
+        "moving_rate": "gossip_jax._legacy:moving_rate",
+        "probability": "gossip_jax._legacy:probability",
+    },
+    "gossip_jax.exchange": {
+        "axis_size": "gossip_jax._legacy:axis_size",
+    },
+    "gossip_jax.matchings": {
+        "exchanges": "gossip_jax._legacy:exchanges",
+        "matchings": "gossip_jax.graphs.complete:matchings",
+        "pairs": "gossip_jax._legacy:pairs",
+        "used": "gossip_jax._legacy:used",
+    },
+    "gossip_jax.rounds": {
+        "is_known_silent": "gossip_jax._legacy:is_known_silent",
+        "is_known_to_talk": "gossip_jax._legacy:is_known_to_talk",
+        "known_to_talk": "gossip_jax._legacy:known_to_talk",
+    },
+    "gossip_jax.traffic": {
+        "counted_pairwise": "gossip_jax._legacy:counted_pairwise",
+        "expected_pairwise": "gossip_jax._legacy:expected_pairwise",
+    },
+    "gossip_jax.wire": {
+        "bits": "gossip_jax._legacy:bits",
+        "from_bits": "gossip_jax._legacy:from_bits",
+        "rounded": "gossip_jax._legacy:rounded",
+    },
+}
+"""For each module, or class as "module:Class", its old names and their replacements.
+
+A replacement is a name in the same module or class or, for a module, any "module:name".
+"""
+
+_Class = TypeVar("_Class", bound=type)
+
+
+def module_getattr(module: str) -> Callable[[str], Any]:
+    """Returns the `__getattr__` that serves a module's old names."""
+
+    def __getattr__(name: str) -> Any:
+        new = OLD_NAMES[module].get(name)
+        if new is None:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return pkgutil.resolve_name(new if ":" in new else f"{module}:{new}")
+
+    return __getattr__
+
+
+def with_old_members(cls: _Class) -> _Class:
+    """Class decorator that adds the old names of methods, properties and fields."""
+    for old, new in OLD_NAMES[f"{cls.__module__}:{cls.__name__}"].items():
+        member = getattr(cls, new, None)
+        alias = property(lambda self, new=new: getattr(self, new), doc=f"The old name of `{new}`.")
+        setattr(cls, old, member if callable(member) else alias)
+    return cls

@@ -1,0 +1,61 @@
+"""Names of earlier releases keep working, without warnings."""
+
+import dataclasses
+import importlib
+import pkgutil
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import _deprecated, checks, exchange, matchings, rounds, wire
+
+
+@pytest.mark.parametrize("owner", _deprecated.OLD_NAMES)
+def test_every_old_name_resolves(owner):
+    module, _, cls = owner.partition(":")
+    holder = pkgutil.resolve_name(owner) if cls else importlib.import_module(module)
+    for old, new in _deprecated.OLD_NAMES[owner].items():
+        if ":" in new:
+            assert getattr(holder, old) is pkgutil.resolve_name(new)
+        elif not isinstance(getattr(holder, old), property):
+            assert getattr(holder, old) == getattr(holder, new)
+    with pytest.raises(AttributeError, match="misspelt"):
+        holder.misspelt  # noqa: B018
+
+
+def test_pairwise_traffic_counts_the_pairs_in_contact():
+    params = jnp.zeros(10)
+    stacked = gj.Round([[1, 0, 0, -1], [-1, -1, 3, -1]], [1, 2])
+    found = gj.traffic.counted_pairwise(stacked, params, wire_dtype="bfloat16")
+    assert (found.exchanges, found.bytes_sent.tolist()) == (3, [40, 20, 40, 20])
+    found = gj.traffic.expected_pairwise(gj.pairing(16, 1.0, period=2), params, 10)
+    assert found.exchanges == pytest.approx(5 * 8)
+    np.testing.assert_allclose(found.bytes_sent, 5 * 40)
+
+
+def test_axis_size_counts_all_workers_with_several_on_a_device():
+    workers = gj.place(4, devices=jax.devices()[:2])
+    assert workers.map(lambda _: exchange.axis_size("workers"))(jnp.zeros(4)).tolist() == [4] * 4
+
+
+def test_dataclasses_replace_works_on_a_round():
+    round = dataclasses.replace(gj.Round([1, -1], 3), peer=[-1, 0])
+    assert (round.peer.tolist(), int(round.step)) == ([-1, 0], 3)
+
+
+def test_helpers_of_the_first_release():
+    assert rounds.is_known_silent(rounds.silence(3, 1))
+    assert not rounds.is_known_to_talk(gj.Round([1, 0]))
+    assert rounds.is_known_to_talk(rounds.known_to_talk(gj.Round([1, 0])))
+    assert [len(matchings.exchanges(size)[0]) for size in (2, 3, 4, 5)] == [1, 3, 9, 15]
+    used = matchings.used(gj.in_contact(gj.Round([3, 2, -1, -1])))
+    assert matchings.exchanges(4)[0][np.asarray(used)].tolist() == [[3, 2, 1, 0]]
+    assert wire.from_bits(wire.bits(wire.rounded(jnp.float32(1.001), "bfloat16")), "float32") == 1
+    assert checks.probability("f", "p", 0) == 0
+    assert checks.floating_dtype("f", "dtype", "bfloat16") == jnp.bfloat16
+    for check, value in ((checks.moving_rate, 0), (checks.floating_dtype, "int8")):
+        with pytest.raises(ValueError, match="f: x must be"):
+            check("f", "x", value)
