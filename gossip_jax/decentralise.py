@@ -54,6 +54,8 @@ def decentralise(
     draw: Draw | None = None,
     key: Key[Array, ""] | None = None,
     axis_name: Any = None,
+    *,
+    explicit_rounds: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
     """Adds a protocol to an optimizer, in its right place: before it, after it, or around it.
 
@@ -89,8 +91,11 @@ def decentralise(
       draw: the rule for who talks to whom, such as `uniform_peers(num_workers, p)`. Without it, the
         `update` of a protocol in which workers talk to some of the others needs `round=`.
       key: what the rounds are drawn from, the same on every worker; `gj.keys.run_key(0)` by default.
+        With `gj.training.rounds_key(N)` the rounds are those of a trainer run with `--seed N`.
       axis_name: the worker axis that a wrapped protocol has, if it is not `"workers"`. One that is not
         wrapped is told itself, as in `elastic_gossip(alpha=0.5, axis_name="batch")`.
+      explicit_rounds: whether the caller passes `round=` at every step, as `training.train_epoch`
+        does. The state then has no step counter, for any protocol.
 
     Returns:
       The optimizer. With a `draw`, or with a protocol in which all workers meet every so many updates,
@@ -118,12 +123,14 @@ def decentralise(
     protocol = _checked_protocol(optimizer, protocol)
     local = _checked(optimizer, protocol)
     whole = protocol.join(local)
+    if explicit_rounds and draw is not None:
+        raise ValueError("decentralise: draw has no effect with explicit_rounds=True; pass only one")
     if draw is None:
         if key is not None:
             raise ValueError(
                 "decentralise: key has no effect without a draw; give a draw too, or leave out key"
             )
-        if not protocol.goes_by_step:
+        if explicit_rounds or not protocol.goes_by_step:
             return whole
     elif not callable(draw) or not hasattr(draw, "num_workers"):
         raise TypeError(

@@ -21,7 +21,7 @@ class InFlight(NamedTuple):
     inner: Any
 
 
-def delayed(protocol: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+def delayed(protocol: optax.GradientTransformation) -> Protocol:
     """The protocol with one update between sending and receiving.
 
     What is sent at update t are the parameters from before its local update, and it is taken at update

@@ -101,6 +101,8 @@ class Spec:
         again from another's replica keeps its own.
       needs_all: whether the others cannot go on without one of them: they would wait for it, or lack
         what it holds.
+      revision: the version of the algorithm. Increase it when a change alters the results of
+        training runs, so that stored runs of the earlier version are recognised as outdated.
 
     Raises:
       ValueError: the factory has no argument of an option's name.
@@ -123,6 +125,7 @@ class Spec:
     conserved: tuple[type, ...] = ()
     needs_all: bool = False
     when: str = ""
+    revision: int = 1
 
     def __post_init__(self):
         arguments = self._arguments
@@ -182,24 +185,27 @@ class Spec:
         """The options that are compiled in."""
         return tuple(option.name for option in self.options if not option.is_traced)
 
-    def join(
-        self, local: optax.GradientTransformation, **options: Any
-    ) -> optax.GradientTransformationExtraArgs:
-        """The local optimizer and the protocol, each in its place.
+    def build(self, **options: Any) -> Protocol:
+        """Creates the protocol from its options, to pass to `gossip_jax.decentralise`.
 
         Args:
-          local: the local optimizer, with its learning rate.
-          options: of the protocol, by name.
+          options: the protocol's options by name, including `delayed`; also `learning_rate` if
+            `follows_learning_rate`, and `key` if `draws`.
         """
-        is_late = options.pop("delayed", False)
+        is_delayed = options.pop("delayed", False)
         protocol: Any = (self.make or self.factory)(**options)
         if not isinstance(protocol, Protocol):
             raise TypeError(
                 f"Spec: {self.name} must return a gossip_jax.spec.Protocol, which says "
                 f"whether it goes before or after the local optimizer; got {type(protocol).__name__}"
             )
-        late: Any = delayed(protocol) if is_late else protocol
-        return late.join(local)
+        return delayed(protocol) if is_delayed else protocol
+
+    def join(
+        self, local: optax.GradientTransformation, **options: Any
+    ) -> optax.GradientTransformationExtraArgs:
+        """Combines a local optimizer with the protocol that `build(**options)` creates."""
+        return self.build(**options).join(local)
 
     def count(self, rounds: Round, params: Any, **options: Any) -> Traffic:
         """What is sent over stacked rounds, where each worker has a device of its own.

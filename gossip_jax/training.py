@@ -43,12 +43,28 @@ def init_worker(params: Any, model_state: Any, optimizer: optax.GradientTransfor
     return WorkerState(params, optimizer.init(params), model_state)
 
 
+def rounds_key(seed: int) -> Key[Array, ""]:
+    """Returns the key from which a trainer run with `--seed seed` draws its rounds.
+
+    With `decentralise(optimizer, protocol, draw, key=rounds_key(seed))` and the run's communication
+    schedule, your own loop exchanges between the same workers at the same steps as that run.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> draw = gj.uniform_peers(4, p=0.5)
+      >>> recorded = draw_rounds(draw, gj.keys.run_key(3), first_step=1, num_updates=10)
+      >>> bool((draw(rounds_key(3), 10).peer == recorded.peer[-1]).all())
+      True
+    """
+    return keys.derive(keys.run_key(seed), Purpose.ROUNDS)
+
+
 @jitted("draw", "num_updates")
 def draw_rounds(draw: Draw, key: Key[Array, ""], first_step: ArrayLike, num_updates: int) -> Round:
     """The rounds of consecutive updates, stacked. Compiled once for each `draw` and `num_updates`.
 
     They are those of a run by `train_epoch`, which keeps other uses of its key apart from them.
-    `decentralise` draws `draw(key, t)`, which differ from these.
+    For `key=run_key(seed)`, `decentralise(..., key=rounds_key(seed))` draws the same rounds.
 
     Args:
       draw: the law of the rounds.

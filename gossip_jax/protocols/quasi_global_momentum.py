@@ -30,6 +30,7 @@ def quasi_global_momentum(
     nesterov: bool = False,
     axis_name: str = "workers",
     wire_dtype: Any = None,
+    learning_rate: optax.ScalarOrSchedule | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Quasi-global momentum: D-PSGD with a momentum that follows how the mixed parameters moved.
 
@@ -54,6 +55,7 @@ def quasi_global_momentum(
       axis_name: the worker axis.
       wire_dtype: the type of floating point that parameters are sent in, "bfloat16" or "float16"; their
         own type by default.
+      learning_rate: the local optimizer's schedule, if its learning rate changes.
 
     Returns:
       A transformation whose state is a `QuasiGlobalState`, to go *after* the optimizer in the chain.
@@ -87,6 +89,9 @@ def quasi_global_momentum(
             v = beta * m + u
             return u + beta * v if nesterov else v
 
+        if callable(learning_rate):
+            ratio = _rate_ratio(learning_rate, round.step)
+            state = QuasiGlobalState(jax.tree.map(lambda m: ratio.astype(m.dtype) * m, state.momentum))
         moves = jax.tree.map(ahead, state.momentum, updates)
         point = jax.tree.map(lambda p, move: p + move.astype(p.dtype), params, moves)
         moves = exchange.mix(moves, point, round, graph_weights(round), axis_name, wire_dtype)
@@ -94,6 +99,12 @@ def quasi_global_momentum(
         return optax.tree.cast_like(moves, updates), QuasiGlobalState(momentum)
 
     return Protocol(init, update, "after", axis_name)
+
+
+def _rate_ratio(schedule: optax.Schedule, step: Array) -> Array:
+    """Returns this step's learning rate divided by the previous step's, or 0 if that was 0."""
+    now, before = (jnp.asarray(schedule(jnp.maximum(step - back, 0)), float) for back in (1, 2))
+    return jnp.where(before == 0, 0, now / jnp.where(before == 0, 1, before))
 
 
 SPEC = Spec(
@@ -116,4 +127,5 @@ SPEC = Spec(
         WIRE_DTYPE,
     ),
     defaults={"momentum": 0.0},
+    revision=2,  # the momentum follows changes of the learning rate
 )

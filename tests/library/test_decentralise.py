@@ -108,6 +108,23 @@ def test_rounds_that_it_draws_are_those_of_the_key_and_the_step(backend, params,
     assert np.abs(itself - alone).max() > 0.01
 
 
+def test_the_rounds_key_of_a_seed_gives_the_rounds_of_the_trainer(params, grads):
+    local, gossip = optax.sgd(0.1), gj.elastic_gossip(0.3)
+    recorded = gj.training.draw_rounds(DRAW, gj.keys.run_key(5), 1, UPDATES)
+    trainer = gj.decentralise(local, gossip, explicit_rounds=True)
+    own_loop = gj.decentralise(local, gossip, DRAW, gj.training.rounds_key(5))
+    expected = mapped("vmap", trainer, params, grads, recorded)
+    np.testing.assert_array_equal(mapped("vmap", own_loop, params, grads), expected)
+
+
+def test_with_explicit_rounds_the_state_has_no_step_counter(params):
+    local, protocol = optax.adam(0.1), gj.diloco()
+    state = gj.decentralise(local, protocol, explicit_rounds=True).init(params)
+    assert jax.tree.structure(state) == jax.tree.structure(optax.chain(local, protocol).init(params))
+    with pytest.raises(ValueError, match="explicit_rounds"):
+        gj.decentralise(local, protocol, DRAW, explicit_rounds=True)
+
+
 def test_a_protocol_before_the_optimizer_is_put_before_it(params, grads):
     local = optax.rmsprop(0.1)  # not linear, so that the order shows
     want = mapped("vmap", optax.chain(gj.all_reduce(), local), params, grads)
