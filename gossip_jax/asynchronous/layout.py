@@ -1,0 +1,267 @@
+"""Which leaves of a replica are exchanged, and how they move between device, host and wire."""
+
+import contextlib
+import functools
+import hashlib
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from gossip_jax import wire
+from gossip_jax.asynchronous.messages import Signature
+from gossip_jax.asynchronous.rule import correction
+
+CHUNK_BYTES = 4 * 2**20  # a third of a second at 100 Mbit/s, so that a timeout sees progress
+
+
+class NonFiniteError(ArithmeticError):
+    """A snapshot contains NaN or infinity."""
+
+
+class Piece(NamedTuple):
+    """A range of elements of a flattened leaf."""
+
+    leaf: int
+    elements: slice
+
+
+class Placement(NamedTuple):
+    """Where a leaf lives. A result placed otherwise would make the user's step compile again."""
+
+    sharding: jax.sharding.Sharding | None
+    is_committed: bool
+
+    @classmethod
+    def of(cls, leaf: Any) -> "Placement":
+        """Returns the placement of a JAX or NumPy array."""
+        return cls(leaf.sharding, leaf.committed) if isinstance(leaf, Array) else cls(None, False)
+
+    def put(self, array: np.ndarray) -> Array:
+        """Copies an array there."""
+        if self.sharding is None or self.is_committed:
+            return jax.device_put(array, self.sharding)
+        with jax.default_device(next(iter(self.sharding.device_set))):
+            return jax.device_put(array)
+
+
+class Layout:
+    """The exchanged leaves of a pytree: its floating-point arrays, as far as the mask selects them."""
+
+    def __init__(self, params: Any, mask: Any, wire_dtype: np.dtype | None):
+        """Keeps the shapes and dtypes of `params`, but no reference to its arrays.
+
+        Raises:
+          ValueError: the mask does not fit, no leaf is selected, or a leaf spans several processes.
+          TypeError: a selected leaf is complex.
+        """
+        with_paths, self._structure = jax.tree.flatten_with_path(params)
+        is_selected = _broadcast_mask(mask, params)
+        self._indices = [
+            index
+            for index, (path, leaf) in enumerate(with_paths)
+            if is_selected[index] and _is_exchangeable(jax.tree_util.keystr(path), leaf)
+        ]
+        if not self._indices:
+            selected = "" if mask is None else " that the mask selects"
+            raise ValueError(f"params has no floating-point array{selected}")
+        self.wire_dtype = wire_dtype
+        self._paths = [jax.tree_util.keystr(with_paths[index][0]) for index in self._indices]
+        self._types = [_shape_and_dtype(with_paths[index][1]) for index in self._indices]
+
+    def signature(self, alpha: float) -> Signature:
+        """Returns what two peers must agree on for their corrections to cancel."""
+        size = sum(math.prod(shape) for shape, _ in self._types)
+        dtypes = ", ".join(sorted({dtype.name for _, dtype in self._types}))
+        summary = (
+            f"{size:,} parameters in {len(self._types)} arrays ({dtypes}), alpha={alpha}, "
+            f"wire_dtype={self.wire_dtype}"
+        )
+        leaves = [(shape, dtype.name) for shape, dtype in self._types]
+        digest = hashlib.sha256(repr((summary, self._paths, leaves, CHUNK_BYTES)).encode())
+        return Signature(digest.hexdigest(), summary)
+
+    def select(self, params: Any) -> list[Any]:
+        """Returns the exchanged leaves; raises ValueError if their shapes or dtypes have changed."""
+        leaves, structure = jax.tree.flatten(params)
+        if structure != self._structure:
+            raise ValueError(f"params has the structure {structure}, but joined as {self._structure}")
+        selected = [leaves[index] for index in self._indices]
+        for path, leaf, (shape, dtype) in zip(self._paths, selected, self._types, strict=True):
+            if isinstance(leaf, jax.core.Tracer):
+                raise ValueError("a peer cannot be used inside jax.jit: call it between the steps")
+            if _shape_and_dtype(leaf) != (shape, dtype):
+                raise ValueError(
+                    f"params{path} is {leaf.dtype}{[*leaf.shape]}, but joined as {dtype}{[*shape]}"
+                )
+        return selected
+
+    def replace(self, params: Any, selected: Sequence[Any]) -> Any:
+        """Returns `params` with other values for the exchanged leaves."""
+        leaves = jax.tree.leaves(params)
+        for index, leaf in zip(self._indices, selected, strict=True):
+            leaves[index] = leaf
+        return jax.tree.unflatten(self._structure, leaves)
+
+    def add(self, params: Any, corrections: list[Array]) -> Any:
+        """Returns `params` plus corrections, whose buffers are donated to the result."""
+        return self.replace(params, _add(self.select(params), corrections))
+
+    def compile(self, params: Any) -> None:
+        """Compiles the snapshot and the addition, so that no exchange pauses training for it."""
+        leaves = self.select(params)
+        _copy.lower(leaves, self.wire_dtype).compile()
+        _add.lower(leaves, leaves).compile()
+
+    def snapshot(self, params: Any, is_exact: bool = False) -> "Snapshot":
+        """Starts a copy on the device: in the wire dtype, or if `is_exact` without rounding."""
+        leaves, wire_dtype = self.select(params), None if is_exact else self.wire_dtype
+        dtypes = [dtype for _, dtype in self._types]
+        placements = [Placement.of(leaf) for leaf in leaves]
+        return Snapshot(_copy(leaves, wire_dtype), self._chunks(wire_dtype), dtypes, placements)
+
+    def assemble(self, chunks: dict[int, Any], like: Any) -> Any:
+        """Returns `like` with the leaves of an exact snapshot. Empties `chunks` to free memory."""
+        placements = [Placement.of(leaf) for leaf in self.select(like)]
+        pieces = _pop_pieces(chunks, self._chunks(None))
+        values = ((piece, data.view(self._types[piece.leaf][1])) for piece, data in pieces)
+        return self.replace(like, _put_leaves(values, self._types, placements))
+
+    def _chunks(self, wire_dtype: np.dtype | None) -> list[list[Piece]]:
+        """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
+        chunks: list[list[Piece]] = [[]]
+        free = CHUNK_BYTES
+        for leaf, (shape, dtype) in enumerate(self._types):
+            start, size, itemsize = 0, math.prod(shape), (wire_dtype or dtype).itemsize
+            while start < size:
+                if free < itemsize:
+                    chunks.append([])
+                    free = CHUNK_BYTES
+                stop = min(size, start + free // itemsize)
+                chunks[-1].append(Piece(leaf, slice(start, stop)))
+                start, free = stop, free - (stop - start) * itemsize
+        return chunks
+
+
+class Snapshot:
+    """A copy of the exchanged leaves, which the user's step cannot donate.
+
+    It starts on the device and moves to the host leaf by leaf. Its methods block, and are meant for a
+    background thread.
+    """
+
+    def __init__(
+        self,
+        leaves: list[Any],
+        chunks: list[list[Piece]],
+        dtypes: list[np.dtype],
+        placements: list[Placement],
+    ):
+        """Takes the copies, and the dtypes and placements of the original leaves."""
+        self._leaves, self._chunks, self._placements = leaves, chunks, placements
+        self._types = [(leaf.shape, dtype) for leaf, dtype in zip(leaves, dtypes, strict=True)]
+        self.num_chunks = len(chunks)
+
+    def chunk(self, index: int) -> tuple[np.ndarray, ...]:
+        """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
+        return tuple(_finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
+
+    def corrections(self, chunks: dict[int, Any], alpha: float) -> list[Array]:
+        """Returns `α (other − own)` on the device, given the chunks of the other snapshot.
+
+        Both snapshots are used up: their memory is freed while that of the result fills.
+
+        Raises:
+          NonFiniteError: the result is not finite.
+        """
+
+        def values() -> Iterator[tuple[Piece, np.ndarray]]:
+            for piece, data in _pop_pieces(chunks, self._chunks):
+                own, dtype = self._on_host(piece), self._types[piece.leaf][1]
+                if piece.elements.stop == self._leaves[piece.leaf].size:
+                    self._leaves[piece.leaf] = None
+                with np.errstate(over="ignore", invalid="ignore"):
+                    value = correction(own, data.view(own.dtype), alpha, dtype)
+                yield piece, _finite(value)
+
+        return _put_leaves(values(), self._types, self._placements)
+
+    def _on_host(self, piece: Piece) -> np.ndarray:
+        if isinstance(leaf := self._leaves[piece.leaf], Array):
+            self._leaves[piece.leaf] = np.asarray(leaf).reshape(-1)  # drops the copy on the device
+        return self._leaves[piece.leaf][piece.elements]
+
+
+@functools.partial(jax.jit, static_argnums=1)
+def _copy(leaves: list[Array], dtype: np.dtype | None) -> list[Array]:
+    return [jnp.copy(wire.as_sent(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
+
+
+@functools.partial(jax.jit, donate_argnums=1)
+def _add(leaves: list[Array], corrections: list[Array]) -> list[Array]:
+    return [leaf + change for leaf, change in zip(leaves, corrections, strict=True)]
+
+
+def _pop_pieces(
+    chunks: dict[int, Any], pieces: list[list[Piece]]
+) -> Iterator[tuple[Piece, np.ndarray]]:
+    for index, of_chunk in enumerate(pieces):
+        yield from zip(of_chunk, chunks.pop(index), strict=True)
+
+
+def _put_leaves(
+    values: Iterator[tuple[Piece, np.ndarray]],
+    types: list[tuple[tuple[int, ...], np.dtype]],
+    placements: list[Placement],
+) -> list[Array]:
+    """Joins consecutive pieces into leaves, and moves each to the device as soon as it is complete."""
+    leaves = []
+    for (shape, dtype), placement in zip(types, placements, strict=True):
+        flat, filled = np.empty(math.prod(shape), dtype), 0
+        while filled < flat.size:
+            piece, value = next(values)
+            flat[piece.elements], filled = value, piece.elements.stop
+        leaves.append(placement.put(flat.reshape(shape)).block_until_ready())
+    return leaves
+
+
+def _finite(array: np.ndarray) -> np.ndarray:
+    with np.errstate(invalid="ignore"):
+        if not np.isfinite(array).all():
+            raise NonFiniteError
+    return array
+
+
+def _shape_and_dtype(leaf: Any) -> tuple[tuple[int, ...], np.dtype]:
+    return leaf.shape, np.dtype(jax.dtypes.canonicalize_dtype(leaf.dtype))
+
+
+def _is_exchangeable(path: str, leaf: Any) -> bool:
+    if not isinstance(leaf, Array | np.ndarray | np.generic | jax.ShapeDtypeStruct):
+        return False
+    if jnp.issubdtype(leaf.dtype, jnp.complexfloating):
+        raise TypeError(f"params{path} is {leaf.dtype}; only real floating-point arrays are exchanged")
+    if not jnp.issubdtype(leaf.dtype, jnp.floating):
+        return False
+    if isinstance(leaf, Array) and not leaf.is_fully_addressable:
+        raise ValueError(f"params{path} is sharded over several processes; a replica must fit in one")
+    return True
+
+
+def _broadcast_mask(mask: Any, params: Any) -> list[bool]:
+    """Returns one bool for each leaf of `params`."""
+    mask = True if mask is None else mask
+    # A mask with the structure of a callable model (equinox) is itself callable.
+    if callable(mask) and jax.tree_util.all_leaves([mask]):
+        mask = mask(params)
+    if all(isinstance(leaf, bool | np.bool_) for leaf in jax.tree.leaves(mask)):
+        with contextlib.suppress(ValueError):
+            return jax.tree.leaves(jax.tree.broadcast(mask, params))
+    raise ValueError(
+        f"mask must be a pytree of bools with the structure of params or a prefix of it, or a function "
+        f"that returns one; got {jax.tree.structure(mask)} for {jax.tree.structure(params)}"
+    )

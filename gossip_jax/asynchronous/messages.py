@@ -1,0 +1,101 @@
+"""The messages that peers send each other.
+
+    initiator                 responder
+        | ------ Request -------> |
+        | <----- Accept --------- |     or Refuse, before any parameters are sent
+        | <===== Chunks ========> |     each side from its next step boundary
+
+Either side may send Abort, which promises that it has not applied the exchange and never will. Messages
+may be lost, delayed or reordered.
+"""
+
+import enum
+from dataclasses import dataclass
+from typing import Any
+
+
+class Reason(enum.StrEnum):
+    """Why an exchange was refused or failed."""
+
+    BUSY = "busy"  # the peer has another open exchange
+    INACTIVE = "inactive"  # the peer has not started training, or is leaving
+    INCOMPATIBLE = "incompatible"  # the peer has another model or other settings
+    NON_FINITE = "non-finite"
+    TIMEOUT = "timeout"
+    UNREACHABLE = "unreachable"
+    ERROR = "error"  # a local error, such as running out of memory
+
+
+@dataclass(frozen=True)
+class Signature:
+    """Everything that two peers must agree on: a hash to compare, and a summary for messages."""
+
+    digest: str
+    summary: str
+
+
+@dataclass(frozen=True)
+class Request:
+    """Asks to swap snapshots, or with `is_fetch` for a copy of the replica."""
+
+    sender: str
+    exchange: str
+    signature: Signature
+    is_fetch: bool
+
+
+@dataclass(frozen=True)
+class Accept:
+    """Accepts a request."""
+
+    sender: str
+    exchange: str
+
+
+@dataclass(frozen=True)
+class Refuse:
+    """Refuses a request."""
+
+    sender: str
+    exchange: str
+    reason: Reason
+    signature: Signature
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """Part `index` of the `count` parts of a snapshot."""
+
+    sender: str
+    exchange: str
+    index: int
+    count: int
+    data: Any
+    num_bytes: int
+
+
+@dataclass(frozen=True)
+class Abort:
+    """Cancels an exchange that the sender has not applied."""
+
+    sender: str
+    exchange: str
+    reason: Reason
+
+
+@dataclass(frozen=True)
+class Ping:
+    """Asks whether a peer is training: sent before a fetch, and to a peer that timed out."""
+
+    sender: str
+
+
+@dataclass(frozen=True)
+class Pong:
+    """Answers a ping. A training peer answers at a step boundary, so a hung loop never does."""
+
+    sender: str
+    is_training: bool
+
+
+Message = Request | Accept | Refuse | Chunk | Abort | Ping | Pong

@@ -1,0 +1,91 @@
+"""Replays a logged run in one thread."""
+
+import collections
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from gossip_jax import checks
+from gossip_jax.asynchronous.events import Event
+from gossip_jax.asynchronous.layout import Layout
+
+
+def replay(
+    events: Iterable[Event],
+    init: Callable[[str], Any],
+    step: Callable[[str, int, Any], Any],
+    alpha: float = 0.5,
+    *,
+    wire_dtype: Any = None,
+    mask: Any = None,
+) -> dict[str, Any]:
+    """Repeats a run's steps and exchanges deterministically, without threads or a group.
+
+    The log says after which of its steps each peer took a snapshot or applied a correction. That fixes
+    the result; the times are not used.
+
+    Args:
+      events: the events of all peers. Those of one peer must be in the order in which it logged them.
+      init: `init(name)` returns the parameters with which a peer joined.
+      step: `step(name, index, params)` repeats that peer's local step `index`, counted from 0, and
+        returns the new parameters. It keeps any other state, such as the optimizer's, by name.
+      alpha: as given to `join`.
+      wire_dtype: as given to `join`.
+      mask: as given to `join`.
+
+    Returns:
+      The parameters of each peer at its last event, by name.
+
+    Raises:
+      ValueError: the log lacks a peer's "join", or a snapshot that another peer applied.
+    """
+    alpha = checks.in_range("replay", "alpha", alpha, "(0, 1]")
+    wire_dtype = checks.wire_dtype("replay", wire_dtype)
+    by_peer: dict[str, list[Event]] = collections.defaultdict(list)
+    for event in events:
+        by_peer[event.peer].append(event)
+    ends = [e for log in by_peer.values() for e in log if e.kind in ("apply", "fetch")]
+    applied, needed = {(e.exchange, e.peer) for e in ends}, {(e.exchange, e.partner) for e in ends}
+    sent: dict[tuple[str | None, str | None], dict[int, Any]] = {}  # chunks, by exchange and sender
+    replicas: dict[str, Any] = {}
+
+    def run(name: str) -> Iterator[Event | None]:
+        """Yields None after each event, or the event itself while it waits for the partner."""
+        if by_peer[name][0].kind != "join":
+            raise ValueError(f"replay: the log of {name} does not start with its join")
+        params = init(name)
+        layout, steps, own = Layout(params, mask, wire_dtype), 0, None
+        for number, event in enumerate(by_peer[name]):
+            if event.kind == "join" and number:  # the name was used again
+                params, steps = init(name), 0
+            for index in range(steps, event.step):
+                params = step(name, index, params)
+            steps, key = event.step, (event.exchange, name)
+            if event.kind in ("snapshot", "serve") and (key in needed or key in applied):
+                own = layout.snapshot(params, is_exact=event.kind == "serve")
+                if key in needed:
+                    sent[key] = {index: own.chunk(index) for index in range(own.num_chunks)}
+            elif event.kind in ("apply", "fetch"):
+                while (event.exchange, event.partner) not in sent:
+                    yield event
+                chunks = sent.pop((event.exchange, event.partner))
+                if event.kind == "fetch":
+                    params = layout.assemble(chunks, params)
+                elif own is None:
+                    raise ValueError(
+                        f"replay: the log of {name} lacks its snapshot for {event.exchange}"
+                    )
+                else:
+                    params, own = layout.add(params, own.corrections(chunks, alpha)), None
+            yield None
+        replicas[name] = params
+
+    running = {name: run(name) for name in by_peer}
+    while running:
+        waiting = [next(peer, None) for peer in running.values()]
+        if all(waiting) and (event := waiting[0]):
+            raise ValueError(
+                f"replay: {event.peer} received exchange {event.exchange} from {event.partner}, whose "
+                f"snapshot is not in the log; pass the events of all peers"
+            )
+        running = {name: peer for name, peer in running.items() if name not in replicas}
+    return {name: replicas[name] for name in by_peer}

@@ -1,0 +1,253 @@
+"""The state machine under seeded random orders of events, with one float as each replica."""
+
+import collections
+import dataclasses
+import random
+
+import pytest
+
+from gossip_jax.asynchronous import one_sided_exchanges
+from gossip_jax.asynchronous.machine import Apply, Machine, Phase, Role, TakeSnapshot
+from gossip_jax.asynchronous.messages import Chunk, Reason, Request, Signature
+
+ALPHA, TIMEOUT, CHUNKS = 0.5, 40.0, 3
+MODEL = Signature("model", "a model")
+
+
+@dataclasses.dataclass
+class Worker:
+    machine: Machine
+    value: float
+    is_frozen: bool = False
+    is_leaving: bool = False
+    unsent: list = dataclasses.field(default_factory=list)
+    snapshot: float = 0.0
+
+
+class World:
+    """Workers and a network that delays, reorders and loses messages. Time is simulated."""
+
+    def __init__(self, seed, workers=4, p=0.5, loss=0.0, max_delay=3.0):
+        self.rng, self.p, self.loss, self.max_delay = random.Random(seed), p, loss, max_delay
+        self.now, self.in_flight, self.events = 0.0, [], []
+        self.workers, self.departed = {}, {}
+        self.added = 0.0  # what joins and local steps have added to the sum
+        self.applied = collections.defaultdict(list)  # corrections, by exchange
+        for _ in range(workers):
+            self.join()
+
+    def join(self, signature=MODEL):
+        name = f"w{len(self.workers) + len(self.departed)}"
+        rng, clock = random.Random(self.rng.random()), lambda: self.now
+        machine = Machine(
+            name, signature, self.p, TIMEOUT, rng, clock, self.post, self.events.append, name
+        )
+        self.workers[name] = Worker(machine, self.rng.uniform(-1, 1))
+        self.added += self.workers[name].value
+        return self.workers[name]
+
+    def post(self, to, message):
+        if self.rng.random() >= self.loss:
+            self.in_flight.append((self.now + self.rng.uniform(0, self.max_delay), to, message))
+
+    def perform(self, worker, call):
+        exchange = worker.machine.open
+        action = call()
+        if isinstance(action, TakeSnapshot):
+            worker.snapshot = worker.value
+            chunks = [
+                Chunk(worker.machine.name, exchange.id, i, CHUNKS, worker.value, 4)
+                for i in range(CHUNKS)
+            ]
+            worker.unsent = [(exchange, chunk) for chunk in chunks]
+        elif isinstance(action, Apply):
+            worker.value += action.correction
+            self.applied[exchange.id].append(action.correction)
+
+    def background(self, worker):
+        machine = worker.machine
+        if self.rng.random() < 0.5:  # the list of members lags behind
+            machine.set_members(frozenset(self.workers))
+        for item in [
+            item for item in self.in_flight if item[0] <= self.now and item[1] == machine.name
+        ]:
+            self.in_flight.remove(item)
+            machine.receive(item[2])
+        machine.tick()
+        if worker.unsent:
+            exchange, chunk = worker.unsent.pop(0)
+            self.post(exchange.partner, chunk)
+            machine.sent(exchange, chunk)
+        if (
+            (exchange := machine.open)
+            and exchange.phase is Phase.RECEIVED
+            and exchange.role is Role.SWAP
+        ):
+            machine.combined(exchange, ALPHA * (exchange.chunks[0] - worker.snapshot))
+
+    def run(self, ticks, drift=0.0, churn=0.0, hung=()):
+        for _ in range(ticks):
+            self.now += 1
+            for name, worker in self.rng.sample(sorted(self.workers.items()), len(self.workers)):
+                if self.rng.random() < churn:
+                    self.disturb(worker)
+                if worker.is_frozen or name not in self.workers:
+                    continue
+                self.background(worker)
+                if worker.is_leaving:
+                    self.perform(worker, worker.machine.due)
+                    if worker.machine.open is None:
+                        self.departed[name] = self.workers.pop(name)
+                elif name not in hung and self.rng.random() < 0.6:
+                    change = self.rng.uniform(-drift, drift)
+                    worker.value += change
+                    self.added += change
+                    self.perform(worker, worker.machine.step)
+
+    def disturb(self, worker):
+        fault = self.rng.choice(["join", "join", "leave", "kill", "freeze", "freeze"])
+        if worker.is_frozen:
+            worker.is_frozen = False
+        elif fault == "join" or len(self.workers) < 3:
+            self.join()
+        elif fault == "leave":
+            self.leave(worker)
+        elif fault == "kill":
+            self.departed[worker.machine.name] = self.workers.pop(worker.machine.name)
+        else:
+            worker.is_frozen = True
+
+    def leave(self, worker):
+        worker.is_leaving, worker.is_frozen = True, False
+        worker.machine.pause()
+
+    def finish(self):
+        for worker in self.workers.values():
+            self.leave(worker)
+        self.run(int(2 * TIMEOUT))
+
+    @property
+    def everyone(self):
+        return self.workers | self.departed
+
+    def total(self, counter):
+        return sum(getattr(worker.machine.stats, counter) for worker in self.everyone.values())
+
+    def shift_of_sum(self):
+        return sum(worker.value for worker in self.everyone.values()) - self.added
+
+    def spread(self):
+        values = [worker.value for worker in self.everyone.values()]
+        return max(values) - min(values)
+
+    def of_kind(self, kind, **fields):
+        return [e for e in self.events if e.kind == kind and fields.items() <= vars(e).items()]
+
+
+@pytest.mark.parametrize("max_delay", [0.1, 3, 15])
+def test_replicas_converge_to_their_mean_at_any_delay(max_delay):
+    for seed in range(3):
+        world = World(seed, workers=6, max_delay=max_delay)
+        world.run(int(500 + 200 * max_delay))
+        world.finish()
+        assert world.spread() < 1e-2
+        assert abs(world.shift_of_sum()) < 1e-12
+        assert world.total("failures") == 0 < world.total("refusals")
+
+
+def test_invariants_hold_under_losses_joins_leaves_kills_and_freezes():
+    one_sided_in_all = 0
+    for seed in range(60):
+        world = World(seed, p=[0.1, 0.5, 1][seed % 3], loss=[0, 0.02, 0.05, 0.2][seed % 4])
+        world.run(400, drift=0.1, churn=0.005)
+        world.finish()
+        assert not world.workers, "everybody can leave: there is no deadlock"
+
+        has_snapshot = {}
+        for event in world.events:
+            if event.kind == "snapshot":
+                assert event.peer not in has_snapshot, "at most one exchange is open"
+                has_snapshot[event.peer] = event.exchange
+            elif event.kind == "apply":
+                assert has_snapshot.pop(event.peer) == event.exchange
+            elif event.exchange and has_snapshot.get(event.peer) == event.exchange:
+                del has_snapshot[event.peer]
+
+        one_sided = one_sided_exchanges(world.events)
+        explained = sum(world.applied[event.exchange][0] for event in one_sided)
+        assert world.shift_of_sum() == pytest.approx(explained, abs=1e-9)
+        for name, count in collections.Counter(event.partner for event in one_sided).items():
+            machine = world.everyone[name].machine
+            was_killed_in_one = machine.open is not None
+            assert count <= machine.stats.one_sided_failures + was_killed_in_one
+        one_sided_in_all += len(one_sided)
+    assert one_sided_in_all > 10
+
+
+def test_leaving_at_any_moment_keeps_the_sum():
+    for seed in range(100):
+        world = World(seed, p=1, max_delay=1)
+        world.run(10 + seed % 20, drift=0.1)
+        world.finish()
+        assert abs(world.shift_of_sum()) < 1e-12
+        assert world.total("one_sided_failures") == 0
+
+
+@pytest.mark.parametrize("fault", ["frozen process", "hung loop"])
+def test_an_unresponsive_peer_costs_one_timeout_and_is_avoided_until_it_answers(fault):
+    world = World(0, workers=3)
+    world.run(50)
+    world.workers["w2"].is_frozen = fault == "frozen process"
+    world.run(1000, hung={"w2"})
+    for name in ("w0", "w1"):
+        assert len(world.of_kind("failure", peer=name)) <= 1
+    assert world.of_kind("failure", partner="w2")
+    assert sum(event.time > 500 for event in world.of_kind("apply")) > 10
+
+    world.workers["w2"].is_frozen = False
+    world.workers["w2"].machine.p = 0  # the others have to find out
+    world.run(300)
+    assert {e.peer for e in world.of_kind("apply", partner="w2") if e.time > 1050} == {"w0", "w1"}
+
+
+def test_peers_find_each_other_again_after_a_partition():
+    world = World(0, workers=3, loss=1)
+    world.run(500)
+    assert world.total("failures") == 6
+    world.loss = 0
+    world.run(500)
+    assert world.spread() < 1e-3
+
+
+def test_a_peer_with_another_model_is_reported_and_gets_no_parameters(caplog):
+    world = World(0, workers=2)
+    stranger = world.join(Signature("other", "another model"))
+    value = stranger.value
+    world.run(300)
+    assert (stranger.value, stranger.machine.stats.bytes_received) == (value, 0)
+    assert len(world.of_kind("refusal", reason=Reason.INCOMPATIBLE)) <= 4
+    assert sum("another model" in record.message for record in caplog.records) == 4
+    assert world.workers["w0"].value == pytest.approx(world.workers["w1"].value)
+
+
+def test_a_fetch_goes_before_an_exchange_that_has_no_snapshot_yet():
+    world = World(0, workers=2, p=1, loss=1)
+    world.run(10)
+    donor = world.workers["w0"].machine
+    assert donor.open.phase is Phase.REQUESTED
+    donor.receive(Request("newcomer", "fetch", MODEL, is_fetch=True))
+    assert (donor.open.role, donor.stats.failures) == (Role.SERVE, 0)
+
+
+def test_counters_agree_with_the_log():
+    world = World(0)
+    world.run(300)
+    world.finish()
+    snapshots = {(e.peer, e.exchange): e.step for e in world.of_kind("snapshot")}
+    for name, worker in world.everyone.items():
+        stats = worker.machine.stats
+        staleness = [e.step - snapshots[name, e.exchange] for e in world.of_kind("apply", peer=name)]
+        assert (stats.exchanges, stats.max_staleness) == (len(staleness), max(staleness))
+        assert stats.mean_staleness == pytest.approx(sum(staleness) / len(staleness))
+        assert stats.refusals == len(world.of_kind("refusal", peer=name))
+        assert min(stats.bytes_sent, stats.bytes_received) >= 4 * CHUNKS * stats.exchanges
