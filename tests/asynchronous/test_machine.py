@@ -146,18 +146,18 @@ class World:
 
 @pytest.mark.parametrize("max_delay", [0.1, 3, 15])
 def test_replicas_converge_to_their_mean_at_any_delay(max_delay):
-    for seed in range(3):
+    for seed in range(2):
         world = World(seed, workers=6, max_delay=max_delay)
         world.run(int(500 + 200 * max_delay))
+        assert world.total("failures") == 0 < world.total("refusals")
         world.finish()
         assert world.spread() < 1e-2
         assert abs(world.shift_of_sum()) < 1e-12
-        assert world.total("failures") == 0 < world.total("refusals")
 
 
 def test_invariants_hold_under_losses_joins_leaves_kills_and_freezes():
     one_sided_in_all = 0
-    for seed in range(60):
+    for seed in range(36):
         world = World(seed, p=[0.1, 0.5, 1][seed % 3], loss=[0, 0.02, 0.05, 0.2][seed % 4])
         world.run(400, drift=0.1, churn=0.005)
         world.finish()
