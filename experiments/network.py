@@ -16,7 +16,7 @@ from experiments.links import records as link_records
 from experiments.links.namespaces import UNLIMITED, bits_per_second, inside, network, require_tools
 from experiments.links.worker import Job
 from gossip_jax.cli import launch
-from gossip_jax.runner.config import Config, DatasetName, ProtocolName
+from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
 from gossip_jax.runner.report import links as link_report
 from gossip_jax.runner.report.summary import Results
 from gossip_jax.runner.sweep import rows as tables
@@ -58,10 +58,10 @@ class Options:
     """Where the prepared datasets of tensorflow-datasets are, or the IDX files, as for
     experiments.train."""
 
-    width: int = Config.width
+    width: int = DEFAULTS["width"]
     """Units in each of the MLP's three hidden layers."""
 
-    batch_size: int = Config.batch_size
+    batch_size: int = DEFAULTS["batch_size"]
     """Examples in an update, over all workers."""
 
     table: str | None = None
@@ -99,7 +99,7 @@ class Options:
                 raise ValueError(f"network: --{name} needs at least one value")
         for rate in self.rate:
             bits_per_second(rate)
-        for dataset in {config.dataset for config in self.runs.values()}:
+        for dataset in {config.data.dataset for config in self.runs.values()}:
             if ACCURACY not in TASKS[dataset].metrics:
                 raise ValueError(f"network: --dataset must be scored by accuracy; got {dataset}")
 
@@ -113,7 +113,7 @@ class Options:
         """
         if self.table is not None:
             table = tables.load(self.table)
-            if len({(row.config.workers, row.config.source) for row in table.rows}) > 1:
+            if len({(row.config.training.workers, row.config.source) for row in table.rows}) > 1:
                 raise ValueError(
                     f"network: the rows of --table {self.table} must all have the same workers and "
                     f"dataset"
@@ -199,7 +199,7 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
     return Job(
         runs={path: config.settings() for path, config in runs.items()},
         rate=rate,
-        workers=first.workers,
+        workers=first.training.workers,
         port=_PORT,
         accuracy=options.accuracy,
         straggler=options.straggler,

@@ -138,7 +138,9 @@ def saved_at_every_epoch(monkeypatch) -> None:
 
     is_due = Saving._is_due
     monkeypatch.setattr(
-        Saving, "_is_due", lambda self, *at: self._config.checkpoint_every is None or is_due(self, *at)
+        Saving,
+        "_is_due",
+        lambda self, *at: self._config.output.checkpoint_every is None or is_due(self, *at),
     )
 
 

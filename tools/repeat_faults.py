@@ -105,7 +105,7 @@ def outcome(out: Path) -> tuple[Any, ...]:
     directory = RunDirectory(out)
     config = directory.read_config()
     setup = run.set_up(config, config.task.load(None))
-    progress = Journal(setup, directory.checkpoints).restore(config.epochs)
+    progress = Journal(setup, directory.checkpoints).restore(config.training.epochs)
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
     return state, [line | {"seconds": 0} for line in metrics], figures(out)
@@ -225,12 +225,12 @@ def far_from_isolated(out: Path) -> float:
     lost = records.read(out / "result.json").provenance[-1].get("lost", {})
     setup = run.set_up(config, config.task.load(None))
     progress = run.start(setup)
-    while progress.epoch < config.epochs:
+    while progress.epoch < config.training.epochs:
         update = progress.epoch * setup.updates_per_epoch + 1
         isolated = {int(worker): since for worker, since in lost.items() if since <= update}
         progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
-    found = Journal(setup, directory.checkpoints).restore(config.epochs)
-    left = [worker for worker in range(config.workers) if str(worker) not in lost]
+    found = Journal(setup, directory.checkpoints).restore(config.training.epochs)
+    left = [worker for worker in range(config.training.workers) if str(worker) not in lost]
     both = (jax.tree.leaves(jax.device_get(one.state.params)) for one in (found, progress))
     return max(float(abs(a[left] - b[left]).max()) for a, b in zip(*both, strict=True))
 

@@ -21,7 +21,7 @@ from gossip_jax.runner.sweep import rows
 (row,) = rows.load("mnist_protocols").select(["EG-4-0.031"])
 print(f"published: rank-0 {row.published.rank0}, aggregate {row.published.aggregate}")
 for name in ("dataset", "protocol", "workers", "p", "alpha", "learning_rate", "momentum", "epochs"):
-    print(f"{name}: {getattr(row.config, name)}")
+    print(f"{name}: {row.config[name]}")
 
 # %% [markdown]
 # The small version trains for 20 epochs, with 64 hidden units. For comparison, we also run All-reduce,

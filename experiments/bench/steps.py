@@ -93,9 +93,9 @@ def measure(
     for protocol in protocols:
         config = configured(protocol, num_workers, backend, width, updates)
         programs[protocol] = program = protocol_program(config, dataset)
-        fixed = 1 / config.period if config.period > 1 else None
+        fixed = 1 / config["period"] if config["period"] > 1 else None
         draws: dict[float | None, gj.Draw] = {fixed: config.draw}
-        if config.period == 1 and config.depends_on_p:
+        if config["period"] == 1 and config.depends_on_p:
             draws = {p: dataclasses.replace(config, p=p).draw for p in PROBABILITIES}
         for p, draw in draws.items():
             rounds = usual_rounds(draw, updates)

@@ -60,7 +60,7 @@ def settings(config: Config, rate: str, accuracy: float, straggler: float) -> di
     """
     of_run = config.settings() | numerics.unusual()
     del of_run["validate_every"]
-    if config.schedule != "cosine":
+    if config.optimization.schedule != "cosine":
         del of_run["epochs"]
     return of_run | {"rate": rate, "accuracy": accuracy, "straggler": straggler}
 

@@ -185,7 +185,7 @@ def _part(job: Job, config: Config, setup: Setup) -> int:
     update = _UPDATE + 8 * sent / bits_per_second(job.rate)
     longest = _LONGEST_OF_RACE if job.is_race else _LONGEST_PART
     part = min(max(int(job.seconds / _PARTS / update), 1), longest)
-    return min(-(-part // config.period) * config.period, setup.updates_per_epoch)
+    return min(-(-part // config["period"]) * config["period"], setup.updates_per_epoch)
 
 
 if __name__ == "__main__":

@@ -43,10 +43,10 @@ class Demo:
     out: Path | None = None
     """A new directory for the runs and the picture; runs/demo-TIME-PROCESS where not given."""
 
-    epochs: int = SETTINGS.epochs
+    epochs: int = SETTINGS.training.epochs
     """Passes over the training set, of each run."""
 
-    seed: int = SETTINGS.seed
+    seed: int = SETTINGS.training.seed
     """Of each run."""
 
 

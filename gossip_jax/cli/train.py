@@ -7,7 +7,7 @@ import math
 import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import tyro
 from rich.console import Console
@@ -68,7 +68,7 @@ class Options:
     dataset that needs no download.
     """
 
-    run: tyro.conf.OmitArgPrefixes[Config]
+    run: Annotated[tyro.conf.OmitArgPrefixes[Config], tyro.conf.arg(name="")]
     processes: tyro.conf.OmitArgPrefixes[Processes]
 
 
@@ -85,29 +85,35 @@ def main(arguments: Sequence[str] | None = None) -> None:
     with contextlib.ExitStack() as together:
         with reported(ValueError, OSError):
             config, processes = options.run, options.processes.checked()
-            if config.resume is not None:
+            if config.output.resume is not None:
                 config = resumed(config, arguments)
             given, config = config, config.checked()
             processes = detected(processes)
-            if config.resume is None:
+            if config.output.resume is None:
                 config.require_effect()
                 unused = ", ".join(map(flag, config.without_effect(given)))
                 if unused and not processes.process_id:
                     print(f"warning: without an effect in this run: {unused}", flush=True)
-            logs.require_installed(config.log)
-            if config.cache:
+            logs.require_installed(config.output.log)
+            if config.output.cache:
                 cache.use()
-            share = processes.share_of(config.workers)
-            if config.backend in ("pmap", "shard_map") or processes.are_several:
+            share = processes.share_of(config.training.workers)
+            if config.training.backend in ("pmap", "shard_map") or processes.are_several:
                 make_cpu_devices(1 if processes.are_several else share)
-            alike = config.settings() | numerics.here() | {"backend": config.backend}
-            processes = processes.for_protocol(config.protocol, config.spec.may_miss_workers)
+            alike = config.settings() | numerics.here() | {"backend": config.training.backend}
+            processes = processes.for_protocol(
+                config.communication.protocol, config.spec.may_miss_workers
+            )
             alike |= {"versions": versions(), "on_lost": processes.on_lost}
             alike |= {"min_processes": processes.min_processes}
             # Where these say so, processes wait for each other.
-            alike |= {"checkpoint_every": config.checkpoint_every}
-            alike |= {"profile": config.profile is not None}
-            out = config.resume or config.out or new_path(f"{config.dataset}-{config.protocol}")
+            alike |= {"checkpoint_every": config.output.checkpoint_every}
+            alike |= {"profile": config.output.profile is not None}
+            out = (
+                config.output.resume
+                or config.output.out
+                or new_path(f"{config.data.dataset}-{config.communication.protocol}")
+            )
             out = Path(together.enter_context(joined(processes, alike, str(out))))
             require_devices()
         run_and_show(config, out)
@@ -122,15 +128,15 @@ def run_and_show(config: Config, out: Path) -> None:
             require_one_cpu_device()
             # Where all that have trained are lost, who came since goes on from their checkpoint.
             has_files = has_begun() and RunDirectory(out).has_config
-            is_new = config.resume is None and in_memory() is None and not has_files
+            is_new = config.output.resume is None and in_memory() is None and not has_files
             if is_new and is_first():
                 require_free(out)
-            if config.profile is not None:  # before there are files of the run
-                make_directory(config.profile, "--profile")
-            console.print(f"reading {config.dataset}")
+            if config.output.profile is not None:  # before there are files of the run
+                make_directory(config.output.profile, "--profile")
+            console.print(f"reading {config.data.dataset}")
             dataset = config.load()
             watch.enter("compiling")
-            setup = run.set_up(config, dataset, workers=workers_there(config.workers))
+            setup = run.set_up(config, dataset, workers=workers_there(config.training.workers))
             del dataset  # the workers have theirs by now
             require_same_data(setup)
             if warning := run.warning(setup):
@@ -145,15 +151,15 @@ def run_and_show(config: Config, out: Path) -> None:
             go_on = how_to_go_on(out, config)
             interrupts = held.enter_context(Interrupts(console, go_on))
             on_a_loss(go_on)
-            if config.profile is not None and not has_gone_on():
+            if config.output.profile is not None and not has_gone_on():
                 if setup.are_all_there:
-                    profile(setup, config.profile)
+                    profile(setup, config.output.profile)
                 else:
                     console.print("there is no --profile, since processes are missing")
         with reported(OSError, DisagreementError, kept=out):
             record = train(course, progress, directory, console, interrupts, watch.enter)
     result = record.result
-    grid = result_grid({config.protocol: result}, config.task.metric, record.gone)
+    grid = result_grid({config.communication.protocol: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
     if not math.isfinite(result.consensus_distance):
         console.print("training diverged: a replica holds NaN or infinity")
@@ -180,8 +186,8 @@ def how_to_go_on(out: Path, config: Config, **changed: Any) -> str:
     directory, command = RunDirectory(out), [_PROGRAM, "--resume", shlex.quote(str(out))]
     before = directory.read_config() if directory.has_config else config
     for name in names_that_may_change():
-        now = changed.get(name, getattr(config, name))
-        if name in {*names_of("result"), "data_dir"} and now != getattr(before, name):
+        now = changed.get(name, config[name])
+        if name in {*names_of("result"), "data_dir"} and now != before[name]:
             command += [flag(name), shlex.quote(str(now))]
     return f"to go on: {' '.join(command)}"
 
@@ -192,36 +198,39 @@ def resumed(given: Config, arguments: Sequence[str] | None) -> Config:
     Raises:
       ValueError: there is no run, it has finished, or another setting was given; it names it.
     """
-    assert given.resume is not None
-    directory = RunDirectory(given.resume)
-    before = dataclasses.replace(directory.read_config(), resume=given.resume)
+    assert given.output.resume is not None
+    directory = RunDirectory(given.output.resume)
+    before = dataclasses.replace(directory.read_config(), resume=given.output.resume)
     # Parsed once more, so that what was not given is as in the run.
     config = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=Options(before, Processes())).run
     how_often = {"checkpoint_every", "checkpoint_seconds"}
-    changed = {name for name in how_often if getattr(config, name) != getattr(before, name)}
+    changed = {name for name in how_often if config[name] != before[name]}
     if len(changed) == 1:  # it takes the place of the other
         config = dataclasses.replace(config, **dict.fromkeys(how_often - changed))
     may_change = names_that_may_change()
     for name in sorted({*names_of("result"), "out"} - {*may_change}):
-        if getattr(config, name) != getattr(before, name):
+        if config[name] != before[name]:
             raise ValueError(
-                f"{flag(name)} is {getattr(config, name)}, but {getattr(before, name)} in the run in "
-                f"{given.resume}, and --resume cannot change it: leave it out. It can change "
+                f"{flag(name)} is {config[name]}, but {before[name]} in the run in "
+                f"{given.output.resume}, and --resume cannot change it: leave it out. It can change "
                 f"{', '.join(map(flag, sorted(may_change)))}"
             )
     # The learning rate of a cosine falls over all epochs.
-    is_fixed, was = config.schedule == "cosine", f"but {before.epochs} in the run in {given.resume}"
-    if is_fixed and config.epochs != before.epochs:
+    is_fixed, was = (
+        config.optimization.schedule == "cosine",
+        f"but {before.training.epochs} in the run in {given.output.resume}",
+    )
+    if is_fixed and config.training.epochs != before.training.epochs:
         raise ValueError(
-            f"--epochs is {config.epochs}, {was}: with --schedule cosine it cannot be changed; leave "
+            f"--epochs is {config.training.epochs}, {was}: with --schedule cosine it cannot be changed; leave "
             f"it out"
         )
-    if config.epochs < before.epochs:
-        raise ValueError(f"--epochs is {config.epochs}, {was}: it can only be made longer")
-    if directory.has_result and config.epochs == before.epochs:
-        how = f"give it more --epochs than {before.epochs} to continue it"
+    if config.training.epochs < before.training.epochs:
+        raise ValueError(f"--epochs is {config.training.epochs}, {was}: it can only be made longer")
+    if directory.has_result and config.training.epochs == before.training.epochs:
+        how = f"give it more --epochs than {before.training.epochs} to continue it"
         raise ValueError(
-            f"the run in {given.resume} has finished; "
+            f"the run in {given.output.resume} has finished; "
             f"{'with --schedule cosine, it cannot be made longer' if is_fixed else how}"
         )
     return config
@@ -249,15 +258,15 @@ def begin(setup: run.Setup, directory: RunDirectory, console: Console) -> tuple[
             f"the processes see other checkpoints in {directory.path}: it must be the same directory, "
             f"on a file system that they share"
         )
-    if progress.epoch > setup.config.epochs:
+    if progress.epoch > setup.config.training.epochs:
         raise ValueError(
             f"the run in {directory.path} has come to epoch {progress.epoch}: --epochs must be that or "
-            f"more; got {setup.config.epochs}"
+            f"more; got {setup.config.training.epochs}"
         )
     note(course, progress)  # before a file tells of the run: who begins anew would take it for another
     if is_new:
         directory.catch_up(course)
-        if setup.label_counts is not None and setup.config.shards != "iid":
+        if setup.label_counts is not None and setup.config.data.shards != "iid":
             directory.draw_shards(setup.label_counts)
     else:
         directory.require_checkpoints()
@@ -301,9 +310,9 @@ def train(
         note(course, after[0].progress)
 
     with (
-        logs.of_run(config.log, course, progress, directory.path, say) as log,
+        logs.of_run(config.output.log, course, progress, directory.path, say) as log,
         saving,
-        EpochProgress(console, config.protocol, setup, progress.epoch) as shown,
+        EpochProgress(console, config.communication.protocol, setup, progress.epoch) as shown,
     ):
 
         def show(phase: str) -> None:
@@ -325,7 +334,7 @@ def train(
             saving.finish()
             wait_for_all("the last checkpoint")
         except Diverged as diverged:
-            can_isolate = setup.config.spec.may_miss_workers and setup.config.on_nan == "stop"
+            can_isolate = setup.config.spec.may_miss_workers and setup.config.faults.on_nan == "stop"
             other = "isolate" if can_isolate else "continue"
             with_help = how_to_go_on(directory.path, config, on_nan=other)
             raise Diverged(f"{diverged}; {with_help}") from None

@@ -56,11 +56,13 @@ class Watched:
         """
         config = self._directory.read_config()  # anew, as it may go on for longer
         last, age = self._last_epoch()
-        between = last.seconds / last.epoch * config.validate_every if last else 0.0
+        between = last.seconds / last.epoch * config.training.validate_every if last else 0.0
         is_silent = age > max(_SILENT, _PATIENCE * between)
         silent = f"silent {datetime.timedelta(seconds=round(age))}" if is_silent else ""
         if last is None:
-            return False, _line(self.path, f"0/{config.epochs}", state=silent or "not validated yet")
+            return False, _line(
+                self.path, f"0/{config.training.epochs}", state=silent or "not validated yet"
+            )
         metric = config.task.metric
         if f"validation_{metric.name}_mean" not in last.scores:
             raise ValueError(f"{self.path} is of before its task had the metric {metric.name}")
@@ -70,12 +72,12 @@ class Watched:
             for of in ("mean", *worst_to_best)
         )
         done = self._directory.has_result
-        left = max(last.seconds / last.epoch * (config.epochs - last.epoch) - age, 0.0)
+        left = max(last.seconds / last.epoch * (config.training.epochs - last.epoch) - age, 0.0)
         training = f"training left {datetime.timedelta(seconds=round(left))}"
         state = "finished" if done else silent or training
         return done, (
             str(self.path),
-            f"{last.epoch}/{config.epochs}",
+            f"{last.epoch}/{config.training.epochs}",
             mean,
             f"{worst}-{best}",
             f"{last.consensus_distance:.3g}",

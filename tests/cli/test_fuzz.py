@@ -1,7 +1,6 @@
 """Whatever one hands over, the commands end with a message, in time, and lose nothing."""
 
 import contextlib
-import dataclasses
 import faulthandler
 import json
 import shutil
@@ -15,7 +14,7 @@ import numpy as np
 import pytest
 
 from gossip_jax.cli import train
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import DEFAULTS, Config
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks import data
@@ -113,7 +112,7 @@ def refusal(function: Callable[..., Any], *arguments: Any) -> str | None:
 def odd_arguments(rng: np.random.Generator) -> list[str]:
     """Settings, half of them with a value that their type or `Literal` has, half with any."""
     kinds = typing.get_type_hints(Config)
-    fields = [field.name for field in dataclasses.fields(Config)]
+    fields = [name for name in DEFAULTS if name not in ("task_info", "task_object")]
     arguments = []
     for name in rng.choice(fields, int(rng.integers(1, 5)), replace=False):
         choices = [str(choice) for choice in typing.get_args(kinds[name]) if isinstance(choice, str)]

@@ -1,7 +1,6 @@
 """A run that goes on ends as an unbroken one; what would make it another run is refused."""
 
 import contextlib
-import dataclasses
 import io
 import json
 import re
@@ -18,7 +17,8 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import train
-from gossip_jax.runner.config import Config, names_that_may_change
+from gossip_jax.runner.config import Config, names_of, names_that_may_change
+from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.storage import journal
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
@@ -58,7 +58,7 @@ def last_state(directory: Path) -> list[bytes]:
     config = RunDirectory(directory).read_config()
     setup = run.set_up(config, load("digits"))
     (progress,) = journal.begin([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
-    assert progress.epoch == config.epochs
+    assert progress.epoch == config.training.epochs
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
 
 
@@ -221,8 +221,7 @@ def test_the_help_of_resume_names_all_that_may_be_given_beside_it_and_nothing_el
 def test_a_run_of_a_version_with_fewer_settings_goes_on(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
-    fields = dataclasses.fields(Config)
-    later = [f.name for f in fields if "absent" in f.metadata or "result" not in f.metadata["of"]]
+    later = [name for name, f in FIELDS.items() if "added" in f.metadata or name in names_of("place")]
     older = {name: value for name, value in config.items() if name not in later}
     assert len(older) < len(config)
     (out / "config.json").write_text(json.dumps(older))

@@ -277,7 +277,7 @@ def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
     runs = network.Options(table="race").runs
     race = rows.load("race")
     assert runs == {f"race-{row.label}": row.config for row in race.rows}
-    protocols = {config.protocol for config in runs.values()}
+    protocols = {config.communication.protocol for config in runs.values()}
     assert {"all_reduce", "elastic_gossip", "local_sgd", "diloco", "sparse_loco"} <= protocols
     with pytest.raises(ValueError, match=r"first run python -m experiments\.table topologies --out "):
         network.Options(table="topologies", out=tmp_path).check()
@@ -286,7 +286,7 @@ def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
         write_choices(tmp_path, table, row)
     runs = network.Options(table="topologies", out=tmp_path).runs
     best = {f"topologies-{row.label}": max(row.choices) for row in table.rows}
-    assert {name: (config.learning_rate,) for name, config in runs.items()} == best
+    assert {name: (config.optimization.learning_rate,) for name, config in runs.items()} == best
     with pytest.raises(
         ValueError, match="the rows of --table language must all have the same workers and dataset"
     ):

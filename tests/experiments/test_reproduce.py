@@ -21,10 +21,10 @@ def planned(tmp_path, *tables: str, **options) -> list[list[sweep.Job]]:
 
 def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_rest(tmp_path):
     first, undecided, one_seed, all_seeds = planned(tmp_path, *MNIST)
-    seeds = [job.config.seed for job in first]
+    seeds = [job.config.training.seed for job in first]
     assert seeds == sorted(seeds)
     assert {*seeds} == {0, 1, 2}
-    labels = [job.label for job in first if job.config.seed == 0]
+    labels = [job.label for job in first if job.config.training.seed == 0]
     assert labels[:7] == [
         *("AR-4", "EG-4-0.125", "EG-4-0.031", "GS-4-0.031", "EG-4-0.002", "GS-4-0.002", "EG-8-0.031")
     ]
@@ -34,9 +34,9 @@ def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_r
         *("EG-4-0.0005-0.95", "EG-8-0.0005-0.05", "EG-8-0.0005-0.50"),
         *("EG-4-0.031-pairing", "EG-4-0.002-pairing"),
     ]
-    assert {job.config.seed for job in undecided} == {0, 1, 2, 3, 4}
+    assert {job.config.training.seed for job in undecided} == {0, 1, 2, 3, 4}
     assert {job.label for job in undecided} == {*labels}  # as nothing is decided yet
-    assert {job.config.seed for job in one_seed} == {0}
+    assert {job.config.training.seed for job in one_seed} == {0}
     names = [(job.group, job.name) for job in one_seed]
     assert len(set(names)) == len(names) == 36  # the distinct rows of these tables
     assert len(all_seeds) == 5 * 36
@@ -46,13 +46,15 @@ def test_where_a_table_has_a_grid_of_learning_rates_they_are_tried_before_other_
     table = rows.load("topologies")
     *_, one_seed, all_seeds = planned(tmp_path, table.name)
     assert one_seed == all_seeds
-    tried = [(job.label, job.config.learning_rate, job.config.seed) for job in one_seed]
+    tried = [
+        (job.label, job.config.optimization.learning_rate, job.config.training.seed) for job in one_seed
+    ]
     assert tried == [(row.label, rate, 0) for row in table.rows for (rate,) in row.choices]
     for row in table.rows:
         write_choices(tmp_path, table, row)
     *_, all_seeds = planned(tmp_path, table.name)
     best = {row.label: max(row.choices) for row in table.rows}
-    assert {job.label: (job.config.learning_rate,) for job in all_seeds} == best
+    assert {job.label: (job.config.optimization.learning_rate,) for job in all_seeds} == best
     assert len(all_seeds) == sum(len(row.choices) + 4 for row in table.rows)  # with five seeds
 
 
@@ -79,12 +81,12 @@ def test_cifar10_comes_after_mnist(tmp_path):
 def test_no_run_is_planned_twice(tmp_path):
     *_, jobs = planned(tmp_path, seeds=2)
     assert len(jobs) == 2 * (34 + 9)  # the distinct rows of the MNIST tables, and CIFAR-10's
-    assert len({(job.group, job.name, job.config.seed) for job in jobs}) == len(jobs)
+    assert len({(job.group, job.name, job.config.training.seed) for job in jobs}) == len(jobs)
 
 
 def test_seeds_that_train_together_follow_each_other(tmp_path):
     *_, jobs = planned(tmp_path, seeds=5, seeds_at_once=2)
-    later = [job.config.seed for job in jobs if job.config.seed > 0]
+    later = [job.config.training.seed for job in jobs if job.config.training.seed > 0]
     assert later[:4] == [1, 2, 1, 2]
     assert later[-2:] == [3, 4]
 

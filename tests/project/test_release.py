@@ -107,14 +107,14 @@ def test_the_slurm_script_gives_flags_that_training_has(submit):
     options = tyro.cli(train.Options, args=submit())
     assert options.processes.checked().coordinator == "auto"
     config = options.run.checked()
-    assert (config.workers, config.out) == (8, Path("runs/gossip"))
+    assert (config.training.workers, config.output.out) == (8, Path("runs/gossip"))
 
 
 def test_the_slurm_script_goes_on_with_a_run_that_there_is(submit, tmp_path):
     (tmp_path / "runs" / "gossip").mkdir(parents=True)
     (tmp_path / "runs" / "gossip" / "config.json").touch()
     config = tyro.cli(train.Options, args=submit()).run
-    assert config.resume == Path("runs/gossip")
+    assert config.output.resume == Path("runs/gossip")
     assert config.settings() == Config().settings()  # those of the run are read
 
 

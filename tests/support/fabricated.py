@@ -48,12 +48,16 @@ def write_run(
     """A run with that rank-0 score, of the table's metric; other figures follow by simple rules."""
     name = table.metric.name
     config = row.run(seed, epochs, train_examples)
-    share = 1.0 if config.protocol == "all_reduce" else config.p / config.period
-    share *= config.protocol != "no_communication"
+    share = (
+        1.0
+        if config.communication.protocol == "all_reduce"
+        else config.communication.p / config.options.period
+    )
+    share *= config.communication.protocol != "no_communication"
     measured = [
         epoch
-        for epoch in range(1, config.epochs + 1)
-        if epoch % config.validate_every == 0 or epoch == config.epochs
+        for epoch in range(1, config.training.epochs + 1)
+        if epoch % config.training.validate_every == 0 or epoch == config.training.epochs
     ]
     metrics = tuple(
         EpochMetrics(
@@ -77,13 +81,15 @@ def write_run(
         scores={
             f"rank0_{name}": rank0,
             f"aggregate_{name}": rank0 + 0.001,
-            f"worker_{name}": [rank0 + worker_step * worker for worker in range(config.workers)],
+            f"worker_{name}": [
+                rank0 + worker_step * worker for worker in range(config.training.workers)
+            ],
         },
-        consensus_distance=10.0 + config.epochs,
+        consensus_distance=10.0 + config.training.epochs,
         exchanges=metrics[-1].exchanges,
         bytes_sent_per_worker=metrics[-1].bytes_sent_per_worker,
         share_of_all_reduce_bytes=share,
-        updates=400 * config.epochs,
+        updates=400 * config.training.epochs,
         updates_per_second=50.0,
     )
     path = records.path_of(results, table.group, row.name(config), seed)

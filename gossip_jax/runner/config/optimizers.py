@@ -1,6 +1,5 @@
 """What each worker trains with, beside its protocol: any optimizer of optax, by its name."""
 
-import ast
 import functools
 import inspect
 import warnings
@@ -10,6 +9,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+
+from gossip_jax.runner.util import keywords
 
 # The first searches along a line, for which it needs the loss; the second's noise would be the same on
 # every worker.
@@ -143,16 +144,8 @@ def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
                 f"train: --optimizer-args must be NAME=VALUE; the names of {name} are "
                 f"{', '.join(allowed)}; got {argument}"
             )
-        given[key] = _value(text)
+        given[key] = keywords.parse_value(text)
         default = inspect.signature(_function(name)).parameters[key].default
         if type(default) is bool and isinstance(given[key], str):  # any text would count as true
             raise ValueError(f"train: --optimizer-args: {key} must be true or false; got {text}")
     return given
-
-
-def _value(text: str) -> Any:
-    """A number, true or false, or whatever else Python writes so; else the text itself."""
-    try:
-        return ast.literal_eval({"true": "True", "false": "False"}.get(text, text))
-    except (ValueError, SyntaxError):
-        return text

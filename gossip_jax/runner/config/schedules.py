@@ -19,7 +19,7 @@ def routes_of(graph: str, routes: str | None) -> str:
 
 
 @functools.cache  # so that what is compiled for a law of rounds serves every seed
-def law_of_rounds(
+def communication_schedule(
     num_workers: int, p: float, period: int, peers: str | None, graph: str, routes: str | None
 ) -> gj.Draw:
     """Who talks when, as the settings of these names say."""

@@ -72,7 +72,7 @@ class Treatment:
     def _of(self, journal: Journal, epoch: Epoch) -> Epoch:
         setup, at = journal.setup, epoch.progress.epoch
         sick = _not_finite(setup, epoch.progress)
-        if sick and setup.config.on_nan != "continue":
+        if sick and setup.config.faults.on_nan != "continue":
             return _treat(journal, at, self._say)
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(sick) - known):
@@ -102,7 +102,7 @@ def _treat(course: Journal, epoch: int, say: Callable[[str], object]) -> Epoch:
         raise Diverged(
             f"a worker turned NaN or infinite by epoch {epoch}; to find out which one, all processes "
             f"must see the checkpoint of epoch {since}: put the run on a file system that they share",
-            course.setup.config.seed,
+            course.setup.config.training.seed,
         )
     if epoch - 1 > saved:
         say(
@@ -120,7 +120,7 @@ def _last_change(course: Journal) -> int:
 
 def _watched(course: Journal, before: Progress, saved: int, say: Callable[[str], object]) -> Epoch:
     """An epoch once more, with those that turn sick out from then on; one before it is saved."""
-    setup, policy, epoch = course.setup, course.setup.config.on_nan, before.epoch + 1
+    setup, policy, epoch = course.setup, course.setup.config.faults.on_nan, before.epoch + 1
     # A run may go on from a state that was sick already, with --on-nan continue.
     sick = dict.fromkeys(_not_finite(setup, before), before.epoch * setup.updates_per_epoch + 1)
     were_sick = {*sick}
@@ -165,7 +165,7 @@ def _watched(course: Journal, before: Progress, saved: int, say: Callable[[str],
                 course.begin_to_save(before)
                 course.checkpoints.finish()
             stopped = f"{last}; the run is as it was after epoch {before.epoch}"
-            raise Diverged(stopped, setup.config.seed)
+            raise Diverged(stopped, setup.config.training.seed)
         sick = {}
     progress = after.progress
     treated = faults(progress.workers)

@@ -21,7 +21,7 @@ from gossip_jax.runner.report.selections import (
     values_of,
 )
 from gossip_jax.runner.report.summary import RowRuns
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 
 _NEAR = 7  # points of 1/72 inch from a marker to its name
 _LINE = 10  # of text
@@ -46,7 +46,7 @@ def loss_against_bytes(rows: list[RowRuns]) -> Figure | None:
     There is a panel for each division of the data.
     """
     talking = [runs for runs in rows if _megabytes(runs) > 0]
-    if len({runs.row.config.protocol for runs in talking}) < 2:
+    if len({runs.row.config.communication.protocol for runs in talking}) < 2:
         return None
     panels, metric = grouped(rows, lambda runs: division(runs.row.config)), metric_of(rows)
     figure = Figure(figsize=(8.4, 6 * len(panels)), layout="constrained")
@@ -84,7 +84,9 @@ def _draw(axes: Axes, rows: list[RowRuns], least: float) -> list[_Named]:
     """
     has_sizes = len(values_of(rows, "workers") - {1}) > 1
     named = []
-    lines = joined(rows, lambda config: (config.protocol, config.workers, graph_of(config)))
+    lines = joined(
+        rows, lambda config: (config.communication.protocol, config.training.workers, graph_of(config))
+    )
     kinds = [kind for kind, _ in lines]
     for (kind, _), line in lines.items():
         protocol, num_workers, graph = kind

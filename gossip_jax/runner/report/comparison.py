@@ -15,7 +15,7 @@ from gossip_jax.runner.report.summary import Length, Results, RowRuns
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.rows import CHOOSING, Choice, Row, Table
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import Grid, fraction, megabytes, percent
 
 _OTHER_LENGTH = "†"
@@ -257,12 +257,12 @@ _HEADINGS = {
 
 
 def _varies(table: Table, name: str) -> bool:
-    return len({getattr(row.config, name) for row in table.rows}) > 1
+    return len({row.config[name] for row in table.rows}) > 1
 
 
 def _setting(config: Config, name: str) -> str:
     """Empty where the protocol has no use for it."""
-    value = getattr(config, name)
+    value = config[name]
     is_each_update = name == "period" and value == 1 and not config.spec.draws_rounds
     if name in config.unused or is_each_update:
         return ""

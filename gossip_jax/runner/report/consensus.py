@@ -97,19 +97,23 @@ def grid(graphs: list[Mixing]) -> Grid:
 
 def _is_fixed(config: Config) -> bool:
     """Whether its rounds are those of a graph, without chance."""
-    is_on_graph = config.spec.draws_rounds and config.peers == "graph" and config.workers > 1
+    is_on_graph = (
+        config.spec.draws_rounds
+        and config.communication.peers == "graph"
+        and config.training.workers > 1
+    )
     return is_on_graph and not config.depends_on_p
 
 
 def _key(config: Config) -> tuple[str, int, bool]:
-    return config.graph, config.workers, config.routes == "in_turn"
+    return config.communication.graph, config.training.workers, config.communication.routes == "in_turn"
 
 
 def _mixing(config: Config) -> Mixing:
     graph = config.draw.graph
-    in_turn = config.routes == "in_turn"
+    in_turn = config.communication.routes == "in_turn"
     matrices = measures.mixing_matrices(graph, in_turn)
-    x = np.random.default_rng(0).normal(size=(config.workers, _VECTORS))
+    x = np.random.default_rng(0).normal(size=(config.training.workers, _VECTORS))
     x -= x.mean(axis=0)
     away = [np.linalg.norm(x)]
     for number in range(_ROUNDS):

@@ -107,7 +107,7 @@ def distance_over_updates(rows: list[RowRuns]) -> Figure | None:
     apart = [
         runs
         for runs in rows
-        if runs.row.config.workers > 1 and not runs.row.config.spec.averages_gradients
+        if runs.row.config.training.workers > 1 and not runs.row.config.spec.averages_gradients
     ]
     if not apart:
         return None
@@ -125,8 +125,8 @@ def score_against_p(rows: list[RowRuns]) -> Figure | None:
     others = [runs for runs in rows if runs not in pairwise]
 
     def line(config: Config) -> str:
-        fixed = ", fixed period τ" if config.period > 1 else ""
-        return f"{config.spec.label}, W = {config.workers}{fixed}"
+        fixed = ", fixed period τ" if config["period"] > 1 else ""
+        return f"{config.spec.label}, W = {config.training.workers}{fixed}"
 
     has_lines = any(
         len({_frequency(runs.row.config) for runs in of_line}) > 1
@@ -143,7 +143,7 @@ def score_against_p(rows: list[RowRuns]) -> Figure | None:
     for runs in others:
         spec = runs.row.config.spec
         by_workers = {1: "-.", 4: spec.line}
-        style = by_workers.get(runs.row.config.workers, (0, (1, 4)))  # sparser for a larger W
+        style = by_workers.get(runs.row.config.training.workers, (0, (1, 4)))  # sparser for a larger W
         level = _rank0(runs).mean()
         label = f"{runs.row.label} ({level:{metric_of(rows).report_format}})"
         axes.axhline(level, color=spec.color, linestyle=style, linewidth=1, label=label)
@@ -183,11 +183,11 @@ def score_against_alpha(rows: list[RowRuns]) -> Figure | None:
         return None
 
     def line(config: Config) -> str:
-        return ", ".join([config.spec.label, f"W = {config.workers}", *how_often(config)])
+        return ", ".join([config.spec.label, f"W = {config.training.workers}", *how_often(config)])
 
     figure = Figure(figsize=(9, 5), layout="constrained")
     axes = figure.subplots()
-    _lines(axes, rows, line, lambda config: config.alpha or 0.0)
+    _lines(axes, rows, line, lambda config: config.options.alpha or 0.0)
     axes.set_xlabel("moving rate α")
     return _with_legend(figure, f"rank-0 test {metric_of(rows).heading}")
 
@@ -241,15 +241,15 @@ def _over_updates(
     several = min((w for w in values_of(rows, "workers") if w > 1), default=1)
 
     def panel_of(runs: RowRuns) -> Any:
-        return max(runs.row.config.workers, several), division(runs.row.config)
+        return max(runs.row.config.training.workers, several), division(runs.row.config)
 
     panels = grouped(rows, panel_of)
     pairwise = [runs for runs in rows if runs.row.config.spec.draws_rounds]
     vary_alpha = len(values_of(pairwise, "alpha")) > 1
-    colored = (lambda config: config.alpha or 0.0) if vary_alpha else _frequency
+    colored = (lambda config: config.options.alpha or 0.0) if vary_alpha else _frequency
     values = sorted({colored(runs.row.config) for runs in pairwise})
     few = _FEW if len(values) > 1 else 1  # where neither varies, color is free to tell two protocols
-    are_many = len({runs.row.config.protocol for runs in pairwise}) > few
+    are_many = len({runs.row.config.communication.protocol for runs in pairwise}) > few
     colors = matplotlib.colormaps["viridis"](np.linspace(0, 0.9, max(len(values), 1)))
     figure = Figure(figsize=(8.4, 5 * len(panels) + 0.5), layout="constrained")
     all_axes = np.atleast_1d(figure.subplots(len(panels), sharex=True, sharey=True))
@@ -259,7 +259,7 @@ def _over_updates(
         for runs in panel:
             config = runs.row.config
             color, line = config.spec.color, config.spec.line
-            if config.workers == 1:
+            if config.training.workers == 1:
                 color, line = "0.4", "-."
             if are_many:
                 line = "-" if graph_of(config) in ("", "ring") else "--"
@@ -300,10 +300,10 @@ def _marker(updates: np.ndarray) -> str:
 
 def _line_of_pairwise(config: Config, rows: list[RowRuns]) -> str:
     """Tells protocols apart, or, where there is one only, a fixed period, or p."""
-    if config.period > 1:
+    if config["period"] > 1:
         return ":"
     if len(values_of(rows, "alpha")) > 1:
-        return "-" if config.p == max(values_of(rows, "p"), default=config.p) else "--"
+        return "-" if config["p"] == max(values_of(rows, "p"), default=config["p"]) else "--"
     return config.spec.line
 
 
@@ -381,4 +381,4 @@ def _series(runs: RowRuns, name: str) -> tuple[np.ndarray, np.ndarray]:
 
 def _frequency(config: Config) -> float:
     """How often a worker initiates contact: p, or 1 / τ where the period is fixed."""
-    return config.p / config.period
+    return config["p"] / config["period"]

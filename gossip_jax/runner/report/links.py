@@ -185,7 +185,7 @@ def label(record: LinkRecord, records: Sequence[LinkRecord]) -> str:
 def _name(settings: str) -> str:
     found = json.loads(settings)
     config = Config(**{name: typed(name, found[name]) for name in names_of("result") if name in found})
-    return " ".join([config.protocol, *how_often(config)])
+    return " ".join([config.communication.protocol, *how_often(config)])
 
 
 def _but_rate(record: LinkRecord) -> dict[str, Any]:

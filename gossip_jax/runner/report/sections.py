@@ -144,7 +144,7 @@ def _shards(table: Table, results: Results, gallery: Gallery) -> list[str]:
         for runs in results.runs(table, row) if divided else ():
             kept = runs.records[0].provenance[0].get("label_counts")
             if kept is not None:
-                counts.setdefault(f"W = {row.config.workers}, {divided}", np.array(kept))
+                counts.setdefault(f"W = {row.config.training.workers}, {divided}", np.array(kept))
     if not counts:
         return []
     caption = "How many training examples of each class each worker has"

@@ -5,7 +5,7 @@ from typing import Any
 
 from gossip_jax.runner.config import Config, names_of
 from gossip_jax.runner.report.summary import RowRuns
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import fraction
 
 
@@ -16,16 +16,24 @@ def metric_of(rows: list[RowRuns]) -> Metric:
 
 def division(config: Config) -> str:
     """How the data are divided; empty where they are equal."""
-    names = {"iid": "", "by_label": "by label", "dirichlet": f"Dirichlet {config.dirichlet_alpha:g}"}
-    return names[config.shards]
+    names = {
+        "iid": "",
+        "by_label": "by label",
+        "dirichlet": f"Dirichlet {config.data.dirichlet_alpha:g}",
+    }
+    return names[config.data.shards]
 
 
 def graph_of(config: Config) -> str:
     """The graph, and which of its routes are in use; empty where workers do not talk along one."""
-    if not config.spec.draws_rounds or config.peers != "graph":
+    if not config.spec.draws_rounds or config.communication.peers != "graph":
         return ""
-    routes = "" if config.routes in (None, "every") else f", {config.routes.replace('_', ' ')}"
-    return config.graph + routes
+    routes = (
+        ""
+        if config.communication.routes in (None, "every")
+        else f", {config.communication.routes.replace('_', ' ')}"
+    )
+    return config.communication.graph + routes
 
 
 def joined(rows: list[RowRuns], kind: Callable[[Config], Any]) -> dict[Any, list[RowRuns]]:
@@ -37,7 +45,7 @@ def joined(rows: list[RowRuns], kind: Callable[[Config], Any]) -> dict[Any, list
 
     def key(runs: RowRuns) -> Any:
         chosen = {name for name, _ in runs.row.grid}
-        others = (None if name in chosen else getattr(runs.row.config, name) for name in names)
+        others = (None if name in chosen else runs.row.config[name] for name in names)
         return kind(runs.row.config), tuple(others)
 
     return grouped(rows, key)
@@ -46,7 +54,7 @@ def joined(rows: list[RowRuns], kind: Callable[[Config], Any]) -> dict[Any, list
 def values_of(rows: Iterable[RowRuns], name: str) -> set[Any]:
     """The values that a setting was given in these rows, where it has an effect."""
     return {
-        getattr(runs.row.config, name)
+        runs.row.config[name]
         for runs in rows
         if name not in {*runs.row.config.unused, *(chosen for chosen, _ in runs.row.grid)}
     }
@@ -54,8 +62,8 @@ def values_of(rows: Iterable[RowRuns], name: str) -> set[Any]:
 
 def how_often(config: Config) -> list[str]:
     """τ and p, as in "τ = 4" and "p = 1/32", where rounds depend on them."""
-    period = [f"τ = {config.period}"] if config.period > 1 else []
-    return [*period, f"p = {fraction(config.p)}"] if config.depends_on_p else period
+    period = [f"τ = {config['period']}"] if config["period"] > 1 else []
+    return [*period, f"p = {fraction(config['p'])}"] if config.depends_on_p else period
 
 
 def grouped(rows: Iterable[RowRuns], key: Callable[[RowRuns], Any]) -> dict[Any, list[RowRuns]]:

@@ -45,7 +45,9 @@ def read(directories: Sequence[Path]) -> list[RowRuns]:
         records.require_scored(directory / "result.json", record, row.config.task.metric)
     table = Table("runs", "Runs", "runs", 0, tuple(rows))
     return [
-        RowRuns(table, row, Length(row.config.epochs, row.config.train_examples), (record,))
+        RowRuns(
+            table, row, Length(row.config.training.epochs, row.config.data.train_examples), (record,)
+        )
         for row, record in zip(rows, found.values(), strict=True)
     ]
 
@@ -76,9 +78,9 @@ def _label(directory: Path) -> str:
 def _settings(runs: Sequence[RowRuns]) -> Grid:
     """A column for each run, and first the settings in which they differ."""
     configs, lines = [of_run.row.config for of_run in runs], []
-    defaults = [Config(**config.options(_ALWAYS)).checked() for config in configs]
+    defaults = [Config(**config.select(_ALWAYS)).checked() for config in configs]
     for name in names_of("result"):
-        values = [str(getattr(config, name)) for config in configs]
+        values = [str(config[name]) for config in configs]
         usual = [str(getattr(default, name)) for default in defaults]
         if name in _ALWAYS or values != usual or len({*values}) > 1:
             lines.append((flag(name), *values))

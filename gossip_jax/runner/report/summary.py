@@ -49,9 +49,9 @@ class RowRuns:
             return False
         config = self.row.config
         # A run in which no worker turned NaN has had no help, and says stop.
-        allowed = ("stop", config.on_nan)
+        allowed = ("stop", config.faults.on_nan)
         has_help = any(record.settings["on_nan"] not in allowed for record in self.records)
-        return self.length == (config.epochs, config.train_examples) and not has_help
+        return self.length == (config.training.epochs, config.data.train_examples) and not has_help
 
     @property
     def seeds(self) -> list[int]:
@@ -128,7 +128,9 @@ class Results:
         group, name, settings = path.parent.parent.name, path.parent.name, record.settings
         for table in self.tables:
             for row in table.rows if table.group == group else ():
-                if not name.startswith(f"{row.config.protocol}-"):  # as all names of its runs do
+                if not name.startswith(
+                    f"{row.config.communication.protocol}-"
+                ):  # as all names of its runs do
                     continue
                 for candidate in map(row.at, row.choices):
                     config = candidate.run(

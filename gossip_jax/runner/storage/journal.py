@@ -186,7 +186,7 @@ class Journal:
             raise ValueError(
                 f"the checkpoint {path} is of another version: its notes lack {error}"
             ) from error
-        there, num_workers = list(self.setup.workers), self.setup.config.workers
+        there, num_workers = list(self.setup.workers), self.setup.config.training.workers
         shapes = jax.eval_shape(program.init, self.setup.key, self.setup.traced)
         of_all = jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct((num_workers, *leaf.shape[1:]), leaf.dtype), shapes
@@ -200,7 +200,7 @@ class Journal:
         """How far notes say that a run has come; others may have been lost then than are now."""
         since, setup = epoch * self.setup.updates_per_epoch + 1, self.setup
         isolated = {int(worker): int(update) for worker, update in notes["isolated"].items()}
-        for worker in range(setup.config.workers):
+        for worker in range(setup.config.training.workers):
             if worker not in setup.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), since))
         sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
@@ -236,7 +236,7 @@ def _warn_of_other_code(journal: Journal, say: Callable[[str], object]) -> None:
     """Says so where the protocol's file was changed since the run began: settings do not tell."""
     if has_other_code(journal.provenance, journal.provenance[-1]["protocol_code"]):
         say(
-            f"warning: {journal.setup.config.protocol} was changed since this run began, so a part of "
+            f"warning: {journal.setup.config.communication.protocol} was changed since this run began, so a part of "
             f"its epochs is of other code; {journal.checkpoints.to_begin_anew}"
         )
 

@@ -1,6 +1,5 @@
 """The files of a run: `config.json`, `metrics.jsonl`, `result.json`, `checkpoints/`, `shards.png`."""
 
-import dataclasses
 import json
 import os
 import shlex
@@ -8,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, completed, typed
+from gossip_jax.runner.config import Config, from_stored, to_stored
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
@@ -76,15 +75,7 @@ class RunDirectory:
         """
         path = self.path / "config.json"
         try:
-            content = completed(json.loads(path.read_bytes()))
-            content = {key: value for key, value in content.items() if key not in _NOT_KEPT}
-            given = {
-                field.name: typed(field.name, content[field.name])
-                for field in dataclasses.fields(Config)
-                # What is of the place only may have come later.
-                if field.name in content or "result" in field.metadata["of"]
-            }
-            return Config(**given).checked()
+            return from_stored(json.loads(path.read_bytes())).checked()
         except (FileNotFoundError, NotADirectoryError) as error:
             raise ValueError(f"--resume {self.path} holds no run: {reason(error)}") from error
         except OSError as error:
@@ -106,7 +97,7 @@ class RunDirectory:
         """
         if self.checkpoints.epochs():
             return
-        path, every = self.path / "metrics.jsonl", self.read_config().checkpoint_every
+        path, every = self.path / "metrics.jsonl", self.read_config().output.checkpoint_every
         try:
             epochs = [_epoch(line) for line in path.read_bytes().splitlines()]
         except FileNotFoundError:
@@ -139,8 +130,7 @@ class RunDirectory:
         if not (self._writes and self._is_behind):
             return
         (self.path / "result.json").unlink(missing_ok=True)  # a run that goes on has none yet
-        settings = dataclasses.asdict(course.setup.config)
-        content = {key: value for key, value in settings.items() if key not in _NOT_KEPT}
+        content = to_stored(course.setup.config)
         started, *resumed = course.provenance  # on what it started and went on
         content |= started | {"resumed": resumed}
         write_whole(self.path / "config.json", strict_json.dumps(content, indent=2) + "\n")
@@ -174,4 +164,3 @@ def _epoch(line: bytes) -> int:
 
 
 _BEFORE_A_RUN = frozenset({LOCK, "config.json.partial"})  # all that one killed at its start left
-_NOT_KEPT = frozenset({"out", "resume", "profile"})  # a directory may be moved; a trace is made once

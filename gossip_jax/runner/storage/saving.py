@@ -57,7 +57,7 @@ class Saving:
         Raises:
           OSError: a checkpoint cannot be written; those before are as they were.
         """
-        epoch, last = after[0].progress.epoch, self._config.epochs
+        epoch, last = after[0].progress.epoch, self._config.training.epochs
         is_last = epoch == last
         # Of several processes, all stop after the same epoch, whichever got the signal.
         if self._interrupts is not None and not is_last:
@@ -86,7 +86,7 @@ class Saving:
 
     def _save(self, after: Sequence[Epoch]) -> None:
         epoch = after[0].progress.epoch
-        if epoch == self._config.epochs and not self._keeps_last:
+        if epoch == self._config.training.epochs and not self._keeps_last:
             return
         self.finish()  # the one before
         wait_for_all(f"the checkpoint of epoch {epoch}")
@@ -113,7 +113,7 @@ class Saving:
             raise Interrupted(self._received, how_to_go_on)
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
-        every, interval = self._config.checkpoint_every, self._config.checkpoint_seconds
+        every, interval = self._config.output.checkpoint_every, self._config.output.checkpoint_seconds
         if every is not None:
             return bool(every) and (is_last or epoch % every == 0)
         if is_last or self._saved is None:

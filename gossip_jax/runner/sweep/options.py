@@ -87,9 +87,9 @@ class SweepOptions:
     def _jobs(self, table: Table, rows: Sequence[Row], seeds: Sequence[int]) -> list[Job]:
         """The runs of these rows as they are: row by row."""
         for row in rows:
-            if self.train_examples is not None and self.train_examples % row.config.workers:
+            if self.train_examples is not None and self.train_examples % row.config.training.workers:
                 raise ValueError(
-                    f"table: --train-examples are divided among the {row.config.workers} workers of "
+                    f"table: --train-examples are divided among the {row.config.training.workers} workers of "
                     f"{row.label}, so there must be a multiple of that; got {self.train_examples}"
                 )
         place = {"backend": self.backend, "data_dir": self.data_dir}
@@ -104,7 +104,7 @@ class SweepOptions:
                 table.group,
                 row.name(config),
                 dataclasses.replace(config, **place),
-                "".join(f" {name} = {getattr(config, name)}" for name, _ in row.grid),
+                "".join(f" {name} = {config[name]}" for name, _ in row.grid),
             )
             for row, config in runs
         ]
@@ -116,5 +116,5 @@ class SweepOptions:
         if self.cache:
             cache.use()
         if self.backend != "vmap":
-            make_cpu_devices(max(row.config.workers for table in tables for row in table.rows))
+            make_cpu_devices(max(row.config.training.workers for table in tables for row in table.rows))
         require_devices()

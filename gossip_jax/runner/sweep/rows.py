@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_jax import checks
 from gossip_jax.runner.config import KINDS, Config, OnNan, names_of, typed
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 
 DIRECTORY = Path(__file__).parents[3] / "experiments" / "tables"
 
@@ -55,18 +55,18 @@ class Row:
         """The settings of one run of this row; those of the table where none are given, or where the
         protocol cannot do what `on_nan` says.
         """
-        epochs = self.config.epochs if epochs is None else epochs
-        validation_examples = self.config.validation_examples
+        epochs = self.config.training.epochs if epochs is None else epochs
+        validation_examples = self.config.data.validation_examples
         if train_examples is None:
-            train_examples = self.config.train_examples
-        elif validation_examples is not None and train_examples != self.config.train_examples:
+            train_examples = self.config.data.train_examples
+        elif validation_examples is not None and train_examples != self.config.data.train_examples:
             # Validation is not to take longer than such a training.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
         can_do_it = self.config.spec.may_miss_workers or on_nan in ("stop", "continue")
         return dataclasses.replace(
             self.config,
             seed=seed,
-            on_nan=on_nan if on_nan and can_do_it else self.config.on_nan,
+            on_nan=on_nan if on_nan and can_do_it else self.config.faults.on_nan,
             epochs=epochs,
             train_examples=train_examples,
             validation_examples=validation_examples,
@@ -97,21 +97,21 @@ class Row:
 
     def name(self, config: Config) -> str:
         """What tells runs of a table's group apart, and is equal where only the seed differs."""
-        parts = [config.protocol, f"W{config.workers}"]
+        parts = [config.communication.protocol, f"W{config.training.workers}"]
         if config.spec.draws_rounds:
-            parts += [f"p{config.p!r}"]
-        if config.period != 1:
-            parts += [f"tau{config.period}"]
+            parts += [f"p{config.communication.p!r}"]
+        if config.options.period != 1:
+            parts += [f"tau{config.options.period}"]
         if config.spec.has("alpha"):
-            parts += [f"alpha{config.alpha!r}"]
+            parts += [f"alpha{config.options.alpha!r}"]
         # A command line may have another --on-nan, and a record says what was done.
-        config = dataclasses.replace(config, on_nan=self.config.on_nan)
-        own = config.options(sorted({*self.also_set} - _IN_EVERY_NAME))
+        config = dataclasses.replace(config, on_nan=self.config.faults.on_nan)
+        own = config.select(sorted({*self.also_set} - _IN_EVERY_NAME))
         # It is the name of a directory: of a file, the last part.
         parts += [f"{k}{value.name if isinstance(value, Path) else value}" for k, value in own.items()]
-        if config.train_examples is not None:
-            parts += [f"{config.train_examples}examples"]
-        return "-".join([*parts, f"{config.epochs}epochs"])
+        if config.data.train_examples is not None:
+            parts += [f"{config.data.train_examples}examples"]
+        return "-".join([*parts, f"{config.training.epochs}epochs"])
 
 
 @dataclasses.dataclass(frozen=True)

@@ -42,12 +42,12 @@ class Job(NamedTuple):
 
     def record_path(self, results: Path) -> Path:
         """Where its record is, once it has finished."""
-        return records.path_of(results, self.group, self.name, self.config.seed)
+        return records.path_of(results, self.group, self.name, self.config.training.seed)
 
     def checkpoints(self, results: Path) -> Checkpoints:
         """Finds its checkpoints, which are there until it has finished."""
         return Checkpoints(
-            results / "checkpoints" / self.group / self.name / f"seed-{self.config.seed}"
+            results / "checkpoints" / self.group / self.name / f"seed-{self.config.training.seed}"
         )
 
     def record(self, results: Path) -> Record | None:
@@ -70,9 +70,9 @@ def distinct(jobs: Iterable[Job]) -> list[Job]:
     """
     found: dict[tuple[str, str, int], Job] = {}
     for job in jobs:
-        first = found.setdefault((job.group, job.name, job.config.seed), job)
+        first = found.setdefault((job.group, job.name, job.config.training.seed), job)
         # A record serves whatever --on-nan says, unless it had an effect.
-        alike = dataclasses.replace(job.config, on_nan=first.config.on_nan)
+        alike = dataclasses.replace(job.config, on_nan=first.config.faults.on_nan)
         if first.config.settings() != alike.settings():
             raise ValueError(
                 f"the rows {first.label} and {job.label} of {job.group} are both called {job.name}, "
@@ -119,7 +119,7 @@ def run_missing(
     def end(group: Sequence[Job], seconds: float) -> bool:
         """After an epoch of a group: whether there is no time for another one."""
         nonlocal is_time_up
-        dataset = group[0].config.dataset
+        dataset = group[0].config.data.dataset
         longest[dataset] = max(seconds, longest.get(dataset, 0.0))
         if group[0].record_path(results).exists():
             return False  # whether another group begins is decided below
@@ -141,7 +141,7 @@ def run_missing(
             config = group[0].config
             if interrupts is not None and interrupts.received is not None:
                 raise Interrupted(interrupts.received, GO_ON)
-            if time.monotonic() + longest.get(config.dataset, 0.0) >= deadline:
+            if time.monotonic() + longest.get(config.data.dataset, 0.0) >= deadline:
                 return False
             while group:
                 setups = [run.set_up(job.config, *datasets[config.source]) for job in group]
@@ -150,10 +150,12 @@ def run_missing(
                     break
                 except Diverged as error:
                     # The others go on without it, from their last checkpoint.
-                    diverged.append(_label([job for job in group if job.config.seed == error.seed]))
+                    diverged.append(
+                        _label([job for job in group if job.config.training.seed == error.seed])
+                    )
                     # At once, since time may be up before all others have finished.
                     console.print(f"{diverged[-1]} diverged", soft_wrap=True)
-                    group = [job for job in group if job.config.seed != error.seed]
+                    group = [job for job in group if job.config.training.seed != error.seed]
             if is_time_up:
                 return False
     if diverged:
@@ -174,7 +176,7 @@ def _read(
     datasets: dict[tuple[Any, ...], tuple[Dataset, Programs]] = {}
     for job in missing:
         if job.config.source not in datasets:
-            console.print(f"reading {job.config.dataset}")
+            console.print(f"reading {job.config.data.dataset}")
             dataset = job.config.load()
             datasets[job.config.source] = dataset, Programs(dataset)
     for source in dict.fromkeys(job.config.source for job in [*found, *missing]):
@@ -217,7 +219,7 @@ def _warn_of_older_code(
     changed: dict[tuple[str, str], set[str]] = {}
     for job, record in found.items():
         if has_other_code(record.provenance, codes[job]):
-            changed.setdefault((job.config.protocol, job.group), set()).add(job.name)
+            changed.setdefault((job.config.communication.protocol, job.group), set()).add(job.name)
     for (protocol, group), names in changed.items():
         console.print(
             f"warning: {protocol} was changed after these runs: {', '.join(sorted(names))}. To have "
@@ -247,7 +249,7 @@ def _train(
     saving = Saving(journals, keeps_last=False)
 
     def record(after: Sequence[Epoch]) -> None:
-        if after[0].progress.epoch == group[0].config.epochs:
+        if after[0].progress.epoch == group[0].config.training.epochs:
             for job, journal, epoch in zip(group, journals, after, strict=True):
                 records.write(job.record_path(results), journal.record(epoch.progress))
                 journal.checkpoints.delete()
@@ -280,7 +282,7 @@ def _train(
 
 
 def _label(group: Sequence[Job]) -> str:
-    seeds = [job.config.seed for job in group]
+    seeds = [job.config.training.seed for job in group]
     last = f" to {seeds[-1]}" if len(seeds) > 1 else ""
     return f"{group[0].label}{group[0].choice} seed {seeds[0]}{last}"
 

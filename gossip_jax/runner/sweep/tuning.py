@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.rows import Choice, Row, Table
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 
 SEED = 0
 """Of the runs that choose; the other seeds are run with what was chosen."""

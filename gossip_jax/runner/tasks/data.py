@@ -31,18 +31,21 @@ class Examples(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Dataset:
-    """What a task learns from: pytrees of arrays, whose first axis is of the examples."""
+    """The data of a task: pytrees of arrays whose first axis indexes the examples.
+
+    `train` may instead be a `Stream`.
+    """
 
     train: Any
     test: Any
-    num_validation: int  # how many training examples are held out, unless one asks for another number
+    num_validation: int | None = None  # training examples held out by default; None: a tenth
     validation: Any = dataclasses.field(default=None, kw_only=True)
     """Where none are held out. `train` must then be in random order, for `--train-examples`."""
     about: dict[str, Any] = dataclasses.field(default_factory=dict, kw_only=True)
     """What tells data from those that others have, or had, under the same name: for the records."""
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class Images(Dataset):
     """Images to be classified; `train` and `test` are `Examples`."""
 

@@ -8,7 +8,8 @@ import numpy as np
 from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.task import Learner, Metric, Task
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
 _NUM_CLASSES, _OF_A_CLASS, _DIMENSION = 16, 64, 10
 
@@ -75,7 +76,7 @@ def load(data_dir: Path | None) -> Dataset:
     return Dataset(train, any_examples, num_validation=1, validation=any_examples)
 
 
-TASK = Task(
+TASK = TaskSpec(
     name="quadratic",
     metrics=(DISTANCE,),
     models=("linear",),

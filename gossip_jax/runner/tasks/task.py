@@ -1,126 +1,101 @@
-"""What the workers learn, and how it is scored: all that the rest of the house knows of a task."""
+"""`Task`: the interface for a user's own data, model and loss."""
 
 import dataclasses
-import math
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
-
-import numpy as np
-from jax import Array
-from numpy.typing import ArrayLike
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol, runtime_checkable
 
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.training import Loss
+from gossip_jax.runner.tasks.metric import Metric
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class Metric:
-    """A figure by which replicas are scored.
+@runtime_checkable
+class Stream(Protocol):
+    """Training data that is read batch by batch. Use it as `Dataset.train`, with `--steps`."""
 
-    Args:
-      name: in records, as in `rank0_accuracy`.
-      label: in words.
-      is_higher_better: whether the best replica has the highest.
-      is_mean: whether it is a mean over examples, of which `score` gives the sum.
-      is_share: whether it lies between 0 and 1: the report has it as a percentage.
-      format: of the figure on the terminal.
-      report_format: of the figure, or percentage, in the report.
-    """
+    def batches(
+        self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
+    ) -> Any:
+        """Returns one worker's batches for consecutive steps, counted from 1.
 
-    name: str
-    label: str
-    is_higher_better: bool
-    is_mean: bool = False
-    is_share: bool = False
-    format: str = ".4g"
-    report_format: str = ".4g"
-
-    def of(self, scored: ArrayLike, num_examples: int) -> np.ndarray:
-        """The figure, float64, from what `score` gave for so many examples."""
-        return np.asarray(scored) / (num_examples if self.is_mean else 1)
-
-    @property
-    def best(self) -> Callable[..., Any]:
-        """`max` or `min`: whichever finds the best of several figures."""
-        return max if self.is_higher_better else min
-
-    @property
-    def worst(self) -> Callable[..., Any]:
-        """`np.min` or `np.max`: whichever finds the worst, and a NaN where there is one."""
-        return np.min if self.is_higher_better else np.max
-
-    def or_worst(self, score: float) -> float:
-        """The score; the worst that there is, where it is not a finite number."""
-        return score if math.isfinite(score) else self.worst((-math.inf, math.inf))
-
-    def worst_and_best(self, scores: np.ndarray) -> tuple[float, float]:
-        """Of all workers; the best of those that are numbers."""
-        return self.worst(scores), self.best(scores[~np.isnan(scores)], default=np.nan)
-
-    def on_terminal(self, value: float) -> str:
-        """The figure as the terminal shows it."""
-        return f"{value:{self.format}}"
-
-    def in_report(self, value: float) -> str:
-        """The figure as the report shows it, without its unit."""
-        return f"{self.scale * value:{self.report_format}}"
-
-    def difference(self, value: float) -> str:
-        """A difference of two figures as the report shows it, with its sign."""
-        return f"{self.scale * value:+{self.report_format}}".replace("-", "−")
-
-    @property
-    def scale(self) -> int:
-        """What a figure is multiplied by in the report."""
-        return 100 if self.is_share else 1
-
-    @property
-    def heading(self) -> str:
-        """The label and the unit, as an axis has them."""
-        return f"{self.label} (%)" if self.is_share else self.label
+        The result is a pytree of arrays [num_steps, batch_size, ...]. It must depend on the arguments
+        alone, which makes resuming bit-exact. The trainer shuffles the examples within one call.
+        """
+        ...
 
 
-class Learner(NamedTuple):
-    """A model on a dataset, as pure functions of its parameters: one worker's view."""
-
-    init: Callable[[Array], tuple[Any, Any]]  # key -> (params, model_state)
-    loss: Loss  # the mean over a batch of examples
-    score: Callable[[Any, Any, Any], dict[str, Array]]
-    """(params, model_state, examples) -> a scalar for each metric, by its name."""
-    write: Callable[[Any, Any, Array], Array] | None = None
-    """(params, model_state, key) -> a sample of what it has learnt, uint8 [n], as bytes of a text."""
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
 class Task:
-    """What is learnt, and how it is scored: a value of `--dataset`.
+    """Data, a model and a loss, for `runner.train` or `gossip-jax train --task FILE.py:NAME`.
+
+    The functions see one worker's parameters. Beyond the arguments below, each receives those of these
+    keyword arguments that its signature names:
+
+    - `key` (`loss`, `sample`): a random key that differs between workers and steps;
+    - `frozen`: the frozen parameters;
+    - `state`: the model's state, such as batch statistics, which is saved but never exchanged. If
+      `loss` names it, `init` returns `(params, state)` and `loss` returns `(loss, new_state)`;
+    - `data_dir`, `text_file` (`data`): the values of these settings.
 
     Args:
-      name: of the task, and of its dataset.
-      metrics: what replicas are scored by. The first decides which checkpoint is the best, and is the
-        one that tables and figures show; records have all.
-      models: the values of `--model` that can learn it; the first, where none is given.
-      load: `(data_dir, **reads)` -> the dataset, from a directory that may be given. It raises
-        ValueError and OSError.
-      make: `(dataset, **options)` -> a learner.
-      options: the settings that `make` takes.
-      reads: the settings that `load` takes.
-      labels: of examples, their classes, int [n]: by these, workers can be given unequal shards. None,
-        where there are none.
-      defaults: of settings that are None where they are not given, by name.
+      data: `() -> Dataset`, or the dataset itself.
+      init: `key -> params`, any pytree of arrays.
+      loss: `(params, batch) -> scalar`, the mean loss of a batch.
+      score: `(params, batch) -> {name: scalar}`, each metric's mean over a batch. Default: the loss.
+      metrics: describes the results of `score`; the first is the main one.
+      frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
+        saved.
+      labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
+      sample: `params -> str`, called on the host with the mean replica and printed after training.
+      export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
+      defaults: defaults of the optimizer's settings, and of `steps` and `eval_every`, such as
+        `{"optimizer": "adamw", "learning_rate": 3e-4}`.
+      eval_batch_size: examples that `score` gets at once.
+      name: the name of the task in run directories, if it is passed from Python.
+
+    Examples:
+      >>> import jax.numpy as jnp, numpy as np
+      >>> x = np.linspace(-1, 1, 200, dtype=np.float32)
+      >>> task = Task(
+      ...     data=Dataset(train=(x[::2], 3 * x[::2]), test=(x[1::2], 3 * x[1::2])),
+      ...     init=lambda key: {"slope": jnp.zeros(())},
+      ...     loss=lambda params, batch: jnp.mean((params["slope"] * batch[0] - batch[1]) ** 2),
+      ... )
+      >>> task.metrics[0].name
+      'loss'
     """
 
-    name: str
-    metrics: tuple[Metric, ...]
-    models: tuple[str, ...]
-    load: Callable[..., Dataset]
-    make: Callable[..., Learner]
-    options: tuple[str, ...] = ()
-    reads: tuple[str, ...] = ()
-    labels: Callable[[Any], np.ndarray] | None = None
+    data: Callable[..., Dataset] | Dataset
+    init: Callable[..., Any]
+    loss: Callable[..., Any]
+    score: Callable[..., Mapping[str, Any]] | None = None
+    metrics: Sequence[Metric] = (Metric(name="loss"),)
+    frozen: Callable[[], Any] | None = None
+    labels: Callable[[Any], Any] | None = None
+    sample: Callable[..., str] | None = None
+    export: Callable[..., None] | None = None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    eval_batch_size: int = 256
+    name: str = "task"
 
-    @property
-    def metric(self) -> Metric:
-        """The first one decides."""
-        return self.metrics[0]
+    def __post_init__(self) -> None:
+        if not self.metrics or not all(isinstance(metric, Metric) for metric in self.metrics):
+            raise ValueError(f"Task: metrics must be one Metric or more; got {self.metrics!r}")
+        if unknown := self.defaults.keys() - _MAY_HAVE_DEFAULTS:
+            raise ValueError(
+                f"Task: defaults can be given for {', '.join(_MAY_HAVE_DEFAULTS)}; got "
+                f"{', '.join(sorted(unknown))}"
+            )
+        if self.eval_batch_size < 1:
+            raise ValueError(f"Task: eval_batch_size must be 1 or more; got {self.eval_batch_size}")
+
+
+_MAY_HAVE_DEFAULTS = (
+    "optimizer",
+    "learning_rate",
+    "momentum",
+    "schedule",
+    "warmup",
+    "clip",
+    "steps",
+    "eval_every",
+)

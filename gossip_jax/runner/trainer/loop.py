@@ -64,7 +64,7 @@ def epochs(
 ) -> Iterator[list[Epoch]]:
     """Trains epoch by epoch, each in one dispatch; takes what `train` does."""
     shared = _share(setups)
-    while runs[0].epoch < setups[0].config.epochs:
+    while runs[0].epoch < setups[0].config.training.epochs:
         rounds = [_rounds(setup, runs[0].epoch) for setup in setups]
         runs, losses, _ = _train_epoch(setups, runs, shared, rounds, enter=enter)
         enter("scoring")
@@ -181,7 +181,7 @@ def _of_those_there(
     workers, absences = setups[0].workers, list[Array]()
     # Not those that are gone: the program has no such workers, and `among` leaves them out.
     isolated = [progress.isolated.keys() & workers for progress in runs]
-    may_be_out = setups[0].config.sits_out or any(isolated)
+    may_be_out = setups[0].config.skips_steps or any(isolated)
     if may_be_out or is_watched:
         absences = [_absent(*of_run) for of_run in zip(setups, runs, used, strict=True)]
         if may_be_out:  # else rounds stay as they are, since some protocols take only those of all
@@ -204,10 +204,10 @@ def _rounds(setup: Setup, epoch: int) -> gj.Round:
 def _absent(setup: Setup, progress: Progress, rounds: gj.Round) -> Array:
     """Who sits out which update: bool [T, W]."""
     num_updates, num_workers = len(rounds.step), rounds.num_workers
-    rate = setup.config.drop_rate
+    rate = setup.config.faults.drop_rate
     dropped = draw_absences(setup.key, rounds.step[0], num_updates, num_workers, rate)
     since = [progress.isolated.get(worker, 2**31 - 1) for worker in range(num_workers)]
-    pace = setup.config.pace or (1,) * num_workers
+    pace = setup.config.faults.pace or (1,) * num_workers
     step, since, pace = rounds.step[:, None], np.array([since], np.int32), np.array([pace], np.int32)
     return dropped | (step % pace != 0) | (step >= since)
 

@@ -40,7 +40,7 @@ def profile(setup: Setup, directory: Path) -> None:
     each = chosen[False] | chosen[True]
     state = run.start(setup).state
     # Of a whole shard, each would draw an order, as an epoch does once.
-    batch = setup.config.batch_size // setup.config.workers
+    batch = setup.config.training.batch_size // setup.config.training.workers
     first = setup.program.placement.map(lambda of_worker: jax.tree.map(lambda x: x[:batch], of_worker))
     examples, rest = first(setup.shards), (setup.key, setup.traced, None)
     update = setup.program.compile_epoch(state, examples, each[0], *rest)

@@ -16,7 +16,7 @@ from gossip_jax.health import Watched
 from gossip_jax.rounds import silence
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.task import Learner
+from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.protocols import make_optimizer
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.training import WorkerState
@@ -52,7 +52,7 @@ class Program:
     """(params, model_state, examples) -> what the task's `score` gives of each worker: [W]."""
     score_one: Callable[[Any, Any, Any], dict[str, Array]]
     """The same for one replica."""
-    write: Callable[[Any, Any, Array], Array] | None
+    write: Callable[[Any, Any, Array], Array | str | None] | None
     """(params, model_state, key) -> what one replica writes: the task's `write`, where it has one."""
 
     def __init__(self, compiled: Config, updates_per_epoch: int, dataset: Dataset):
@@ -70,11 +70,11 @@ class Program:
         self._updates_per_epoch = updates_per_epoch
         self._learner = make_learner(config, dataset)
         self._compiled: dict[Any, Any] = {}  # by what `_kind` says
-        self.placement = _place(config.workers, config.backend)
+        self.placement = _place(config.training.workers, config.training.backend)
         self.init = self.placement.map(self._init_worker, in_axes=(None, None))
         self.score = self.placement.map(self._learner.score, in_axes=(0, 0, None))
         self.score_one = jax.jit(self._learner.score)
-        self.write = self._learner.write and jax.jit(self._learner.write)
+        self.write = self._learner.write
 
     @property
     def is_compiled(self) -> bool:
@@ -123,7 +123,7 @@ class Program:
         return compiled
 
     def _epoch(self, lockstep: str | None = None) -> Callable[..., tuple[Any, Array, Any]]:
-        batch_size = self._config.batch_size // self._config.workers
+        batch_size = self._config.training.batch_size // self._config.training.workers
 
         def epoch(
             state: WorkerState, shard: Any, rounds: gj.Round, key: Array, traced: Any, absent: Any
@@ -132,7 +132,7 @@ class Program:
             numbers = traced.pop(WORKERS, None)
             worker = None if numbers is None else numbers[axis.worker_index()]
             if not self._config.spec.draws_rounds:
-                rounds = silence(self._config.workers, rounds.step)  # all are: now known to be
+                rounds = silence(self._config.training.workers, rounds.step)  # all are: now known to be
             train: Any = functools.partial(
                 training.train_epoch,
                 self._learner.loss,
@@ -164,7 +164,7 @@ class Program:
 
 def make_learner(compiled: Config, dataset: Dataset) -> Learner:
     """The functions of the run's task, with the settings that it takes."""
-    return compiled.task.make(dataset, **compiled.options(compiled.task.options))
+    return compiled.task.make(dataset, **compiled.select(compiled.task.options))
 
 
 def compiler_options(placement: gj.Placement) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from rich.console import Console, RenderableType
 from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, SpinnerColumn, TextColumn
 from rich.progress import Progress as Bar
 
-from gossip_jax.runner.tasks.task import Metric
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import Result
 from gossip_jax.runner.trainer.run import Setup
@@ -45,7 +45,7 @@ class EpochProgress:
     def __init__(self, console: Console, label: str, setup: Setup, done: int = 0):
         """Shows on `console` how far runs that train together have come, from an epoch on."""
         self._console, self._label, self._setup = console, label, setup
-        self._epochs, self._first = setup.config.epochs, done
+        self._epochs, self._first = setup.config.training.epochs, done
         self._last_line = -_SECONDS_BETWEEN_LINES
         self._score, self._phase = "", ""
         self._began = self._entered = time.monotonic()

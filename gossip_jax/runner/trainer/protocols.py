@@ -37,20 +37,23 @@ def make_optimizer(
       updates_per_epoch: tells after which updates the learning rate falls.
       key: of the run, for protocols that draw something themselves; `init` needs none.
     """
-    options = dict(traced)
+    options: dict[str, Any] = dict(traced)
     rate: Any = options.pop("learning_rate")
     num_updates = None
     falls: dict[int, float] = {}
-    for factor, epochs in ((0.5, compiled.halve_after), (0.1, compiled.tenth_after)):
+    for factor, epochs in (
+        (0.5, compiled.optimization.halve_after),
+        (0.1, compiled.optimization.tenth_after),
+    ):
         for last in (epoch * updates_per_epoch for epoch in epochs):
             if last < 2**31:  # no update has a later number
                 falls[last] = factor * falls.get(last, 1.0)
     if falls:
         rate = optax.piecewise_constant_schedule(rate, falls)
-    if compiled.schedule == "cosine":
-        num_updates = compiled.epochs * updates_per_epoch
-    rate = optimizers.schedule(rate, compiled.warmup, num_updates)
-    options |= compiled.options(compiled.spec.compiled)
+    if compiled.optimization.schedule == "cosine":
+        num_updates = compiled.training.epochs * updates_per_epoch
+    rate = optimizers.schedule(rate, compiled["warmup"], num_updates)
+    options |= compiled.select(compiled.spec.compiled)
     if compiled.spec.draws:
         options["key"] = key
     if callable(rate) and compiled.spec.follows_learning_rate:
@@ -58,7 +61,11 @@ def make_optimizer(
 
     def joined(rate: Any) -> optax.GradientTransformationExtraArgs:
         local = optimizers.make(
-            compiled.optimizer, compiled.optimizer_args, rate, compiled.momentum, compiled.clip
+            compiled["optimizer"],
+            compiled["optimizer_args"],
+            rate,
+            compiled["momentum"],
+            compiled["clip"],
         )
         return compiled.spec.join(local, **options)
 
@@ -67,7 +74,9 @@ def make_optimizer(
 
     def at(count: Any) -> optax.GradientTransformationExtraArgs:
         now = rate(count)
-        return joined(now if compiled.optimizer in optimizers.OF_ONE_RATE else lambda _: now)
+        return joined(
+            now if compiled.optimization.optimizer in optimizers.OF_ONE_RATE else lambda _: now
+        )
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **others: Any):
         return at(round.step - 1).update(updates, state, params, round=round, **others)

@@ -46,7 +46,7 @@ def of_all_workers(setup: Setup, state: Any, well: Collection[int]) -> Any:
     if setup.are_all_there:
         return state
     there, kept = sorted(well), setup.config.spec.kept_at_restart
-    of_all = range(setup.config.workers)
+    of_all = range(setup.config.training.workers)
     rows = setup.rows([w if w in setup.workers else donor_of(w, there) for w in of_all])
     is_lost = np.array([worker not in setup.workers for worker in of_all])
     start = setup.program.placement.gather(run.start(setup).state)

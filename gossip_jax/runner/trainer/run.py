@@ -50,7 +50,7 @@ class Setup(NamedTuple):
     @property
     def are_all_there(self) -> bool:
         """Whether no worker was lost."""
-        return len(self.workers) == self.config.workers
+        return len(self.workers) == self.config.training.workers
 
     def rows(self, workers: Sequence[int]) -> list[int]:
         """Where the state of these workers is."""
@@ -90,7 +90,7 @@ def set_up(
       ValueError: the settings do not fit each other, the dataset or the devices.
     """
     config = config.checked()
-    key, draw = keys.run_key(config.seed), config.draw
+    key, draw = keys.run_key(config.training.seed), config.draw
     options = config.protocol_options
     round = jax.eval_shape(draw, key, 1)
     config.spec.check(round, **options)  # in the program, nobody knows α
@@ -98,17 +98,22 @@ def set_up(
     train, validation = _divided(config, dataset, key)
     labels_of = config.task.labels
     labels = None if labels_of is None else labels_of(train)
-    shards = sharding.divide(train, labels, config.workers, config.shards, config.dirichlet_alpha, key)
-    shard_size, batch_size = jax.tree.leaves(shards)[0].shape[1], config.batch_size // config.workers
+    shards = sharding.divide(
+        train, labels, config.training.workers, config.data.shards, config.data.dirichlet_alpha, key
+    )
+    shard_size, batch_size = (
+        jax.tree.leaves(shards)[0].shape[1],
+        config.training.batch_size // config.training.workers,
+    )
     if batch_size > shard_size:
         raise ValueError(
-            f"--batch-size {config.batch_size} takes {batch_size} examples from each worker, whose "
-            f"shard has {shard_size}: at most {shard_size * config.workers} can be taken in all"
+            f"--batch-size {config.training.batch_size} takes {batch_size} examples from each worker, whose "
+            f"shard has {shard_size}: at most {shard_size * config.training.workers} can be taken in all"
         )
     updates_per_epoch = shard_size // batch_size
     label_counts = None if labels_of is None else sharding.label_counts(labels_of(shards))
-    workers = tuple(range(config.workers) if workers is None else workers)
-    if len(workers) < config.workers:
+    workers = tuple(range(config.training.workers) if workers is None else workers)
+    if len(workers) < config.training.workers:
         shards = jax.tree.map(lambda leaf: leaf[list(workers)], shards)
     of_these = dataclasses.replace(config, workers=len(workers), batch_size=batch_size * len(workers))
     program = (programs or Programs(dataset))(of_these, updates_per_epoch)
@@ -140,22 +145,23 @@ def _try_out(protocol: optax.GradientTransformationExtraArgs, round: gj.Round) -
 def _divided(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
     """The examples that are trained on, in a random order, and those that validate."""
     if dataset.validation is None:
-        num_validation = config.validation_examples or dataset.num_validation
+        num_validation = config.data.validation_examples or dataset.num_validation
+        num_validation = num_validation or max(data.number_of(dataset.train) // 10, 1)
         train, validation = data.hold_out(dataset.train, num_validation, key)
-        return data.first(train, config.train_examples), validation
-    if config.validation_examples is not None:
+        return data.first(train, config.data.train_examples), validation
+    if config.data.validation_examples is not None:
         raise ValueError(
-            f"--dataset {config.dataset} has a validation set of its own: --validation-examples must "
-            f"be left out; got {config.validation_examples}"
+            f"--dataset {config.data.dataset} has a validation set of its own: --validation-examples must "
+            f"be left out; got {config.data.validation_examples}"
         )
-    return data.shuffled(data.first(dataset.train, config.train_examples), key), dataset.validation
+    return data.shuffled(data.first(dataset.train, config.data.train_examples), key), dataset.validation
 
 
 def sent(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """What the run's protocol sends, by each of all W workers, in stacked rounds of those there are."""
     config = setup.config
     found = config.spec.count(rounds, replica(setup), **config.protocol_options)
-    bytes_sent = np.zeros(config.workers)  # one that was lost sends nothing
+    bytes_sent = np.zeros(config.training.workers)  # one that was lost sends nothing
     bytes_sent[list(setup.workers)] = found.bytes_sent
     return dataclasses.replace(found, bytes_sent=bytes_sent)
 
@@ -171,14 +177,14 @@ def warning(setup: Setup) -> str | None:
     for, of a protocol that is not made for so few exchanges, of workers that count unequally, and of a
     second momentum.
     """
-    config, updates = setup.config, setup.config.epochs * setup.updates_per_epoch
+    config, updates = setup.config, setup.config.training.epochs * setup.updates_per_epoch
     if (
         config.spec.defaults.get("momentum") == 0
-        and config.momentum
+        and config.optimization.momentum
         and "momentum" not in config.unused
     ):
         return (
-            f"{config.protocol} has a momentum of its own, and SGD has {config.momentum} as well: give "
+            f"{config.communication.protocol} has a momentum of its own, and SGD has {config.optimization.momentum} as well: give "
             f"--momentum 0, or in a table momentum = 0.0 in its row"
         )
     draws_rounds, graph = config.spec.draws_rounds, setup.draw.graph
@@ -192,39 +198,46 @@ def warning(setup: Setup) -> str | None:
                 f"other: {graph.name} does not connect them"
             )
     takes_period = draws_rounds or "period" in config.spec.compiled
-    if takes_period and config.period > updates and setup.are_all_there:
+    if takes_period and config["period"] > updates and setup.are_all_there:
         rounds = training.draw_rounds(setup.draw, setup.key, 1, updates)
         if not sent(setup, rounds).bytes_sent.any():  # some also talk in between
             return (
-                f"--period {config.period} is beyond the run's {updates} updates: no worker will ever "
+                f"--period {config['period']} is beyond the run's {updates} updates: no worker will ever "
                 f"talk to another"
             )
-    is_in_turn = config.peers == "graph" and routes_of(config.graph, config.routes) == "in_turn"
-    if draws_rounds and is_in_turn and config.pace:
-        groups = groups_in_turn(graph, config.period, config.pace)
+    is_in_turn = (
+        config.communication.peers == "graph"
+        and routes_of(config.communication.graph, config.communication.routes) == "in_turn"
+    )
+    if draws_rounds and is_in_turn and config.faults.pace:
+        groups = groups_in_turn(graph, config["period"], config.faults.pace)
         if len(groups) > 1:
-            pace = " ".join(map(str, config.pace))
+            pace = " ".join(map(str, config.faults.pace))
             return (
                 f"with --pace {pace}, the groups of workers {_named(groups)} never learn from each "
                 f"other: a slow worker always takes part in the same of the {graph.num_turns} turns of "
                 f"{graph.name}. Give --pace numbers that share no factor with {graph.num_turns}"
             )
-    if config.spec.conserved and config.pace:
-        left = graph.among([i for i, pace in enumerate(config.pace) if pace == min(config.pace)])
+    if config.spec.conserved and config.faults.pace:
+        left = graph.among(
+            [i for i, pace in enumerate(config.faults.pace) if pace == min(config.faults.pace)]
+        )
         if answered(left) != left:
             return (
                 "between the updates of the slow workers, some of the others send and hear nothing: "
                 "they lose their weight, and may diverge. Take an undirected graph, as --graph ring"
             )
-    p = config.p if config.depends_on_p else 1
-    often = (p if config.peers == "graph" else 1 - (1 - p) ** 2) / config.period  # a peer may pick, too
+    p = config["p"] if config.depends_on_p else 1
+    often = (p if config.communication.peers == "graph" else 1 - (1 - p) ** 2) / config[
+        "period"
+    ]  # a peer may pick, too
     if config.spec.is_of_every_update and 0 < often < 1 / 8:
         return (
-            f"{config.protocol} can diverge where workers talk seldom: it is made for an exchange at "
+            f"{config.communication.protocol} can diverge where workers talk seldom: it is made for an exchange at "
             f"every update, and here they talk at one of {1 / often:.0f}"
         )
     mixes = config.spec.rounds == "graph" and not config.spec.conserved
-    if mixes and (len({*config.pace}) > 1 or not setup.are_all_there):
+    if mixes and (len({*config.faults.pace}) > 1 or not setup.are_all_there):
         round = jax.eval_shape(setup.draw, setup.key, 1)
         if not keeps_sum(round, may_miss=True):
             who = "without the lost workers, the others no longer"
@@ -246,8 +259,8 @@ def start(setup: Setup) -> Progress:
     placement = setup.program.placement
     initial = keys.derive(setup.key, Purpose.INITIALISE), setup.traced
     state = setup.program.init(*placement.share(initial))
-    gone = {worker: 1 for worker in range(setup.config.workers) if worker not in setup.workers}
-    return Progress(state, 0, traffic.silence(setup.config.workers), 0.0, gone)
+    gone = {worker: 1 for worker in range(setup.config.training.workers) if worker not in setup.workers}
+    return Progress(state, 0, traffic.silence(setup.config.training.workers), 0.0, gone)
 
 
 def result(setup: Setup, progress: Progress) -> Result:
@@ -259,14 +272,14 @@ def result(setup: Setup, progress: Progress) -> Result:
     of_mean = _scores_of_one(setup, replica, test)
     found: dict[str, Any] = {}
     for metric in setup.config.task.metrics:
-        every = np.full(setup.config.workers, np.nan)  # of one that was lost there is no score
+        every = np.full(setup.config.training.workers, np.nan)  # of one that was lost there is no score
         every[list(setup.workers)] = of_workers[metric.name]
         found[f"rank0_{metric.name}"] = float(every[0])
         found[f"aggregate_{metric.name}"] = of_mean[metric.name]
         found[f"worker_{metric.name}"] = every.tolist()
     updates = progress.epoch * setup.updates_per_epoch
     bytes_sent = float(progress.traffic.bytes_sent.mean())
-    all_reduce = traffic.expected_collective(setup.config.workers, replica[0], updates)
+    all_reduce = traffic.expected_collective(setup.config.training.workers, replica[0], updates)
     return Result(
         scores=found,
         consensus_distance=float(metrics.consensus_distance(taking_part.params)),
@@ -316,7 +329,7 @@ def _of_metrics(setup: Setup, found: dict[str, Any], examples: Any) -> dict[str,
 def measure(setup: Setup, progress: Progress, losses: Array) -> EpochMetrics | None:
     """After an epoch that is validated; workers that are out do not count."""
     config = setup.config
-    if progress.epoch % config.validate_every and progress.epoch != config.epochs:
+    if progress.epoch % config.training.validate_every and progress.epoch != config.training.epochs:
         return None
     of_workers = scores(setup, progress.state, setup.validation)
     rows, taking_part = setup.rows(progress.workers), _taking_part(setup, progress)
@@ -340,7 +353,7 @@ def measure(setup: Setup, progress: Progress, losses: Array) -> EpochMetrics | N
 
 def _aggregate_statistics(config: Config, taking_part: WorkerState) -> Any:
     """What the mean replica has that is not a parameter: of the first worker, or the mean over all."""
-    if config.aggregate_statistics == "mean":
+    if config.training.aggregate_statistics == "mean":
         return metrics.mean_replica(taking_part.model_state)
     return jax.tree.map(lambda leaf: leaf[0], taking_part.model_state)
 

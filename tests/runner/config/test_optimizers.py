@@ -79,7 +79,7 @@ def test_a_slow_momentum_follows_a_learning_rate_that_falls():
     settings = Config(protocol="slowmo", workers=1, period=2, learning_rate=0.1, tenth_after=(1,))
     made = make_optimizer(settings.checked().compiled(), settings.checked().traced, updates_per_epoch=4)
     rate = optax.piecewise_constant_schedule(0.1, {4: 0.1})
-    momentum = settings.checked().momentum
+    momentum = settings.checked().optimization.momentum
     expected = gj.decentralise(
         optax.sgd(rate, momentum, nesterov=True), gj.slowmo(2, learning_rate=rate)
     )
@@ -110,7 +110,7 @@ def test_sgd_is_as_it_was():
     np.testing.assert_array_equal(
         moves(optimizers.make("sgd", (), 0.001, momentum=0.99)), moves(expected)
     )
-    assert Config().checked().optimizer == "sgd"
+    assert Config().checked().optimization.optimizer == "sgd"
 
 
 def test_arguments_reach_optax():
@@ -161,7 +161,7 @@ def test_the_learning_rate_rises_and_then_falls_to_a_tenth():
 
 def test_a_program_is_of_its_length_only_where_the_learning_rate_falls_over_it():
     falls, stays = (Config(schedule=kind, epochs=3).checked() for kind in ("cosine", "constant"))
-    assert falls.compiled().epochs == 3
+    assert falls.compiled().training.epochs == 3
     assert stays.compiled() == dataclasses.replace(stays, epochs=9).compiled()
     made = local(schedule="cosine", epochs=3)  # of ten updates each
     begun, half_way = (alone(made, gj.Round([-1], step=step)) for step in (1, 16))
@@ -223,7 +223,7 @@ def test_records_from_before_are_of_sgd():
 def test_a_table_has_arguments_as_a_list_of_strings():
     head = 'title = "T"\ngroup = "g"\n[rows]\n'
     table = rows.parse("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
-    assert table.rows[0].config.optimizer_args == ("b1=0.8",)
+    assert table.rows[0].config.optimization.optimizer_args == ("b1=0.8",)
     with pytest.raises(ValueError, match="must be a list of strings; got 3"):
         typed("optimizer_args", 3)
     with pytest.raises(ValueError, match="must be a list of whole numbers"):

@@ -4,6 +4,7 @@ import dataclasses
 import os
 import subprocess
 import sys
+import typing
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,18 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import traffic
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config, _with_options, completed, names_of, names_that_may_change
+from gossip_jax.runner.config import (
+    DEFAULTS,
+    Config,
+    TrainingConfig,
+    completed,
+    names_of,
+    names_that_may_change,
+    typed,
+)
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.spec import Option, Spec, communication_period, moving_rate
+from gossip_jax.spec import Spec, communication_period, moving_rate
 from tests.support.decentral_cases import drawn, pairs, run, values
 
 
@@ -29,7 +38,7 @@ def programs():
 
 
 def test_every_setting_is_of_the_result_or_of_the_place_and_of_one_of_them_only():
-    declared = [field.name for field in dataclasses.fields(Config)]
+    declared = list(DEFAULTS)
     assert sorted(names_of("result") + names_of("place")) == sorted(declared)
 
 
@@ -43,7 +52,7 @@ def test_what_is_done_with_sick_workers_is_of_the_result():
 def test_a_run_that_goes_on_may_be_longer_and_elsewhere_but_is_otherwise_the_same():
     """A text may have moved; that it is the same is known by its checksum."""
     may_change = set(names_of("result")) & set(names_that_may_change())
-    assert may_change == {"epochs", "on_nan", "text_file"}
+    assert may_change == {"epochs", "steps", "on_nan", "text_file"}
 
 
 def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(programs, monkeypatch):
@@ -90,55 +99,21 @@ def test_protocols_in_which_nobody_may_be_missing_refuse_what_would_hold_them_up
                 config.checked()
 
 
-def mine(momentum: float = 0.3, weights: float = 0.5, also: bool = True) -> Any:
-    """A protocol of a user's own."""
+@pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
+def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(spec):
+    config = Config(protocol=spec.name).checked()
+    for option in spec.options:
+        assert option.name in names_of("protocol")
+        assert config[option.name] == option.default_for(config.training.workers)
+        for value in typing.get_args(option.kind) or [option.kind(1)]:
+            assert typed(option.name, value) == value
 
 
-@pytest.mark.parametrize(
-    ("option", "said"),
-    [
-        (
-            Option(name="momentum", kind=float, help="", default=0.3),
-            "'momentum' is a setting of all runs",
-        ),
-        (
-            Option(name="weights", kind=float, help="", default=0.5),
-            "exact_diffusion has another kind of",
-        ),
-        (
-            Option(name="also", kind=bool, help="", default=True),
-            "a switch is off by default, 'also' too",
-        ),
-    ],
-)
-def test_an_option_that_would_be_taken_for_another_setting_is_refused(option, said, monkeypatch):
-    spec = Spec(
-        factory=mine,
-        label="",
-        summary="",
-        color="",
-        line="",
-        rounds="none",
-        traffic=mine,
-        options=(option,),
-    )
-    monkeypatch.setitem(SPECS, "mine", spec)
-    declared = {field.name: field for field in dataclasses.fields(Config)}
-    of_all = type(
-        "Config", (), {"__annotations__": {"momentum": float}, "momentum": declared["momentum"]}
-    )
-    with pytest.raises(ValueError, match=said):
-        _with_options(of_all)
-
-
-def test_every_option_of_a_protocol_can_be_set_by_its_name():
-    settings = {field.name for field in dataclasses.fields(Config)}
-    for spec in SPECS.values():
-        assert {option.name for option in spec.options} <= settings
-        config = Config(protocol=spec.name).checked()
-        for option in spec.options:
-            default = option.default_for(config.workers)
-            assert getattr(config, option.name) == default
+def test_settings_are_given_flat_or_in_groups():
+    grouped = Config(training=TrainingConfig(workers=2, epochs=3), halve_after=[1], out="run")
+    assert grouped == Config(workers=2, epochs=3, halve_after=(1,), out=Path("run"))
+    with pytest.raises(TypeError, match="no setting 'epoch'; did you mean 'epochs'"):
+        Config(epoch=3)
 
 
 @pytest.mark.parametrize(
@@ -222,7 +197,7 @@ def test_the_rounds_of_a_run_are_those_of_its_settings(given, draw):
 
 BEFORE_DEVICES = """
 import jax
-from experiments.tables import rows
+from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.optimizers import OPTIMIZERS
 rows.load_all()

@@ -83,7 +83,7 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
     monkeypatch.setattr(run, "Programs", lambda _: programs)
 
     def at(*where: tuple[int, int], value: float = np.nan) -> None:
-        key = gj.keys.run_key(CONFIG.seed)
+        key = gj.keys.run_key(CONFIG.training.seed)
         keys = np.zeros((_MOST, 2), np.uint32)
         for number, (worker, update) in enumerate(where):
             keys[number] = jax.random.key_data(gj.keys.derive(key, Purpose.MODEL, update, worker))
@@ -91,7 +91,7 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
         def start_poisoned(setup: run.Setup) -> run.Progress:
             progress = start(setup)
             state = jax.tree.map(
-                lambda leaf: np.broadcast_to(leaf, (CONFIG.workers, *leaf.shape)),
+                lambda leaf: np.broadcast_to(leaf, (CONFIG.training.workers, *leaf.shape)),
                 {"keys": keys, "bits": np.asarray(_bits(value))},
             )
             model_state = setup.program.placement.scatter(state)

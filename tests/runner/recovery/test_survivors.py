@@ -92,7 +92,9 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     assert own is not None
     assert metrics is not None
     free: dict[str, Any] = {"seconds": 0}
-    if config.peers == "graph":  # whose routes are in use whether somebody is there or not
+    if (
+        config.communication.peers == "graph"
+    ):  # whose routes are in use whether somebody is there or not
         free["bytes_sent_per_worker"] = 0
     assert own._replace(**free).flat() == pytest.approx(metrics._replace(**free).flat(), rel=1e-5)
     (here, there) = run.result(three, left), run.result(whole, isolated)

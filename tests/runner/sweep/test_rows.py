@@ -1,7 +1,6 @@
 """The tables: they are the thesis's, row by row, and a mistake in a file is a message."""
 
 import csv
-import dataclasses
 import itertools
 from pathlib import Path
 from typing import Any
@@ -9,6 +8,7 @@ from typing import Any
 import pytest
 
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.sweep.rows import Published, Row, Table
 
@@ -90,17 +90,19 @@ def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
     for row, line in zip(table.rows, published[name], strict=True):
         config, label = row.run(seed=0), row.label
         # One worker that trains alone has nobody to communicate with.
-        assert config.protocol == line["method"].replace("single_worker", "no_communication"), label
-        assert config.workers == int(line["workers"]), label
+        assert config.communication.protocol == line["method"].replace(
+            "single_worker", "no_communication"
+        ), label
+        assert config.training.workers == int(line["workers"]), label
         # With a fixed period τ, every worker initiates contact at every τ-th update.
         has_period = line.get("tau") not in (None, "", "1")
-        assert config.period == (int(line["tau"]) if has_period else 1), label
+        assert config.options.period == (int(line["tau"]) if has_period else 1), label
         if has_period:
-            assert (config.p, line["p"]) == (1, ""), label
+            assert (config.communication.p, line["p"]) == (1, ""), label
         elif line["p"]:
-            assert config.p == float(line["p"]), label
+            assert config.communication.p == float(line["p"]), label
         if line.get("alpha"):
-            assert config.alpha == float(line["alpha"]), label
+            assert config.options.alpha == float(line["alpha"]), label
         assert row.published.rank0 == number(line["rank0_accuracy"]), label
         assert row.published.aggregate == number(line["aggregate_accuracy"]), label
 
@@ -112,7 +114,7 @@ def test_a_row_has_the_thesis_s_set_up(table, row):
 
 def test_the_mnist_tables_share_their_equal_runs():
     mnist = [row for table, row in all_rows() if table.group == "mnist"]
-    runs = {(row.config.dataset, row.name(row.run(seed=0))) for row in mnist}
+    runs = {(row.config.data.dataset, row.name(row.run(seed=0))) for row in mnist}
     # 20 + 8 + 13 rows; four of the period's table and three of the moving rate's are in the main one.
     assert (len(mnist), len(runs)) == (41, 34)
 
@@ -155,8 +157,16 @@ def test_a_row_that_sets_another_setting_has_a_name_of_its_own():
 def test_a_row_s_settings_come_before_the_table_s():
     text = table_of("A = { p = 1, halve_after = [2] }", "B = {}", settings="p = 0.5\nwidth = 8")
     a, b = rows.parse("t", text).rows
-    assert (a.config.p, a.config.width, a.config.halve_after) == (1, 8, (2,))
-    assert (b.config.p, b.config.width, b.config.halve_after) == (0.5, 8, ())
+    assert (
+        a.config.communication.p,
+        a.config.architecture.width,
+        a.config.optimization.halve_after,
+    ) == (1, 8, (2,))
+    assert (
+        b.config.communication.p,
+        b.config.architecture.width,
+        b.config.optimization.halve_after,
+    ) == (0.5, 8, ())
     # A whole number is as good as any, and does not make another run of it.
     (same,) = rows.parse("t", table_of("A = { p = 1.0, halve_after = [2] }", settings="width = 8")).rows
     assert a.name(a.config) == same.name(same.config)
@@ -164,7 +174,7 @@ def test_a_row_s_settings_come_before_the_table_s():
 
 def test_every_setting_of_a_run_can_be_set_but_for_those_that_its_length_decides():
     decided = {"seed", "validate_every"}
-    for field in dataclasses.fields(Config):
+    for field in FIELDS.values():
         name = field.name
         if name in Config().settings().keys() - decided:
             with pytest.raises(ValueError, match=rf"row A: {name} must be"):
@@ -179,7 +189,7 @@ def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
     own = rows.parse("t", f"{head}\n[settings]\ndataset = 'fashion_mnist'\nwidth = 9")
     others = rows.load("mnist_protocols").rows
     assert [row.label for row in own.rows] == [row.label for row in others]
-    assert {row.config.width for row in own.rows} == {9}
+    assert {row.config.architecture.width for row in own.rows} == {9}
     assert {row.published for row in own.rows} == {Published()}, "that was of other data"
     assert {row.published for row in others} != {Published()}
 

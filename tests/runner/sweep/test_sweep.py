@@ -263,7 +263,7 @@ def test_a_run_wanted_twice_trains_once(monkeypatch, tmp_path):
     epochs = loop.epochs
 
     def counted(setups: Sequence[run.Setup], *arguments: Any) -> Any:
-        trained.update(setup.config.seed for setup in setups)
+        trained.update(setup.config.training.seed for setup in setups)
         return epochs(setups, *arguments)
 
     monkeypatch.setattr(loop, "epochs", counted)
@@ -569,12 +569,12 @@ def test_a_record_says_what_was_done_and_not_what_was_asked_for_last(action, on_
 
 def test_what_a_protocol_cannot_do_with_a_sick_worker_is_left_to_its_row():
     both = jobs(WELL, 'C = { protocol = "all_reduce" }', on_nan="isolate")
-    assert [job.config.on_nan for job in both] == ["isolate", "stop"]
+    assert [job.config.faults.on_nan for job in both] == ["isolate", "stop"]
 
 
 def test_data_that_are_missing_are_missed_before_the_first_run(tmp_path, monkeypatch):
     def load(config: Any) -> Any:
-        if config.dataset == "mnist":
+        if config.data.dataset == "mnist":
             raise ValueError("mnist is not prepared")
         return data.load("digits")
 
@@ -633,7 +633,7 @@ def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatc
     treat = faults.Treatment._of
 
     def fall_sick(self: Any, journal: Any, epoch: loop.Epoch) -> loop.Epoch:
-        if (journal.setup.config.seed, epoch.progress.epoch) == (1, 2):
+        if (journal.setup.config.training.seed, epoch.progress.epoch) == (1, 2):
             return faults._treat(journal, 2, self._say)
         return treat(self, journal, epoch)
 

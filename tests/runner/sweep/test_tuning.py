@@ -225,13 +225,16 @@ def test_the_command_shows_own_tables_without_columns_of_what_was_published(resu
 def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
     selected = IMAGES.select(["DP-1"])
     tried = SweepOptions(out=tmp_path / "nothing yet").jobs(IMAGES, selected, [1])
-    assert [(job.config.learning_rate, job.config.seed) for job in tried] == [(0.01, 0), (0.1, 0)]
+    assert [(job.config.optimization.learning_rate, job.config.training.seed) for job in tried] == [
+        (0.01, 0),
+        (0.1, 0),
+    ]
     assert len({job.name for job in tried}) == 2
     write(tmp_path / "stopped", IMAGES, "DP-1", 0.5, 0.01)  # before the second rate was tried
     assert SweepOptions(out=tmp_path / "stopped").jobs(IMAGES, selected, [1]) == tried
     *others, job = SweepOptions(out=results).jobs(IMAGES, selected, [1])
     assert others == tried  # also then: what a choice rests on may be of older code
-    assert (job.config.learning_rate, job.config.seed) == (0.1, 1)
+    assert (job.config.optimization.learning_rate, job.config.training.seed) == (0.1, 1)
     assert job.record(results) is not None
 
 
@@ -260,10 +263,10 @@ def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
     choco, dpsgd = table.rows
     assert choco.choices == [(0.1, 0.01), (0.1, 0.1), (0.4, 0.01), (0.4, 0.1)]
     assert dpsgd.choices == [(0.01,), (0.1,)]
-    assert {row.config.on_nan for row in table.rows} == {"continue"}
+    assert {row.config.faults.on_nan for row in table.rows} == {"continue"}
     write_choices(tmp_path, table, choco)
     *_, job = SweepOptions(out=tmp_path).jobs(table, [choco], [1])
-    assert (job.config.gamma, job.config.learning_rate) == (0.4, 0.1)  # pyright: ignore
+    assert (job.config.options.gamma, job.config.optimization.learning_rate) == (0.4, 0.1)  # pyright: ignore
     found = Results(tmp_path, [table])
     grid = comparison.of_choices(found.of_length(table, Length(3, None)))
     assert grid.header == ("row", "0.01", "0.1", "chosen")
@@ -303,7 +306,7 @@ def test_what_rows_share_is_for_those_that_have_a_use_for_it():
         "variant = ['pull', 'push']\n[rows]\nAR = { protocol = 'all_reduce' }\n"
         "DP = { protocol = 'dpsgd' }\nGS = { protocol = 'gossiping_sgd', peers = 'uniform' }\n",
     )
-    assert [row.config.graph for row in table.rows] == ["ring", "exponential", "ring"]
+    assert [row.config.communication.graph for row in table.rows] == ["ring", "exponential", "ring"]
     assert [len(row.choices) for row in table.rows] == [1, 1, 2]
     with pytest.raises(ValueError, match="--graph has no effect with all_reduce"):
         rows.parse(
@@ -329,13 +332,15 @@ def test_what_rows_share_is_for_those_that_have_a_use_for_it():
 def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
     of_group = [table for table in rows.load_all() if table.group == name]
     found = [row for table in of_group for row in table.rows]
-    assert sorted({row.config.protocol for row in found}) == protocols.split()
+    assert sorted({row.config.communication.protocol for row in found}) == protocols.split()
     assert min(len(row.choices) for row in found) >= 3
     if name == "heterogeneous":
-        assert {row.config.dirichlet_alpha for row in found} == {0.1, 1}
-        assert {(row.config.workers, row.config.shards) for row in found} == {(16, "dirichlet")}
+        assert {row.config.data.dirichlet_alpha for row in found} == {0.1, 1}
+        assert {(row.config.training.workers, row.config.data.shards) for row in found} == {
+            (16, "dirichlet")
+        }
     else:
-        assert {row.config.workers for row in found} == {4, 8}
+        assert {row.config.training.workers for row in found} == {4, 8}
         assert {row.config.task.name for row in found} == {"text"}
     # Rows of one protocol and another division are the same otherwise, and no two are one.
     assert len({row.name(row.run(0)) for row in found}) == len(found)
@@ -352,5 +357,5 @@ def test_a_row_that_sets_what_others_have_tuned_is_not_joined_to_them(tmp_path):
     for row in table.rows:
         write_choices(tmp_path, table, row)
     found = Results(tmp_path, [table]).of_length(table, Length(3, None))
-    groups = selections.joined([*found], lambda config: config.protocol).values()
+    groups = selections.joined([*found], lambda config: config.communication.protocol).values()
     assert [[runs.row.label for runs in group] for group in groups] == [["A", "B"], ["C"]]

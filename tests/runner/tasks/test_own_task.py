@@ -18,8 +18,8 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks.images.classification import ACCURACY
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.tasks.task import Metric
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import report_in
@@ -32,7 +32,9 @@ import sys
 import jax, jax.numpy as jnp, numpy as np
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.tasks.task import Learner, Metric, Task
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.spec import TaskSpec
 
 OPTIMUM = np.array([1.0, -2.0, 0.5], np.float32)
 
@@ -53,7 +55,7 @@ def make(dataset, width):
         return {"distance": distance, "squared_error": error(params, examples).sum()}
     return Learner(init, loss, score)
 
-TASKS["line"] = Task(
+TASKS["line"] = TaskSpec(
     name="line",
     metrics=(
         Metric(name="distance", label="distance to the optimum", is_higher_better=False),
@@ -211,8 +213,8 @@ def test_a_table_is_scored_by_one_metric_and_published_figures_are_of_it(
 
 
 def test_a_model_of_another_task_is_refused_with_those_that_can_learn_this_one(digits_by_distance):
-    assert Config(dataset="digits").checked().model == "linear"
-    assert Config(dataset="mnist").checked().model == "mlp"
+    assert Config(dataset="digits").checked().architecture.model == "linear"
+    assert Config(dataset="mnist").checked().architecture.model == "mlp"
     with pytest.raises(ValueError, match="--model must be linear with --dataset digits; got mlp"):
         Config(dataset="digits", model="mlp").checked()
 

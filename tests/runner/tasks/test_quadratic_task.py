@@ -5,7 +5,7 @@ import pytest
 
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import quadratic
-from gossip_jax.runner.tasks.task import Learner
+from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import loop, run
 
 pytestmark = pytest.mark.usefixtures("compiled_once")

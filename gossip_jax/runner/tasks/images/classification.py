@@ -14,7 +14,8 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images.augmentation import random_crop_and_flip
 from gossip_jax.runner.tasks.images.models import MODELS, make_model
-from gossip_jax.runner.tasks.task import Learner, Metric, Task
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
 ACCURACY = Metric(
     name="accuracy",
@@ -81,11 +82,11 @@ def classification(model: nn.Module, dataset: Images, augment: bool = False) -> 
     return Learner(init, loss, score)
 
 
-def _task(name: str) -> Task:
+def _task(name: str) -> TaskSpec:
     def make(dataset: Images, model: str, width: int, augment: bool) -> Learner:
         return classification(make_model(model, dataset.num_classes, width), dataset, augment)
 
-    return Task(
+    return TaskSpec(
         name=name,
         metrics=(ACCURACY,),
         models=MODELS,

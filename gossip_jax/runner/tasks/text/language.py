@@ -12,7 +12,8 @@ import optax
 from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.task import Learner, Metric, Task
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.text import corpus
 from gossip_jax.runner.tasks.text.corpus import Windows
 from gossip_jax.runner.tasks.text.transformer import Transformer
@@ -72,7 +73,7 @@ def language(dataset: Dataset, context: int, layers: int, features: int) -> Lear
         before = jnp.full(context, ord("\n"), jnp.uint8)
         return jax.lax.scan(step, before, jax.random.split(key, _WRITTEN))[1]
 
-    return Learner(init, loss, score, write)
+    return Learner(init, loss, score, jax.jit(write))
 
 
 def _load(data_dir: Path | None, text_file: Path | None, text_bytes: int, context: int) -> Dataset:
@@ -84,8 +85,8 @@ def _load_shakespeare(data_dir: Path | None, text_bytes: int, context: int) -> D
     return corpus.windows_of(corpus.tiny_shakespeare(data_dir), text_bytes, context)
 
 
-def _task(name: str, load: Callable[..., Dataset], reads: tuple[str, ...]) -> Task:
-    return Task(
+def _task(name: str, load: Callable[..., Dataset], reads: tuple[str, ...]) -> TaskSpec:
+    return TaskSpec(
         name=name,
         metrics=(LOSS, BITS),
         models=("transformer",),

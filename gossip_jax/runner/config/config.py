@@ -1,0 +1,211 @@
+"""`Config`: all settings of a run."""
+
+import dataclasses
+import difflib
+from collections.abc import Iterable
+from dataclasses import field
+from pathlib import Path
+from typing import Annotated, Any
+
+import numpy as np
+import tyro
+
+from gossip_jax.draws import Draw
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import defaults, validation
+from gossip_jax.runner.config.groups import (
+    CommunicationConfig,
+    DataConfig,
+    FaultConfig,
+    ModelConfig,
+    OptimizerConfig,
+    OutputConfig,
+    TrainingConfig,
+)
+from gossip_jax.runner.config.protocol_options import ProtocolOptions
+from gossip_jax.runner.config.schedules import communication_schedule
+from gossip_jax.runner.tasks import custom, registry
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.spec import TaskSpec
+from gossip_jax.spec import Spec
+
+
+@dataclasses.dataclass(frozen=True, init=False)
+class Config:
+    """The settings of a run, in groups.
+
+    The constructor takes groups, single settings by the names of their flags, or both. `config[name]`
+    reads a setting by that name.
+
+    Examples:
+      >>> config = Config(protocol="diloco", period=50, workers=2)
+      >>> config.training.workers, config["period"]
+      (2, 50)
+      >>> config.replace(epochs=5).training.epochs
+      5
+    """
+
+    data: DataConfig = field(default_factory=DataConfig)
+    architecture: Annotated[ModelConfig, tyro.conf.arg(name="model")] = field(
+        default_factory=ModelConfig
+    )
+    training: TrainingConfig = field(default_factory=TrainingConfig)
+    optimization: OptimizerConfig = field(default_factory=OptimizerConfig)
+    communication: CommunicationConfig = field(default_factory=CommunicationConfig)
+    options: Annotated[ProtocolOptions, tyro.conf.arg(name="protocol")] = field(
+        default_factory=ProtocolOptions
+    )
+    faults: FaultConfig = field(default_factory=FaultConfig)
+    output: OutputConfig = field(default_factory=OutputConfig)
+
+    def __init__(self, **settings: Any):
+        changes: dict[str, dict[str, Any]] = {group: {} for group in GROUPS}
+        for name in settings.keys() - GROUPS.keys():
+            if name not in FIELDS:
+                close = difflib.get_close_matches(name, FIELDS, n=1)
+                hint = f"; did you mean {close[0]!r}?" if close else ""
+                raise TypeError(f"Config has no setting {name!r}{hint}")
+            changes[_GROUP_OF[name]][name] = _as_declared(name, settings[name])
+        for group, kind in GROUPS.items():
+            given = settings.get(group) or kind()
+            changed = dataclasses.replace(given, **changes[group]) if changes[group] else given
+            object.__setattr__(self, group, changed)
+
+    def __getitem__(self, name: str) -> Any:
+        return getattr(getattr(self, _GROUP_OF[name]), name)
+
+    def replace(self, **settings: Any) -> "Config":
+        """Returns a copy with other values of some settings."""
+        return dataclasses.replace(self, **settings)
+
+    def select(self, names: Iterable[str]) -> dict[str, Any]:
+        """Returns the settings with these names."""
+        return {name: self[name] for name in names}
+
+    def checked(self) -> "Config":
+        """Returns these settings, validated, with the defaults of their protocol and task filled in.
+
+        Raises:
+          ValueError: a setting is out of range, or incompatible with another.
+        """
+        validation.check_ranges(self)
+        filled = defaults.filled(self)
+        validation.check_ranges(filled)  # a task's own defaults
+        validation.check_compatible(filled)
+        return filled
+
+    @property
+    def unused(self) -> set[str]:
+        """The settings that this protocol, task and optimizer do not read."""
+        return defaults.unused(self)
+
+    def without_effect(self, given: "Config") -> list[str]:
+        """Returns the settings that differ from their defaults in `given` and change nothing."""
+        names = self.unused | defaults.idle(self)
+        return sorted(name for name in names if given[name] != DEFAULTS[name])
+
+    def require_effect(self) -> None:
+        """Raises ValueError if a setting was given without the one that it depends on."""
+        validation.check_dependencies(self, self.without_effect(self))
+
+    @property
+    def task(self) -> TaskSpec:
+        """The data, model and metrics. A user's task is imported only when it is needed."""
+        data = self.data
+        if data.task is None:
+            return registry.find(data.dataset)
+        source = custom.Source(data.task, data.task_args, data.task_dir, data.task_object)
+        return custom.spec(source, data.task_info)
+
+    @property
+    def source(self) -> tuple[Any, ...]:
+        """Identifies the data: configs with equal sources load the same dataset."""
+        data = self.data
+        task = (data.task, data.task_args, data.task_dir, data.task_object)
+        return (data.dataset, *task, data.data_dir, *self.select(self.task.reads).values())
+
+    def load(self) -> Dataset:
+        """Loads the dataset. Raises ValueError or OSError if that fails."""
+        return self.task.load(self.data.data_dir, **self.select(self.task.reads))
+
+    @property
+    def spec(self) -> Spec:
+        """The description of the protocol."""
+        return SPECS[self.communication.protocol]
+
+    @property
+    def draw(self) -> Draw:
+        """The communication schedule; always silent if the protocol selects no peers."""
+        workers, to = self.training.workers, self.communication
+        if not self.spec.draws_rounds:
+            return communication_schedule(workers, 0.0, 1, None, to.graph, None)
+        return communication_schedule(workers, to.p, self.options.period, to.peers, to.graph, to.routes)
+
+    @property
+    def depends_on_p(self) -> bool:
+        """Whether p changes the rounds."""
+        often, seldom = (self.replace(p=p).draw.route_probability() for p in (1.0, 0.5))
+        return not np.array_equal(often, seldom)
+
+    @property
+    def protocol_options(self) -> dict[str, Any]:
+        """The options that this protocol takes, by name."""
+        return self.select(option.name for option in self.spec.options)
+
+    @property
+    def skips_steps(self) -> bool:
+        """Whether healthy workers skip steps."""
+        return bool(self.faults.drop_rate or self.faults.pace)
+
+    @property
+    def traced(self) -> dict[str, Any]:
+        """The settings that are arguments of the compiled program, which serves all their values."""
+        return self.select(("learning_rate", *self.spec.traced))
+
+    def settings(self) -> dict[str, Any]:
+        """Returns the settings that affect the result, as JSON values."""
+        return {name: as_json(self[name]) for name in names_of("result")}
+
+    def compiled(self) -> "Config":
+        """Returns the settings that are compiled into the program, with all others at their defaults.
+
+        A program is built from this alone, so it is also a safe key for sharing programs.
+        """
+        length = ("epochs", "steps") if self.optimization.schedule == "cosine" else ()
+        return Config(**self.select({*names_of("program"), *self.spec.compiled, *length}))
+
+
+GROUPS: dict[str, Any] = {one.name: one.default_factory for one in dataclasses.fields(Config)}
+_GROUP_OF = {one.name: group for group, kind in GROUPS.items() for one in dataclasses.fields(kind)}
+
+FIELDS = {one.name: one for kind in GROUPS.values() for one in dataclasses.fields(kind)}
+"""The field of each setting, by name."""
+
+DEFAULTS: dict[str, Any] = {name: one.default for name, one in FIELDS.items()}
+"""The declared default of each setting. None often stands for that of the protocol or task."""
+
+
+def names_of(role: str) -> list[str]:
+    """Returns the settings of a role: "result", "program", "protocol" or "place"."""
+    return [name for name, one in FIELDS.items() if role in one.metadata["of"]]
+
+
+def names_that_may_change() -> list[str]:
+    """Returns the settings that may change when a run is resumed."""
+    return [name for name, one in FIELDS.items() if "may_change" in one.metadata]
+
+
+def as_json(value: Any) -> Any:
+    """Returns the value of a setting as JSON stores it."""
+    if isinstance(value, custom.TaskInfo):
+        return value.to_json()
+    if isinstance(value, tuple):
+        return list(value)
+    return str(value) if isinstance(value, Path) else value
+
+
+def _as_declared(name: str, value: Any) -> Any:
+    """Accepts a string for a path and a list for a tuple."""
+    if isinstance(value, str) and FIELDS[name].type == Path | None:
+        return Path(value)
+    return tuple(value) if isinstance(value, list) else value

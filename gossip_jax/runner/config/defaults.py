@@ -1,0 +1,91 @@
+"""Defaults that depend on the protocol and the task, and the settings that a run does not use."""
+
+import dataclasses
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gossip_jax.runner.config.protocol_options import ProtocolOptions
+from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.tasks.images.models import OF_FIXED_WIDTH
+from gossip_jax.runner.tasks.registry import TASKS
+
+if TYPE_CHECKING:
+    from gossip_jax.runner.config.config import Config
+
+# Records hold α, τ and p for every protocol, also if it does not use them.
+_FALLBACKS: dict[str, Any] = {
+    "alpha": 0.5,
+    "period": 1,
+    "p": 1 / 32,
+    "peers": "uniform",
+    "optimizer": "sgd",
+    "learning_rate": 0.001,
+    "momentum": 0.99,
+    "schedule": "constant",
+    "warmup": 0,
+    "clip": 0.0,
+}
+
+DEPENDS_ON = {
+    "dirichlet_alpha": ("shards", "dirichlet"),
+    "graph": ("peers", "graph"),
+    "routes": ("peers", "graph"),
+}
+"""Settings that take effect only if another setting has this value."""
+
+_IDLE_WITH = {
+    "width": ("model", OF_FIXED_WIDTH),
+    "fraction": ("compressor", ("quantise", "sign", "identity")),
+    "bits": ("compressor", ("top_k", "random_k", "sign", "identity")),
+}
+
+_MAX_DEFAULT_EVAL_EVERY = 500
+
+
+def filled(config: "Config") -> "Config":
+    """Returns the config with a value for each setting that was left to its protocol or task."""
+    spec, task = config.spec, config.task
+    defaults = _FALLBACKS | {"model": next(iter(task.models), None)}
+    if spec.rounds in ("graph", "fixed graph"):
+        defaults["peers"] = "graph"
+    elif spec.rounds == "pairs":
+        defaults |= {"peers": "pairing", "p": 1.0}
+    defaults |= {**spec.defaults, **task.defaults}
+    defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
+    if config.data.task is not None:
+        info = TaskInfo(task.metrics, tuple(sorted(task.defaults.items())))
+        defaults |= {"task_dir": Path.cwd(), "task_info": info}
+    config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    if (steps := config.training.steps) is None:
+        return config
+    every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
+    return config.replace(eval_every=every, epochs=-(-steps // every))
+
+
+def unused(config: "Config") -> set[str]:
+    """Returns the settings that the protocol, the task and the optimizer do not read."""
+    spec, task = config.spec, config.task
+    used = {option.name for option in spec.options} | ({"period"} if spec.draws_rounds else set())
+    if config.depends_on_p:
+        used.add("p")
+    names = {"p", *(option.name for option in dataclasses.fields(ProtocolOptions))} - used
+    of_tasks = {name for other in TASKS.values() for name in (*other.options, *other.reads)}
+    names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all tasks have those
+    names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] != needed}
+    if config.communication.routes == "pairs":  # the one value for peers other than a graph
+        names ^= {"routes"}
+    if not spec.draws_rounds:
+        names |= {"peers", "graph", "routes"}
+    if config.optimization.optimizer != "sgd":
+        names.add("momentum")
+    return names
+
+
+def idle(config: "Config") -> set[str]:
+    """Returns the settings that are read, but change nothing given the value of another."""
+    names = {name for name, (other, values) in _IDLE_WITH.items() if config[other] in values}
+    if config.data.task is not None:
+        names.add("dataset")
+    if config.training.steps is not None:
+        names.add("epochs")
+    return names

@@ -1,0 +1,268 @@
+"""The groups of settings. A field's name is its flag and its key in tables and stored files."""
+
+import dataclasses
+from dataclasses import field
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import tyro
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config.roles import (
+    ADDED,
+    COMPILED,
+    MAY_CHANGE,
+    NOT_STORED,
+    PLACE,
+    PLACE_COMPILED,
+    RESULT,
+    added,
+)
+from gossip_jax.runner.config.schedules import GraphName, RoutesName
+from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.tasks.registry import TASKS
+from gossip_jax.runner.tasks.shards import Shards
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.workers import Backend
+
+LogName = Literal["tensorboard", "wandb"]
+OnNan = Literal["stop", "isolate", "restart", "continue"]
+DatasetName = str
+if TYPE_CHECKING:
+    ProtocolName = str
+    ModelName = str
+else:
+    ProtocolName = Literal[*SPECS]
+    ModelName = Literal[*dict.fromkeys(model for task in TASKS.values() for model in task.models)]
+
+_DATASETS = tyro.conf.arg(metavar="{" + ",".join([*TASKS, "FILE.npz", "FOLDER", "NAME"]) + "}")
+_PROTOCOLS = tyro.conf.arg(
+    help="; ".join(["How workers communicate", *(f"{s.name}: {s.summary}" for s in SPECS.values())])
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class DataConfig:
+    """The task, its data, and how the data is partitioned among workers."""
+
+    dataset: Annotated[DatasetName, _DATASETS] = field(default="digits", metadata=COMPILED)
+    """The dataset of a built-in task. digits and quadratic need no download. text is a --text-file, or
+    the source of Python's standard library. Your own images: an .npz file (x_train, y_train, x_test,
+    y_test), a folder with a subfolder for each class, or the name of a prepared tensorflow-datasets
+    classification dataset."""
+
+    task: str | None = field(default=None, metadata=COMPILED | ADDED)
+    """Your own data, model and loss, as FILE.py:NAME or MODULE:NAME. NAME is a gossip_jax.runner.Task,
+    or a function that returns one. It replaces --dataset and --model."""
+
+    task_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    """Keyword arguments of the function that --task names, such as rank=8 dropout=0.1."""
+
+    task_dir: Path | None = field(default=None, metadata=PLACE_COMPILED | MAY_CHANGE)
+    """The directory in which --task is looked up. Default: the one in which the run was started."""
+
+    task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED | ADDED)
+    """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
+
+    task_object: tyro.conf.Suppress[Task | None] = field(
+        default=None, metadata=PLACE_COMPILED | NOT_STORED
+    )
+    """A task passed from Python; `task` is then only its name."""
+
+    data_dir: Path | None = field(default=None, metadata=PLACE | MAY_CHANGE)
+    """The directory of prepared tensorflow-datasets, or of the IDX files of mnist or fashion_mnist.
+    Default: $TFDS_DATA_DIR, or ~/tensorflow_datasets."""
+
+    text_file: Path | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    """With --dataset text: the text to train on. Default: the source of Python's standard library."""
+
+    text_bytes: int = field(default=200_000, metadata=RESULT | ADDED)
+    """Bytes of text to train on, sampled from the whole text. A shorter text is used whole."""
+
+    augment: bool = field(default=False, metadata=COMPILED)
+    """Augment training images with random crops (4 pixels of padding) and horizontal flips."""
+
+    validation_examples: int | None = field(default=None, metadata=COMPILED)
+    """Training examples to hold out for validation. Default: the dataset's usual split."""
+
+    train_examples: int | None = field(default=None, metadata=COMPILED)
+    """Train on a random subset of this size, taken after the validation split. Default: all."""
+
+    shards: Shards = field(default="iid", metadata=RESULT | ADDED)
+    """How training examples are partitioned into equal shards: at random (iid), or non-IID, with
+    Dirichlet class proportions (dirichlet) or sorted by class (by_label)."""
+
+    dirichlet_alpha: float = field(default=1.0, metadata=RESULT | ADDED)
+    """With --shards dirichlet: the concentration. 0.1 is strongly non-IID, 1 mildly so."""
+
+
+@dataclasses.dataclass(frozen=True)
+class ModelConfig:
+    """The model of a built-in task."""
+
+    model: ModelName | None = field(default=None, metadata=COMPILED)
+    """An MLP with three hidden layers, a pre-activation ResNet-18, a ResNet-20 or VGG-11 without batch
+    statistics, a linear model, or a transformer. Default: mlp for images, else the only one that fits.
+    """
+
+    width: int = field(default=1024, metadata=COMPILED)
+    """Units in each hidden layer of the MLP."""
+
+    context: int = field(default=64, metadata=COMPILED | ADDED)
+    """Context length of the transformer, in bytes."""
+
+    layers: int = field(default=2, metadata=COMPILED | ADDED)
+    """Number of transformer blocks."""
+
+    features: int = field(default=64, metadata=COMPILED | ADDED)
+    """Embedding size of the transformer, a multiple of 32."""
+
+
+@dataclasses.dataclass(frozen=True)
+class TrainingConfig:
+    """The workers, the length of the run, and evaluation."""
+
+    workers: int = field(default=4, metadata=COMPILED)
+    """Number of workers, W."""
+
+    epochs: int = field(default=20, metadata=RESULT | MAY_CHANGE)
+    """Passes over the training set."""
+
+    steps: int | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    """Train for this many steps instead of --epochs."""
+
+    eval_every: int | None = field(default=None, metadata=RESULT | ADDED)
+    """With --steps: steps between evaluations. Checkpoints and recovery use the same interval, which
+    takes the place of an epoch in other flags. Default: a tenth of --steps, at most 500."""
+
+    batch_size: int = field(default=128, metadata=COMPILED)
+    """Global batch size: each worker takes batch-size / W examples a step."""
+
+    accumulate: int = field(default=1, metadata=COMPILED | ADDED)
+    """Gradient accumulation: split each worker's batch into this many micro-batches, to save memory."""
+
+    validate_every: int = field(default=1, metadata=RESULT)
+    """Epochs between validations. The last epoch is always validated."""
+
+    aggregate_statistics: Literal["rank0", "mean"] = field(default="rank0", metadata=RESULT | ADDED)
+    """Batch-norm statistics of the mean replica: those of worker 0, as in the thesis (rank0), or their
+    mean over workers."""
+
+    seed: int = field(default=0, metadata=RESULT)
+    """Random seed. It gives the same rounds on every backend, and the same result up to rounding."""
+
+    backend: Backend = field(default="auto", metadata=PLACE_COMPILED | MAY_CHANGE)
+    """One replica a device (pmap), several a device (shard_map), or all on one device (vmap). On CPU,
+    pmap and shard_map create a device for each worker. auto uses as many devices as divide W."""
+
+
+@dataclasses.dataclass(frozen=True)
+class OptimizerConfig:
+    """Each worker's local optimizer and its learning rate."""
+
+    optimizer: str | None = field(default=None, metadata=COMPILED | added("sgd"))
+    """sgd (with Nesterov momentum), adamw, muon, or any other optax optimizer that takes a learning
+    rate. Default: adamw for text, else sgd."""
+
+    optimizer_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    """Keyword arguments of the optimizer, such as weight_decay=0.1 b2=0.95."""
+
+    learning_rate: float | None = field(default=None, metadata=RESULT)
+    """Peak learning rate. Default: 0.003 for text, else 0.001."""
+
+    momentum: float | None = field(default=None, metadata=COMPILED)
+    """Nesterov momentum of SGD. Default: 0.99, or 0 with quasi_global_momentum, which has its own."""
+
+    schedule: Literal["constant", "cosine"] | None = field(
+        default=None, metadata=COMPILED | added("constant")
+    )
+    """Learning-rate schedule; cosine decays to a tenth. Default: cosine for text, else constant."""
+
+    warmup: int | None = field(default=None, metadata=COMPILED | added(0))
+    """Number of warm-up steps. Default: 20 for text, else 0."""
+
+    halve_after: tuple[int, ...] = field(default=(), metadata=COMPILED)
+    """Epochs after which the learning rate is halved."""
+
+    tenth_after: tuple[int, ...] = field(default=(), metadata=COMPILED | ADDED)
+    """Epochs after which the learning rate is divided by ten."""
+
+    clip: float | None = field(default=None, metadata=COMPILED | added(0.0))
+    """Clip each worker's gradient (with all_reduce, the mean gradient) to this global norm; 0 disables
+    clipping. Default: 1 for text, else 0."""
+
+
+@dataclasses.dataclass(frozen=True)
+class CommunicationConfig:
+    """The protocol and its communication schedule."""
+
+    protocol: Annotated[ProtocolName, _PROTOCOLS] = field(default="elastic_gossip", metadata=COMPILED)
+
+    p: float | None = field(default=None, metadata=RESULT)
+    """Communication probability: the chance that a worker starts an exchange at a step. Default: 1/32,
+    or 1 for noloco."""
+
+    peers: Literal["uniform", "pairing", "graph"] | None = field(default=None, metadata=RESULT)
+    """Peer selection: a random peer for each worker (uniform), a random matching (pairing), or the
+    neighbours in --graph. Default: pairing for noloco, graph for protocols that need one, else uniform.
+    """
+
+    graph: GraphName = field(default="ring", metadata=RESULT | ADDED)
+    """With --peers graph: the topology. A torus is as square as possible; base is the Base-2 graph."""
+
+    routes: RoutesName | None = field(default=None, metadata=RESULT | ADDED)
+    """With --peers graph, the edges used at a step: all (every), round-robin (in_turn), a random set
+    with probability p (at_random), or MATCHA's sample with budget p (matcha). Default: in_turn for
+    base, else every.
+
+    With other peers, pairs makes only the communicating workers send. That is the default for up to 8
+    workers, and compiles slowly for more."""
+
+
+@dataclasses.dataclass(frozen=True)
+class FaultConfig:
+    """Workers that drop out, are slow, or diverge."""
+
+    drop_rate: float = field(default=0.0, metadata=RESULT | ADDED)
+    """Worker dropout: the probability that a worker skips a step, without training or communicating.
+    Not for protocols that need all workers."""
+
+    pace: tuple[int, ...] = field(default=(), metadata=RESULT | ADDED)
+    """Simulated stragglers, one number a worker: with 1 1 1 5, the last worker takes every fifth step
+    and skips the others. Not for protocols that need all workers."""
+
+    on_nan: OnNan = field(default="stop", metadata=RESULT | MAY_CHANGE | ADDED)
+    """When a worker becomes NaN or infinite: stop and save the last healthy state; isolate it from
+    later rounds and from the mean replica; restart it from a healthy worker; or continue with it.
+    """
+
+
+@dataclasses.dataclass(frozen=True)
+class OutputConfig:
+    """The run directory, checkpoints and logs."""
+
+    out: Path | None = field(default=None, metadata=PLACE | NOT_STORED)
+    """A new directory for the run. Default: runs/DATASET-PROTOCOL-TIME-PID."""
+
+    resume: Path | None = field(default=None, metadata=PLACE | NOT_STORED)
+    """Resume the run in this directory, with its stored settings. You may raise --epochs or --steps,
+    and change --backend, --cache, --checkpoint-every, --checkpoint-seconds, --data-dir, --log,
+    --on-nan, --profile, --task-dir and --text-file."""
+
+    checkpoint_every: int | None = field(default=None, metadata=PLACE | MAY_CHANGE)
+    """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. By default they
+    are written in the background, for 5% of the time. The last two and the best by validation are kept.
+    """
+
+    checkpoint_seconds: float | None = field(default=None, metadata=PLACE | MAY_CHANGE)
+    """Seconds between checkpoints, instead of epochs. The last epoch is always saved."""
+
+    log: LogName | None = field(default=None, metadata=PLACE | MAY_CHANGE)
+    """Also log metrics to OUT/tensorboard, or to Weights & Biases in OUT/wandb (offline unless
+    WANDB_MODE says otherwise). Needs the extra of the same name."""
+
+    profile: Path | None = field(default=None, metadata=PLACE | MAY_CHANGE | NOT_STORED)
+    """Write a JAX profiler trace of a few steps to this directory, before training."""
+
+    cache: bool = field(default=True, metadata=PLACE | MAY_CHANGE)
+    """Cache compiled programs and decoded datasets in ~/.cache/gossip_jax ($XDG_CACHE_HOME)."""

@@ -1,0 +1,95 @@
+"""The options of the protocols, as settings. Their help and defaults come from each protocol's `Spec`."""
+
+import dataclasses
+from dataclasses import field
+from typing import Annotated, Any, Literal
+
+import tyro
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config.roles import ADDED, OPTION
+
+_Compressor = Literal["top_k", "random_k", "sign", "quantise", "identity"]
+_ADDED_OPTION = OPTION | ADDED
+
+
+def _help(name: str) -> Any:
+    """Returns the help of an option: its meaning, its protocols and their defaults."""
+    options = {spec.name: one for spec in SPECS.values() for one in spec.options if one.name == name}
+    first = next(iter(options.values()))
+    by_default: dict[str, list[str]] = {}
+    for protocol, option in options.items():
+        is_shown = option.default is not None and option.kind is not bool
+        default = f" (default: {option.shown or option.default})" if is_shown else ""
+        by_default.setdefault(default, []).append(protocol)
+    users = [", ".join(protocols) + default for default, protocols in by_default.items()]
+    if name == "period":
+        users.append("every protocol that selects peers (default: 1)")
+    return tyro.conf.arg(help=f"{first.help} For {'; '.join(users)}.", help_behavior_hint="")
+
+
+@dataclasses.dataclass(frozen=True)
+class ProtocolOptions:
+    """Hyperparameters of individual protocols. An option that is not given has its protocol's default."""
+
+    alpha: Annotated[float | None, _help("alpha")] = field(default=None, metadata=OPTION)
+    period: Annotated[int | None, _help("period")] = field(default=None, metadata=OPTION)
+    variant: Annotated[Literal["pull", "push"], _help("variant")] = field(
+        default="pull", metadata=OPTION
+    )
+    wire_dtype: Annotated[Literal["bfloat16", "float16"] | None, _help("wire_dtype")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    delayed: Annotated[bool, _help("delayed")] = field(default=False, metadata=_ADDED_OPTION)
+    phase: Annotated[Literal["together", "staggered"] | None, _help("phase")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    order: Annotated[Literal["awc", "atc"] | None, _help("order")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    start: Annotated[int | None, _help("start")] = field(default=None, metadata=_ADDED_OPTION)
+    global_period: Annotated[int | None, _help("global_period")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    slow_momentum: Annotated[float | None, _help("slow_momentum")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    slow_learning_rate: Annotated[float | None, _help("slow_learning_rate")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    outer_learning_rate: Annotated[float | None, _help("outer_learning_rate")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    outer_momentum: Annotated[float | None, _help("outer_momentum")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    fragments: Annotated[int | None, _help("fragments")] = field(default=None, metadata=_ADDED_OPTION)
+    delay: Annotated[int | None, _help("delay")] = field(default=None, metadata=_ADDED_OPTION)
+    merge: Annotated[float | None, _help("merge")] = field(default=None, metadata=_ADDED_OPTION)
+    pair_momentum: Annotated[float | None, _help("pair_momentum")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    pair_learning_rate: Annotated[float | None, _help("pair_learning_rate")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    compressor: Annotated[_Compressor | None, _help("compressor")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    fraction: Annotated[float | None, _help("fraction")] = field(default=None, metadata=_ADDED_OPTION)
+    bits: Annotated[int | None, _help("bits")] = field(default=None, metadata=_ADDED_OPTION)
+    error_decay: Annotated[float | None, _help("error_decay")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    sparse_learning_rate: Annotated[float | None, _help("sparse_learning_rate")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    beta: Annotated[float | None, _help("beta")] = field(default=None, metadata=_ADDED_OPTION)
+    mu: Annotated[float | None, _help("mu")] = field(default=None, metadata=_ADDED_OPTION)
+    nesterov: Annotated[bool, _help("nesterov")] = field(default=False, metadata=_ADDED_OPTION)
+    track: Annotated[Literal["updates", "gradients"] | None, _help("track")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    weights: Annotated[Literal["half", "whole"] | None, _help("weights")] = field(
+        default=None, metadata=_ADDED_OPTION
+    )
+    gamma: Annotated[float | None, _help("gamma")] = field(default=None, metadata=_ADDED_OPTION)

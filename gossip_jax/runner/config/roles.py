@@ -1,0 +1,28 @@
+"""The role of a setting, declared as the metadata of its field.
+
+A setting affects the `result` of a run, or only its `place` (devices and files). It may also be
+compiled into the `program`, or be an option of a `protocol`. Records store the settings that affect the
+result.
+"""
+
+from typing import Any
+
+RESULT = {"of": ("result",)}
+COMPILED = {"of": ("result", "program")}
+OPTION = {"of": ("result", "protocol")}  # the protocol's Spec says whether it is compiled
+PLACE = {"of": ("place",)}
+PLACE_COMPILED = {"of": ("place", "program")}
+
+MAY_CHANGE = {"may_change": True}
+"""`--resume` may give it another value."""
+
+ADDED = {"added": True}
+"""Older records lack it; their runs had its default."""
+
+NOT_STORED = {"not_stored": True}
+"""It is left out of `config.json`."""
+
+
+def added(value: Any) -> dict[str, Any]:
+    """Like `ADDED`, if the runs of older records had another value than the default."""
+    return {"added": True, "earlier": value}

@@ -1,0 +1,102 @@
+"""Settings in files: types of TOML and JSON values, and the settings that older formats lack."""
+
+import functools
+from pathlib import Path
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
+from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.util import numerics
+
+KINDS = {
+    str: "a string",
+    dict: "a table",
+    list: "a list",
+    bool: "true or false",
+    int: "a whole number",
+    float: "a number",
+}
+"""The names of value types in error messages."""
+
+_STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
+
+
+def to_stored(config: Config) -> dict[str, Any]:
+    """Returns the content of `config.json`."""
+    return {name: as_json(config[name]) for name in _STORED}
+
+
+def from_stored(settings: dict[str, Any]) -> Config:
+    """Returns the unchecked config of a `config.json` or of a record's settings, of any release.
+
+    Raises:
+      KeyError: a setting that affects the result is missing.
+      TypeError: `settings` is no dict.
+      ValueError: a setting has the wrong type.
+    """
+    found = completed(settings)
+    names = [name for name in _STORED if name in found or "result" in FIELDS[name].metadata["of"]]
+    return Config(**{name: typed(name, found[name]) for name in names})
+
+
+def typed(key: str, value: Any) -> Any:
+    """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
+    kind = _declared_types()[key]
+    if get_origin(kind) in (Union, UnionType):  # an optional Literal is a typing.Union
+        if value is None:
+            return None
+        kind = get_args(kind)[0]
+    if get_origin(kind) is Literal:
+        if value not in get_args(kind):
+            raise ValueError(f"{key} must be one of {', '.join(get_args(kind))}; got {value!r}")
+        return value
+    if get_origin(kind) is tuple:
+        of = get_args(kind)[0]
+        if not (isinstance(value, list) and all(type(item) is of for item in value)):
+            items = "whole numbers" if of is int else "strings"
+            raise ValueError(f"{key} must be a list of {items}; got {value!r}")
+        return tuple(value)
+    if kind is TaskInfo:
+        return TaskInfo.from_json(value)
+    if kind is float and type(value) is int:
+        return float(value)
+    if kind is Path and type(value) is str:
+        return Path(value)
+    if type(value) is not kind:
+        raise ValueError(f"{key} must be {KINDS.get(kind, 'a string')}; got {value!r}")
+    return value
+
+
+def completed(settings: dict[str, Any]) -> dict[str, Any]:
+    """Returns stored settings in today's form.
+
+    Settings added since get the value that the run had, which for an option of its protocol is the
+    default. Unset options that no longer exist are dropped.
+
+    Raises:
+      TypeError: `settings` is no dict.
+      KeyError: the protocol is missing.
+    """
+    if not isinstance(settings, dict):
+        raise TypeError(f"settings must be a table; got {settings!r}")
+    found = {
+        name: value
+        for name, value in settings.items()
+        if name in FIELDS or name in numerics.STANDARD or not (value is None or value is False)
+    }
+    for name, one in FIELDS.items():
+        if "added" in one.metadata:
+            found.setdefault(name, as_json(one.metadata.get("earlier", one.default)))
+    spec = SPECS.get(settings["protocol"])
+    for option in spec.options if spec else ():
+        if found.get(option.name) is None:
+            found[option.name] = option.default_for(settings["workers"])
+    return found
+
+
+@functools.cache  # a report reads tens of thousands of settings
+def _declared_types() -> dict[str, Any]:
+    groups = (get_type_hints(group) for group in GROUPS.values())
+    return {name: kind for group in groups for name, kind in group.items()}

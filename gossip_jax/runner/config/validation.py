@@ -1,0 +1,161 @@
+"""Checks of settings. Each error names the flag, the allowed values and the value given."""
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from gossip_jax import checks
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import optimizers
+from gossip_jax.runner.config.defaults import DEPENDS_ON
+from gossip_jax.runner.config.groups import OptimizerConfig, OutputConfig
+from gossip_jax.runner.util.cli import flag
+
+if TYPE_CHECKING:
+    from gossip_jax.runner.config.config import Config
+
+LIMITS = {
+    "workers": 1024,
+    "batch_size": 2**24,
+    "accumulate": 2**24,
+    "steps": 2**31 - 2,  # steps are counted in int32
+    "eval_every": 2**20,
+    "width": 2**16,
+    "features": 2**16,
+    "layers": 1024,
+    "context": 2**20,
+}
+"""The largest value of each size, far above real use. The trainer also checks that a run fits in
+memory.
+"""
+
+_COUNTS = ("epochs", "validate_every", "text_bytes", "period", "validation_examples", "train_examples")
+_MILESTONES = ("halve_after", "tenth_after")
+
+
+def check_ranges(config: "Config") -> None:
+    """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
+    for name in (*LIMITS, *_COUNTS):
+        if (value := config[name]) is not None:
+            checks.at_least_one("train", flag(name), value)
+            _require(value <= LIMITS.get(name, math.inf), name, f"at most {LIMITS.get(name)}", value)
+    for name in (*_MILESTONES, "pace"):
+        for number in config[name]:
+            checks.at_least_one("train", flag(name), number)
+    features, seed = config.architecture.features, config.training.seed
+    _require(features % 32 == 0, "features", "a multiple of 32", features)
+    _require(0 <= seed < 2**32, "seed", "in [0, 2^32)", seed)
+    protocol = config.communication.protocol
+    _require(protocol in SPECS, "protocol", f"one of {', '.join(SPECS)}", protocol)
+    if config.communication.p is not None:
+        checks.in_range("train", "--p", config.communication.p, "[0, 1]")
+    if config.options.alpha is not None:
+        checks.in_range("train", "--alpha", config.options.alpha, "(0, 1]")
+    drop_rate, alpha = config.faults.drop_rate, config.data.dirichlet_alpha
+    _require(0 <= drop_rate < 1, "drop_rate", "in [0, 1)", drop_rate)
+    _require(0 < alpha < math.inf, "dirichlet_alpha", "positive and finite", alpha)
+    _check_optimizer_ranges(config.optimization)
+    _check_output(config.output)
+
+
+def check_compatible(config: "Config") -> None:
+    """Raises ValueError if settings contradict each other. Defaults must be filled in."""
+    _check_task(config)
+    training, faults, spec = config.training, config.faults, config.spec
+    one_each = f"a number for each of the {training.workers} workers"
+    _require(len(faults.pace) in (0, training.workers), "pace", one_each, _listed(faults.pace))
+    peers = config.communication.peers
+    _require(
+        spec.rounds != "fixed graph" or peers == "graph", "peers", f"graph with {spec.name}", peers
+    )
+    if training.batch_size % training.workers:
+        raise ValueError(
+            f"train: --batch-size counts the examples of all workers, so it must be a multiple of "
+            f"--workers; got {training.batch_size} for {training.workers} workers"
+        )
+    local_batch = training.batch_size // training.workers
+    divisor = f"a divisor of a worker's batch size, {local_batch}"
+    _require(local_batch % training.accumulate == 0, "accumulate", divisor, training.accumulate)
+    if training.steps is None:
+        _require(not training.eval_every, "eval_every", "left out without --steps", training.eval_every)
+    if not spec.may_miss_workers:
+        _require(not faults.drop_rate, "drop_rate", f"0 with {spec.name}", faults.drop_rate)
+        _require(not faults.pace, "pace", f"left out with {spec.name}", _listed(faults.pace))
+        is_allowed = faults.on_nan in ("stop", "continue")
+        _require(is_allowed, "on_nan", f"stop or continue with {spec.name}", faults.on_nan)
+    _check_optimizer(config.optimization)
+
+
+def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
+    """Raises ValueError if one of these settings has no effect because of the one that it depends on."""
+    for name in filter(DEPENDS_ON.get, without_effect):
+        other, needed = DEPENDS_ON[name]
+        why = f"without {flag(other)} {needed}"
+        if other == "peers" and not config.spec.draws_rounds:
+            why = f"with {config.spec.name}"
+        elif config[other] == needed:
+            why = f"with {flag(other)} {needed}"
+        raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
+
+
+def _check_task(config: "Config") -> None:
+    data, task, model = config.data, config.task, config.architecture.model
+    named = f"with --dataset {data.dataset}" if data.task is None else f"with --task {data.task}"
+    if data.task is None:
+        _require(not data.task_args, "task_args", "left out without --task", _listed(data.task_args))
+    if "text_file" not in task.reads:
+        _require(data.text_file is None, "text_file", f"left out {named}", data.text_file)
+    if task.labels is None:
+        _require(data.shards == "iid", "shards", f"iid {named}", data.shards)
+    allowed = " or ".join(task.models) or "left out"
+    _require(model in (None, *task.models), "model", f"{allowed} {named}", model)
+
+
+def _check_optimizer_ranges(settings: OptimizerConfig) -> None:
+    if (rate := settings.learning_rate) is not None:
+        _require(rate > 0, "learning_rate", "positive", rate)
+        _require(math.isfinite(rate), "learning_rate", "finite", rate)
+    if settings.momentum is not None:
+        _require(0 <= settings.momentum < 1, "momentum", "in [0, 1)", settings.momentum)
+    if settings.clip is not None:
+        _require(0 <= settings.clip < math.inf, "clip", "0 or more, and finite", settings.clip)
+    if settings.warmup is not None:
+        _require(0 <= settings.warmup < 2**31, "warmup", "0 or more, and below 2^31", settings.warmup)
+
+
+def _check_optimizer(settings: OptimizerConfig) -> None:
+    assert settings.optimizer is not None
+    optimizers.check(settings.optimizer, settings.optimizer_args)
+    milestones = [name for name in _MILESTONES if getattr(settings, name)]
+    if settings.schedule == "cosine" and milestones:
+        raise ValueError(
+            f"train: {flag(milestones[0])} needs --schedule constant, and it is cosine; got "
+            f"{_listed(getattr(settings, milestones[0]))}"
+        )
+    if settings.optimizer == "rprop" and (
+        milestones or settings.warmup or settings.schedule == "cosine"
+    ):
+        raise ValueError(
+            "train: rprop ignores a learning rate that changes: give --schedule constant "
+            "--warmup 0, and leave out --halve-after and --tenth-after"
+        )
+
+
+def _check_output(output: OutputConfig) -> None:
+    every, seconds = output.checkpoint_every, output.checkpoint_seconds
+    _require(every is None or every >= 0, "checkpoint_every", "0 or more", every)
+    _require(seconds is None or 0 <= seconds < math.inf, "checkpoint_seconds", "0 or more", seconds)
+    if every is not None and seconds is not None:
+        raise ValueError(
+            f"train: give a checkpoint interval in epochs or seconds, not both; got "
+            f"--checkpoint-every {every} and --checkpoint-seconds {seconds}"
+        )
+
+
+def _listed(values: Iterable[object]) -> str:
+    return " ".join(map(str, values))
+
+
+def _require(holds: bool, name: str, allowed: str, value: object) -> None:
+    if not holds:
+        raise ValueError(f"train: {flag(name)} must be {allowed}; got {value}")

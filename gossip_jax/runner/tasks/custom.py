@@ -1,0 +1,181 @@
+"""Adapts a user's `Task` to the trainer's `TaskSpec`."""
+
+import dataclasses
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from gossip_jax.runner.tasks.data import Dataset, number_of
+from gossip_jax.runner.tasks.loading import Source, user_code
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.spec import Learner, TaskSpec
+from gossip_jax.runner.tasks.task import Stream, Task
+from gossip_jax.runner.util import keywords
+
+
+@dataclasses.dataclass(frozen=True)
+class TaskInfo:
+    """The part of a task that is stored with its runs, so that reports need not import it."""
+
+    metrics: tuple[Metric, ...]
+    defaults: tuple[tuple[str, Any], ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns it as JSON values."""
+        return {"metrics": [*map(dataclasses.asdict, self.metrics)], "defaults": dict(self.defaults)}
+
+    @classmethod
+    def from_json(cls, content: Any) -> "TaskInfo":
+        """Inverts `to_json`, or raises ValueError."""
+        try:
+            metrics = tuple(Metric(**metric) for metric in content["metrics"])
+            return cls(metrics, tuple(sorted(content["defaults"].items())))
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"task_info must hold metrics and defaults; got {content!r}") from error
+
+
+def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
+    """Returns the spec of a user's task. With `info`, it is imported only when a function is called."""
+    described = info or source.load()
+    return TaskSpec(
+        name=source.reference.rpartition(":")[2],
+        metrics=tuple(described.metrics),
+        defaults=dict(described.defaults),
+        models=(),
+        reads=("text_file",),
+        load=functools.partial(_load_data, source),
+        make=lambda dataset, frozen=None: _learner(source.load(), frozen),
+        labels=functools.partial(_labels, source),
+        frozen=functools.partial(_load_frozen, source),
+    )
+
+
+def _load_data(source: Source, data_dir: Path | None, text_file: Path | None) -> Dataset:
+    data, offered = source.load().data, {"data_dir": data_dir, "text_file": text_file}
+    for name, value in offered.items():
+        if value is not None and not (callable(data) and keywords.takes(data, name)):
+            raise ValueError(
+                f"--{name.replace('_', '-')} {value} is not used: the data function of "
+                f"{source.reference} has no argument {name}"
+            )
+    with user_code(f"the data function of {source.reference}"):
+        given = {name: value for name, value in offered.items() if value is not None}
+        dataset = keywords.call(data, **given) if callable(data) else data
+    if not isinstance(dataset, Dataset):
+        raise ValueError(
+            f"the data of {source.reference} must be a gossip_jax.runner.Dataset; got "
+            f"{type(dataset).__name__}"
+        )
+    splits = {name: getattr(dataset, name) for name in ("train", "test", "validation")}
+    if isinstance(dataset.train, Stream):
+        del splits["train"]
+    if dataset.validation is None:
+        del splits["validation"]
+    arrays = {
+        name: _as_arrays(split, f"the {name} set of {source.reference}")
+        for name, split in splits.items()
+    }
+    return dataclasses.replace(dataset, **arrays)
+
+
+def _as_arrays(examples: Any, what: str) -> Any:
+    """Returns a split as NumPy arrays, after checking that they hold equally many examples."""
+    arrays = jax.tree.map(np.asarray, examples)
+    shapes = [leaf.shape for leaf in jax.tree.leaves(arrays)]
+    if len({shape[:1] for shape in shapes}) != 1 or shapes[0][:1] in ((), (0,)):
+        raise ValueError(
+            f"{what} must be arrays with the same number of examples, at least one, on their first "
+            f"axis; got shapes {shapes[:8]}"
+        )
+    for leaf in jax.tree.leaves(arrays):
+        if leaf.dtype.kind in "OSUM":
+            raise ValueError(f"{what} must be arrays of numbers; got dtype {leaf.dtype}")
+    return arrays
+
+
+def _load_frozen(source: Source) -> Any:
+    frozen = source.load().frozen
+    with user_code(f"the frozen function of {source.reference}"):
+        return frozen() if callable(frozen) else frozen
+
+
+def _labels(source: Source, examples: Any) -> Any:
+    """Returns the classes of examples, or None if the task has none."""
+    labels = source.load().labels
+    with user_code(f"the labels function of {source.reference}"):
+        return None if labels is None else np.asarray(labels(examples))
+
+
+def _learner(task: Task, frozen: Any) -> Learner:
+    has_state = keywords.takes(task.loss, "state")
+
+    def call(name: str, *arguments: Any, **offered: Any) -> Any:
+        with user_code(f"the task's {name} function"):
+            return keywords.call(getattr(task, name), *arguments, frozen=frozen, **offered)
+
+    def init(key: Array) -> tuple[Any, Any]:
+        made = call("init", key)
+        return _pair(made, "init", "(params, state)") if has_state else (made, {})
+
+    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+        result = call("loss", params, batch, key=key, state=state)
+        value, state = _pair(result, "loss", "(loss, state)") if has_state else (result, state)
+        if getattr(value, "shape", None) != ():
+            got = f"shape {value.shape}" if hasattr(value, "shape") else type(value).__name__
+            raise ValueError(f"the task's loss function must return a scalar; got {got}")
+        return value, state
+
+    def score_batch(params: Any, state: Any, batch: Any) -> dict[str, Array]:
+        if task.score is None:
+            scores = {"loss": loss(params, state, batch, jax.random.key(0))[0]}
+        else:
+            scores = call("score", params, batch, state=state)
+        names = [metric.name for metric in task.metrics]
+        is_complete = isinstance(scores, dict) and all(name in scores for name in names)
+        if not is_complete or any(jnp.ndim(scores[name]) for name in names):
+            raise ValueError(
+                f"the task's score function must return a dict with a scalar for each of its metrics: "
+                f"{', '.join(names)}"
+            )
+        return {name: jnp.asarray(scores[name], jnp.float32) for name in names}
+
+    def score(params: Any, state: Any, examples: Any) -> dict[str, Array]:
+        return _in_batches(functools.partial(score_batch, params, state), examples, task)
+
+    def write(params: Any, state: Any, key: Array) -> str:
+        return call("sample", params, key=key, state=state)
+
+    return Learner(init, loss, score, None if task.sample is None else write)
+
+
+def _pair(result: Any, function: str, expected: str) -> tuple[Any, Any]:
+    if not (isinstance(result, tuple) and len(result) == 2):
+        raise ValueError(
+            f"the task's loss function takes a state, so its {function} function must return {expected}"
+        )
+    return result
+
+
+def _in_batches(
+    score: Callable[[Any], dict[str, Array]], examples: Any, task: Task
+) -> dict[str, Array]:
+    """Scores all examples, one batch at a time: the mean of each metric, or the sum if it `is_mean`."""
+    total = number_of(examples)
+    size = min(task.eval_batch_size, total)
+    full = total - total % size
+    batches = jax.tree.map(lambda leaf: leaf[:full].reshape(-1, size, *leaf.shape[1:]), examples)
+    weighted = [(size, jax.lax.map(score, batches))]
+    if full < total:
+        weighted.append((total - full, score(jax.tree.map(lambda leaf: leaf[full:], examples))))
+
+    def combine(metric: Metric) -> Any:
+        weight = (lambda n: 1.0) if metric.is_mean else (lambda n: n / total)
+        return sum(weight(n) * scores[metric.name].sum() for n, scores in weighted)
+
+    return {metric.name: combine(metric) for metric in task.metrics}

@@ -1,0 +1,135 @@
+"""Finds the task that `--task FILE.py:NAME` or `--task MODULE:NAME` names."""
+
+import contextlib
+import dataclasses
+import functools
+import hashlib
+import importlib
+import importlib.util
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import keywords
+
+
+@dataclasses.dataclass(frozen=True)
+class Source:
+    """Where a user's task comes from: the settings `task`, `task_args`, `task_dir`, `task_object`."""
+
+    reference: str
+    arguments: tuple[str, ...] = ()
+    directory: Path | None = None
+    given: Task | None = None
+
+    def load(self) -> Task:
+        """Imports the task, once a process. This runs the user's code.
+
+        Raises:
+          ValueError: it cannot be found, or its code raises; the message names the file and line.
+        """
+        return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
+
+
+@contextlib.contextmanager
+def user_code(what: str) -> Iterator[None]:
+    """Turns an exception of a user's code into a ValueError that names the line that caused it."""
+    try:
+        yield
+    except MemoryError:
+        raise
+    except Exception as error:
+        frames = traceback.extract_tb(error.__traceback__)
+        own = [frame for frame in frames if not _is_library(frame.filename)]
+        if not own and isinstance(error, ValueError | OSError):  # a message of a built-in task
+            raise
+        where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
+        first_line, *_ = str(error).splitlines() or [""]
+        raise ValueError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
+
+
+def _is_library(filename: str) -> bool:
+    package = str(Path(__file__).parents[2])
+    return filename.startswith(("<", package, sys.prefix, sys.base_prefix)) or "-packages" in filename
+
+
+@functools.cache
+def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
+    location, _, name = reference.rpartition(":")
+    if not location or not name.isidentifier():
+        raise ValueError(f"--task must be FILE.py:NAME or MODULE:NAME; got {reference}")
+    module = _import(location, directory)
+    if not hasattr(module, name):
+        tasks = [key for key, value in vars(module).items() if isinstance(value, Task)]
+        hint = f"; it has {', '.join(tasks)}" if tasks else ""
+        raise ValueError(f"--task {reference}: {location} defines no {name}{hint}")
+    found = getattr(module, name)
+    if callable(found):
+        settings = _parse_arguments(found, arguments, reference)
+        with user_code(f"--task {reference}"):
+            found = found(**settings)
+    elif arguments:
+        raise ValueError(f"--task {reference} is no function, so it takes no --task-args")
+    if not isinstance(found, Task):
+        raise ValueError(
+            f"--task {reference} must be a gossip_jax.runner.Task, or a function that returns one; got "
+            f"{type(found).__name__}"
+        )
+    return found
+
+
+def _import(location: str, directory: Path) -> ModuleType:
+    """Imports a file or a module. Its directory joins `sys.path`, so it can import its neighbours."""
+    if not location.endswith(".py"):
+        _add_to_path(directory)
+        with user_code(f"--task: importing {location}"):
+            return importlib.import_module(location)
+    path = (directory / Path(location).expanduser()).resolve()
+    if not path.is_file():
+        raise ValueError(f"--task: there is no file {path}; if it has moved, give --task-dir")
+    name = f"_gossip_jax_task_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
+    if name not in sys.modules:
+        spec = importlib.util.spec_from_file_location(name, path)
+        assert spec is not None
+        assert spec.loader is not None
+        _add_to_path(path.parent)
+        sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look their module up
+        try:
+            with user_code(f"--task: importing {location}"):
+                spec.loader.exec_module(sys.modules[name])
+        except ValueError:
+            del sys.modules[name]
+            raise
+    return sys.modules[name]
+
+
+def _add_to_path(directory: Path) -> None:
+    if str(directory) not in sys.path:
+        sys.path.append(str(directory))
+
+
+def _parse_arguments(
+    function: Callable[..., Any], arguments: Sequence[str], reference: str
+) -> dict[str, Any]:
+    parameters = inspect.signature(function).parameters
+    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    settings: dict[str, Any] = {}
+    for argument in arguments:
+        name, equals, text = argument.partition("=")
+        if not equals or not (takes_any or name in parameters):
+            names = f"takes {', '.join(parameters)}" if parameters else "takes none"
+            raise ValueError(f"--task-args must be NAME=VALUE, and {reference} {names}; got {argument}")
+        one = parameters.get(name)
+        if one and (one.annotation in (str, "str") or isinstance(one.default, str)):
+            settings[name] = text
+            continue
+        settings[name] = keywords.parse_value(text)
+        if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
+            kind = "true or false" if isinstance(one.default, bool) else "a number"
+            raise ValueError(f"--task-args: {name} must be {kind}; got {text}")
+    return settings

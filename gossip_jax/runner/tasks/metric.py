@@ -1,0 +1,79 @@
+"""`Metric`: a number by which replicas are evaluated."""
+
+import dataclasses
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Metric:
+    """A number by which replicas are evaluated.
+
+    Args:
+      name: its key in the result of `score`, and in records, as in `rank0_accuracy`.
+      label: its name in tables and plots. Default: `name`.
+      is_higher_better: whether the best replica has the highest value.
+      is_mean: whether `score` returns a sum over examples, to be divided by their number.
+      is_share: whether it lies in [0, 1]; reports show it as a percentage.
+      format: format specification for the terminal.
+      report_format: format specification for reports, of the value or the percentage.
+    """
+
+    name: str
+    label: str = ""
+    is_higher_better: bool = False
+    is_mean: bool = False
+    is_share: bool = False
+    format: str = ".4g"
+    report_format: str = ".4g"
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "label", self.label or self.name)
+
+    def of(self, scored: ArrayLike, num_examples: int) -> np.ndarray:
+        """Returns the metric from the output of `score` on `num_examples` examples."""
+        return np.asarray(scored) / (num_examples if self.is_mean else 1)
+
+    @property
+    def best(self) -> Callable[..., Any]:
+        """`max` or `min`, whichever finds the best value."""
+        return max if self.is_higher_better else min
+
+    @property
+    def worst(self) -> Callable[..., Any]:
+        """`np.min` or `np.max`, whichever finds the worst value; NaN is the worst."""
+        return np.min if self.is_higher_better else np.max
+
+    def or_worst(self, score: float) -> float:
+        """Returns the score, or the worst possible one if it is not finite."""
+        return score if math.isfinite(score) else self.worst((-math.inf, math.inf))
+
+    def worst_and_best(self, scores: np.ndarray) -> tuple[float, float]:
+        """Returns the worst score, and the best one that is not NaN."""
+        return self.worst(scores), self.best(scores[~np.isnan(scores)], default=np.nan)
+
+    def on_terminal(self, value: float) -> str:
+        """Formats a value for the terminal."""
+        return f"{value:{self.format}}"
+
+    def in_report(self, value: float) -> str:
+        """Formats a value for a report, without its unit."""
+        return f"{self.scale * value:{self.report_format}}"
+
+    def difference(self, value: float) -> str:
+        """Formats a difference for a report, with its sign."""
+        return f"{self.scale * value:+{self.report_format}}".replace("-", "−")
+
+    @property
+    def scale(self) -> int:
+        """The factor by which reports multiply a value."""
+        return 100 if self.is_share else 1
+
+    @property
+    def heading(self) -> str:
+        """The label with its unit, for an axis or a column."""
+        return f"{self.label} (%)" if self.is_share else self.label

@@ -1,0 +1,59 @@
+"""The trainer's view of a task, built in or a user's: how to load it and how to build its functions."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from jax import Array
+
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.training import Loss
+
+
+class Learner(NamedTuple):
+    """A model on a dataset, as pure functions of one worker's parameters."""
+
+    init: Callable[[Array], tuple[Any, Any]]
+    """key -> (params, model_state)"""
+    loss: Loss
+    """(params, model_state, batch, key) -> (mean loss, model_state)"""
+    score: Callable[[Any, Any, Any], dict[str, Array]]
+    """(params, model_state, examples) -> a scalar for each metric, by name"""
+    write: Callable[[Any, Any, Array], Array | str | None] | None = None
+    """(params, model_state, key) -> a generated text, as a string or as uint8 [n]; called on the host"""
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class TaskSpec:
+    """A value of `--dataset` or `--task`.
+
+    Args:
+      name: the name of the task.
+      metrics: the first one selects the best checkpoint and is shown in tables and plots.
+      models: the allowed values of `--model`, the default first.
+      load: `(data_dir, **reads) -> Dataset`. It raises ValueError and OSError.
+      make: `(dataset, **options) -> Learner`. It also gets `frozen=` if there are frozen parameters.
+      options: the settings that `make` takes.
+      reads: the settings that `load` takes.
+      labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
+      defaults: defaults of settings, by name, such as `learning_rate`.
+      frozen: loads the frozen parameters, or returns None.
+    """
+
+    name: str
+    metrics: tuple[Metric, ...]
+    models: tuple[str, ...]
+    load: Callable[..., Dataset]
+    make: Callable[..., Learner]
+    options: tuple[str, ...] = ()
+    reads: tuple[str, ...] = ()
+    labels: Callable[[Any], np.ndarray] | None = None
+    defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    frozen: Callable[[], Any] = lambda: None
+
+    @property
+    def metric(self) -> Metric:
+        """The main metric."""
+        return self.metrics[0]
