@@ -6,6 +6,7 @@ from gossip_jax import (
     graphs,
     health,
     keys,
+    limits,
     metrics,
     protocols,
     spec,
@@ -77,6 +78,7 @@ __all__ = [
     "independently",
     "initiated",
     "keys",
+    "limits",
     "local_sgd",
     "metrics",
     "mixing_matrix",
@@ -101,5 +103,5 @@ __all__ = [
 
 
 def __dir__() -> list[str]:
-    """What is public, and nothing else."""
+    """Lists only the public names."""
     return sorted([*__all__, "__version__"])

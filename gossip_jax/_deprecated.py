@@ -12,6 +12,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 OLD_NAMES: dict[str, dict[str, str]] = {
+    "gossip_jax.axis": {
+        "across": "device_axis_name",
+        "in_all_parts": "on_all_shards",
+        "within": "replica_axis_name",
+    },
     "gossip_jax.checks": {
         "floating_dtype": "gossip_jax._legacy:floating_dtype",
         "moving_rate": "gossip_jax._legacy:moving_rate",
@@ -39,6 +44,9 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "bits": "gossip_jax._legacy:bits",
         "from_bits": "gossip_jax._legacy:from_bits",
         "rounded": "gossip_jax._legacy:rounded",
+    },
+    "gossip_jax.workers": {
+        "on_blocks": "gossip_jax._shard_map:shard_map_workers",
     },
 }
 """For each module, or class as "module:Class", its old names and their replacements.

@@ -1,6 +1,6 @@
-"""What `Placement.map` asks of a function, its arguments and its results, and says where it is not met.
+"""Checks on the function given to `Placement.map`, on its arguments and on its results.
 
-All is looked at when the function is traced, so that a compiled one costs nothing more.
+They run when the function is traced, so they add nothing to a compiled call.
 """
 
 import functools
@@ -16,28 +16,36 @@ import numpy as np
 _ARRAYS = jax.Array | np.ndarray | np.generic | int | float | complex
 
 Axes = int | tuple[int | None, ...] | None
-"""0 or None for each argument, or one of the two for all of them."""
+"""0 or None for each argument, or a single 0 or None for all arguments."""
 
 
-def of_each(in_axes: Axes, number: int) -> tuple[int | None, ...]:
-    """0 or None for each of so many arguments."""
-    return in_axes if isinstance(in_axes, tuple) else (in_axes,) * number
+def checked_axes(in_axes: int | Sequence[int | None] | None) -> Axes:
+    """Returns `in_axes` with a sequence as a tuple; ValueError unless it holds only 0 and None."""
+    in_axes = tuple(in_axes) if isinstance(in_axes, Sequence) else in_axes
+    if any(one not in (0, None) for one in axes_per_argument(in_axes, 1)):
+        raise ValueError(f"map: in_axes must hold 0 or None for each argument; got {in_axes}")
+    return in_axes
 
 
-def arrays(name: str, tree: Any) -> Any:
-    """The tree, for `name` to place on devices; arrays of other libraries become NumPy's.
+def axes_per_argument(in_axes: Axes, num_arguments: int) -> tuple[int | None, ...]:
+    """Expands `in_axes` to one entry for each argument."""
+    return in_axes if isinstance(in_axes, tuple) else (in_axes,) * num_arguments
+
+
+def as_arrays(owner: str, tree: Any) -> Any:
+    """Converts other libraries' arrays in a tree to NumPy arrays.
 
     Raises:
-      TypeError: a leaf is no array.
+      TypeError: a leaf is not an array.
     """
 
     def checked(path: Any, leaf: Any) -> Any:
         if isinstance(leaf, _ARRAYS) or hasattr(leaf, "__jax_array__"):
             return leaf
-        if hasattr(leaf, "__array__"):  # such as a tensor of PyTorch
+        if hasattr(leaf, "__array__"):  # such as a PyTorch tensor
             return np.asarray(leaf)
         raise TypeError(
-            f"{name}: only arrays are placed on devices; {jax.tree_util.keystr(path)} is {leaf!r}, of "
+            f"{owner}: only arrays are placed on devices; {jax.tree_util.keystr(path)} is {leaf!r}, of "
             f"type {type(leaf).__name__}. Keep it outside, as equinox.partition(model, "
             f"equinox.is_array) does for a module"
         )
@@ -45,79 +53,81 @@ def arrays(name: str, tree: Any) -> Any:
     return jax.tree_util.tree_map_with_path(checked, tree)
 
 
-def of_whole(mapped: Callable[..., Any], in_axes: Axes, num_workers: int) -> Callable[..., Any]:
-    """A function of stacked values, whose arguments are looked at first."""
+def with_argument_checks(
+    mapped: Callable[..., Any], in_axes: Axes, num_workers: int
+) -> Callable[..., Any]:
+    """Wraps a function of stacked values so that it first runs `check_arguments`."""
 
     @functools.wraps(mapped)
     def checked(*arguments: Any, **keywords: Any) -> Any:
-        _check_arguments(arguments, keywords, in_axes, num_workers)
+        check_arguments(arguments, keywords, in_axes, num_workers)
         return mapped(*arguments)
 
     return checked
 
 
-def of_worker(function: Callable[..., Any]) -> Callable[..., Any]:
-    """A function of one worker's values, whose results are looked at, and whether any is lost.
+def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps a function of one worker: its results must be arrays, and no mutation may be lost.
 
-    Modules of flax's nnx are changed in place. Those that a function mapped by JAX is given are copies,
-    so the change is lost unless the function returns it; those that it closes over cannot change.
+    flax.nnx modules are updated in place. A function mapped by JAX receives copies, so an update is
+    lost unless the function returns it. Modules that it closes over cannot be updated at all.
     """
 
     @functools.wraps(function)
     def checked(*arguments: Any) -> Any:
-        held = _held(arguments)
+        before = _nnx_objects(arguments)
         try:
             result = function(*arguments)
         except Exception as error:
             if "flax.nnx" not in sys.modules or "different trace level" not in str(error):
-                raise  # it is not one of flax's own about such a change
-            raise ValueError(_lost("an nnx object that it closes over")) from error
-        _check_kept(held, jax.tree.leaves(result))
+                raise  # not flax's error about mutating a closed-over object
+            raise ValueError(_lost_mutation("an nnx object that it closes over")) from error
+        _check_mutations_returned(before, jax.tree.leaves(result))
         _check_result(result)
         return result
 
     return checked
 
 
-def _held(arguments: Any) -> list[tuple[Any, list[Any]]]:
-    """The nnx objects among the arguments, with the values that they hold."""
+def _nnx_objects(arguments: Any) -> list[tuple[Any, list[Any]]]:
+    """The nnx objects among the arguments, each with its current leaves."""
     nnx = sys.modules.get("flax.nnx")
-    if nnx is None:  # then there are none
+    if nnx is None:  # never imported, so there are none
         return []
     kinds = tuple(getattr(nnx, name) for name in ("Pytree", "Variable") if hasattr(nnx, name))
     nodes = jax.tree.leaves(arguments, is_leaf=lambda node: isinstance(node, kinds))
 
-    may_be_lost = nnx.RngState, nnx.Cache  # what a model notes also where it is only evaluated
-    held = [node for node in nodes if isinstance(node, kinds) and not isinstance(node, may_be_lost)]
-    return [(node, jax.tree.leaves(node)) for node in held]
+    may_be_lost = nnx.RngState, nnx.Cache  # these also change during evaluation
+    found = [node for node in nodes if isinstance(node, kinds) and not isinstance(node, may_be_lost)]
+    return [(node, jax.tree.leaves(node)) for node in found]
 
 
-def _check_kept(held: list[tuple[Any, list[Any]]], result: list[Any]) -> None:
-    """Raises ValueError where an object has a new value, and neither it nor one made of it is returned.
+def _check_mutations_returned(objects: list[tuple[Any, list[Any]]], result: list[Any]) -> None:
+    """Raises ValueError if an object has a new leaf that is neither returned nor used for a result.
 
-    What was made of it, such as its mean over workers, is known by its shape and dtype only.
+    A value derived from the leaf, such as its mean over workers, is recognised by shape and dtype only.
     """
-    new = [_others(jax.tree.leaves(thing), before) for thing, before in held]
-    known = itertools.chain(*new, *(before for _, before in held))
-    spare = _kinds(_others(result, known))
-    for (thing, _), leaves in zip(held, new, strict=True):
-        lost = _kinds(_others(leaves, result))
-        if not lost <= spare:
-            raise ValueError(_lost(f"its argument of type {type(thing).__name__}"))
-        spare -= lost
+    new = [_excluding(jax.tree.leaves(node), before) for node, before in objects]
+    known = itertools.chain(*new, *(before for _, before in objects))
+    derived = _signatures(_excluding(result, known))
+    for (node, _), leaves in zip(objects, new, strict=True):
+        missing = _signatures(_excluding(leaves, result))
+        if not missing <= derived:
+            raise ValueError(_lost_mutation(f"its argument of type {type(node).__name__}"))
+        derived -= missing
 
 
-def _others(leaves: list[Any], known: Iterable[Any]) -> list[Any]:
-    """Those that are not the same objects as any known one."""
+def _excluding(leaves: list[Any], known: Iterable[Any]) -> list[Any]:
+    """The leaves that are not among the known ones, by identity."""
     ids = {id(leaf) for leaf in known}
     return [leaf for leaf in leaves if id(leaf) not in ids]
 
 
-def _kinds(leaves: list[Any]) -> Counter[Any]:
+def _signatures(leaves: list[Any]) -> Counter[Any]:
     return Counter((np.shape(leaf), getattr(leaf, "dtype", None)) for leaf in leaves)
 
 
-def _lost(what: str) -> str:
+def _lost_mutation(what: str) -> str:
     return (
         f"map: the function changes {what} in place, and JAX would lose the change, so that nothing "
         f"trains. Return what changed; or split the object (graph, state = nnx.split(model)), map a "
@@ -130,21 +140,21 @@ def _check_result(result: Any) -> None:
     for path, leaf in jax.tree_util.tree_leaves_with_path(result):
         if not isinstance(leaf, _ARRAYS):
             raise ValueError(
-                f"map: all that a placed function returns is stacked, so it must be arrays; "
+                f"map: the results of a mapped function are stacked, so they must be arrays; "
                 f"result{jax.tree_util.keystr(path)} is {leaf!r}, of type {type(leaf).__name__}"
             )
 
 
-def _check_arguments(
+def check_arguments(
     arguments: Sequence[Any], keywords: dict[str, Any], in_axes: Axes, num_workers: int
 ) -> None:
-    """Raises ValueError unless the arguments fit `in_axes` and the number of workers."""
+    """Raises ValueError unless the arguments match `in_axes` and the number of workers."""
     if keywords:
         raise ValueError(
-            f"map: a placed function takes its arguments by position, as in_axes counts them; got "
+            f"map: a mapped function takes its arguments by position, as in_axes counts them; got "
             f"{', '.join(sorted(keywords))} by keyword"
         )
-    in_axes = of_each(in_axes, len(arguments))
+    in_axes = axes_per_argument(in_axes, len(arguments))
     if len(arguments) != len(in_axes):
         raise ValueError(
             f"map: in_axes has one entry for each argument; got {len(in_axes)} entries, "

@@ -1,24 +1,25 @@
-"""The mesh that arrays are on, which need not be that of `jax.set_mesh`."""
+"""Helpers for meshes: finding an array's mesh, and working with Auto and Explicit axes."""
 
 import functools
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import jax
-from jax.sharding import AbstractMesh
+from jax.core import Tracer
+from jax.sharding import AbstractMesh, PartitionSpec
 
 R = TypeVar("R")
 
 
 def mesh_of(tree: Any) -> AbstractMesh:
-    """What the types of a tree's arrays name, or else that of `jax.set_mesh`; empty without either."""
+    """The mesh in the types of a tree's arrays, else that of `jax.set_mesh`, else an empty one."""
     leaves = (leaf for leaf in jax.tree.leaves(tree) if isinstance(leaf, jax.Array))
     meshes = (jax.typeof(leaf).sharding.mesh for leaf in leaves)
     return next((mesh for mesh in meshes if not mesh.empty), jax.sharding.get_abstract_mesh())
 
 
 def on_own_mesh(function: Callable[[Any], R]) -> Callable[[Any], R]:
-    """Has a function of a tree run on the mesh of its arrays, also within `jax.set_mesh` of another."""
+    """Runs a function of a tree on the mesh of its arrays, even if `jax.set_mesh` set another."""
 
     @functools.wraps(function)
     def called(tree: Any) -> R:
@@ -26,3 +27,44 @@ def on_own_mesh(function: Callable[[Any], R]) -> Callable[[Any], R]:
             return function(tree)
 
     return called
+
+
+def as_constant(value: Any) -> Any:
+    """Makes an array that a function closes over usable inside `jax.shard_map`.
+
+    An array created after `jax.set_mesh` has that mesh in its type, and shard_map refuses to close over
+    it if the mesh has Explicit axes. A copy through the host has no mesh.
+    """
+    is_concrete = isinstance(value, jax.Array) and not isinstance(value, Tracer)
+    if is_concrete and jax.sharding.get_abstract_mesh().manual_axes:
+        return jax.device_get(value) if jax.typeof(value).sharding.mesh.explicit_axes else value
+    return value
+
+
+def inner_axes() -> tuple[str, ...]:
+    """The mesh axes over which one worker's arrays may be sharded here, as with FSDP."""
+    mesh = jax.sharding.get_abstract_mesh()
+    return tuple(name for name, size in mesh.shape.items() if size > 1 and name not in mesh.manual_axes)
+
+
+def spec_of(array: Any) -> PartitionSpec:
+    """An array's sharding over Explicit axes, as its type gives it."""
+    return jax.typeof(array).sharding.spec
+
+
+def with_auto_axes(function: Callable[..., R], arguments: tuple[Any, ...], like: Any) -> R:
+    """Calls `function(*arguments)` with the mesh's Explicit axes turned into Auto ones.
+
+    XLA then chooses the shardings of intermediate values, so the function may reshape, sort and scatter
+    without naming any. Without Explicit axes this is a plain call.
+
+    Args:
+      function: a function of pytrees of arrays.
+      arguments: its arguments.
+      like: a pytree of arrays with the structure and the shardings that the result is to have.
+    """
+    axes = jax.sharding.get_abstract_mesh().explicit_axes
+    if not axes:
+        return function(*arguments)
+    specs = jax.tree.map(spec_of, like)
+    return jax.sharding.auto_axes(function, axes=axes, out_sharding=specs)(*arguments)

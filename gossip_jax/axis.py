@@ -1,9 +1,9 @@
-"""The worker axis: what is bound under its name, how many workers it has, and which one this is.
+"""The worker axis: its size, the index of this worker, and the JAX axes behind it.
 
-W workers are D devices with R workers on each. `jax.vmap` binds an axis that is within a device,
-`jax.pmap` and `jax.shard_map` one that is across devices. Where a device holds several of many workers,
-`gossip_jax.place` binds one of each, with the names "workers:devices" and "workers:replicas" for
-"workers"; worker d R + r is replica r of device d.
+W workers are R replicas on each of D devices. `jax.vmap` binds an axis within a device; `jax.pmap` and
+`jax.shard_map` bind one across devices. With several devices and several workers on each,
+`gossip_jax.place` binds one of each kind, named "workers:devices" and "workers:replicas" for the worker
+axis "workers". Worker d R + r is replica r of device d.
 """
 
 from typing import Any, NamedTuple
@@ -13,35 +13,39 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jaxtyping import Int32
 
+from gossip_jax import _deprecated
+
+__getattr__ = _deprecated.module_getattr(__name__)
+
 AxisName = Any
-"""Of a worker axis: a name, or a tuple of names of axes that are all across devices."""
+"""The name of a worker axis, or a tuple of names of axes that are all across devices."""
 
 
-def across(axis_name: str) -> str:
-    """The axis across devices, where a device holds several of the workers."""
+def device_axis_name(axis_name: str) -> str:
+    """The name of the axis across devices, if each device holds several workers."""
     return f"{axis_name}:devices"
 
 
-def within(axis_name: str) -> str:
-    """The axis within a device, where it holds several of the workers."""
+def replica_axis_name(axis_name: str) -> str:
+    """The name of the axis within a device, if each device holds several workers."""
     return f"{axis_name}:replicas"
 
 
 class Axis(NamedTuple):
-    """A worker axis that is bound here."""
+    """A bound worker axis."""
 
-    devices: Any  # the name of the axis across devices, or names; None where all are on one device
-    replicas: str | None  # the name of the axis within a device; None where a device has one worker
+    devices: Any  # name or names of the axis across devices; None if all workers are on one device
+    replicas: str | None  # name of the axis within a device; None if each device has one worker
     num_devices: int  # D
     num_replicas: int  # R
 
     @property
     def size(self) -> int:
-        """W."""
+        """W, the number of workers."""
         return self.num_devices * self.num_replicas
 
     def worker(self) -> Array:
-        """Which worker this is: int32 scalar."""
+        """The index of this worker: an int32 scalar."""
         if self.replicas is None:
             return lax.axis_index(self.devices)
         replica = lax.axis_index(self.replicas)
@@ -51,7 +55,7 @@ class Axis(NamedTuple):
 
 
 def bound(axis_name: AxisName) -> Axis:
-    """The worker axis of this name; ValueError where no such axis is bound."""
+    """Looks up the worker axis of this name; ValueError if it is not bound."""
     if isinstance(axis_name, tuple):
         if not all(map(_is_across_devices, axis_name)):
             raise ValueError(
@@ -59,8 +63,8 @@ def bound(axis_name: AxisName) -> Axis:
                 f"jax.shard_map. Under jax.vmap, map all workers at once, under one name"
             )
         return Axis(axis_name, None, _size(axis_name) or 1, 1)
-    devices = next((n for n in (axis_name, across(axis_name)) if _is_across_devices(n)), None)
-    replicas = next((n for n in (within(axis_name), axis_name) if _is_within_device(n)), None)
+    devices = next(filter(_is_across_devices, (axis_name, device_axis_name(axis_name))), None)
+    replicas = next(filter(_is_within_device, (replica_axis_name(axis_name), axis_name)), None)
     if devices is None and replicas is None:
         raise ValueError(
             f"no worker axis named {axis_name!r} here: a protocol's update runs under jax.vmap, "
@@ -70,7 +74,9 @@ def bound(axis_name: AxisName) -> Axis:
 
 
 def worker_index(axis_name: AxisName = "workers") -> Int32[Array, ""]:
-    """Which worker this is, 0 to W - 1: as `jax.lax.axis_index`, also where a device holds several.
+    """The index of this worker, from 0 to W - 1.
+
+    Unlike `jax.lax.axis_index`, it also works if each device holds several workers.
 
     Args:
       axis_name: the worker axis.
@@ -79,37 +85,36 @@ def worker_index(axis_name: AxisName = "workers") -> Int32[Array, ""]:
       An int32 scalar.
 
     Raises:
-      ValueError: there is no such axis.
+      ValueError: the axis is not bound.
     """
     return bound(axis_name).worker()
 
 
 def shared(value: Any, axis_name: AxisName) -> Array:
-    """A value that is equal on all workers, as one that `jax.vmap` knows to be so.
+    """Tells `jax.vmap` that a value is equal on all workers. Nothing is sent between devices.
 
-    What is decided by it stays a conditional: vmap has all branches run where each worker has a
-    predicate of its own. Between devices, nothing is sent.
+    A conditional on the result stays a conditional. On a batched predicate, vmap runs all branches.
     """
     replicas = bound(axis_name).replicas
     return value if replicas is None else lax.pmax(value, replicas)
 
 
 def is_on_cpu() -> bool:
-    """Whether this is traced for CPUs: the devices of the mesh, or else JAX's default ones."""
+    """Whether code is being traced for CPUs: by the mesh's devices, else by the default backend."""
     device = jax.sharding.get_abstract_mesh().abstract_device
     return (jax.default_backend() if device is None else device.platform) == "cpu"
 
 
 def varying_over(tree: Any) -> frozenset[str]:
-    """The axes over which shard_map says that a value may differ; none without check_vma."""
+    """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
     kinds = [jax.typeof(leaf) for leaf in jax.tree.leaves(tree)]
     kinds = [getattr(kind, "manual_axis_type", kind) for kind in kinds]
     axes = [getattr(kind, "varying", None) or getattr(kind, "vma", None) or () for kind in kinds]
-    return frozenset(name for of in axes for name in of)
+    return frozenset(name for names in axes for name in names)
 
 
-def in_all_parts(flag: Array, axis_name: AxisName) -> Array:
-    """Whether a flag of a worker holds in all parts that shard_map divides the worker into."""
+def on_all_shards(flag: Array, axis_name: AxisName) -> Array:
+    """Whether a flag is true on every shard, if shard_map splits a worker over further axes."""
     further = sorted(varying_over(flag) - varying_over(worker_index(axis_name)))
     return lax.pmin(flag.astype(jnp.int32), tuple(further)) > 0 if further else flag
 

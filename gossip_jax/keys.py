@@ -1,4 +1,4 @@
-"""Randomness of a run: the one place that derives keys from (seed, purpose, step, worker)."""
+"""Random keys. Every key of a run is derived here from (seed, purpose, step, worker)."""
 
 import enum
 import operator
@@ -10,14 +10,16 @@ from jax.core import Tracer
 from jax.typing import ArrayLike
 from jaxtyping import Integer, Key
 
+from gossip_jax._mesh import as_constant
+
 
 class Purpose(enum.IntEnum):
-    """What a key is for. The numbers are part of a run's reproducibility: append, never renumber."""
+    """The use of a key. Runs are reproducible only if these numbers stay: append, never renumber."""
 
     ROUNDS = 0
     INITIALISE = 1
     SHUFFLE = 2
-    MODEL = 3  # dropout and whatever else the loss draws
+    MODEL = 3  # dropout and any other randomness in the loss
     SPLIT = 4
     ABSENCE = 5
     COMPRESSION = 6
@@ -26,10 +28,10 @@ class Purpose(enum.IntEnum):
 
 
 def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
-    """The key of a whole run, of a pinned implementation: equal bits on every backend and version.
+    """The root key of a run. It has the same bits on every backend and version of JAX.
 
-    Nor does a setting of JAX change it: of `jax.random.key` it is the value without any. The seed can
-    be traced, as under a `jax.vmap` over seeds.
+    It equals `jax.random.key(seed)` under JAX's default settings, but no setting changes it. The seed
+    may be traced, as under a `jax.vmap` over seeds.
     """
     is_traced = isinstance(seed, Tracer)
     data = jnp.array([0, seed if is_traced else operator.index(seed) & 0xFFFF_FFFF], jnp.uint32)
@@ -37,13 +39,13 @@ def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
 
 
 def pinned(key: Key[Array, ""]) -> Key[Array, ""]:
-    """The key as one of threefry, whatever it is of: others draw otherwise under `jax.vmap`."""
-    return jax.random.wrap_key_data(jax.random.key_data(key)[..., :2], impl="threefry2x32")
+    """Converts any key to a threefry key. Other generators give different values under `jax.vmap`."""
+    return jax.random.wrap_key_data(jax.random.key_data(as_constant(key))[..., :2], impl="threefry2x32")
 
 
 def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Array, ""]:
-    """The key for one purpose, then for each index in turn (an epoch, a step, a worker)."""
-    key = jax.random.fold_in(key, int(purpose))
+    """Folds a purpose into a key, and then each index (such as an epoch, a step or a worker)."""
+    key = jax.random.fold_in(as_constant(key), int(purpose))
     for index in indices:
         key = jax.random.fold_in(key, index)
     return key

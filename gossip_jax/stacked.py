@@ -1,13 +1,14 @@
-"""Protocols in code that keeps its replicas stacked, in one jit whose arrays are sharded."""
+"""Protocols for code that keeps all replicas stacked in sharded arrays, inside one jit."""
 
 from typing import Any
 
 import jax
 import optax
+from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh
 
 from gossip_jax._mesh import mesh_of
-from gossip_jax.workers import on_blocks
+from gossip_jax._shard_map import shard_map_workers
 
 
 def stacked(
@@ -15,43 +16,57 @@ def stacked(
     axis_name: str = "workers",
     mesh: Mesh | None = None,
 ) -> optax.GradientTransformationExtraArgs:
-    """Lets a protocol, or a chain with one, take stacked values: leaves [W, ...], in one jit.
+    """Makes a protocol, or an optimizer that contains one, take stacked values: leaves [W, ...].
 
-    For code that holds all replicas in arrays that are sharded over a mesh, computes gradients by a
-    `jax.vmap` and leaves the rest to XLA. Under that vmap an exchange would gather all replicas on
-    every device; here the transformation alone runs under `jax.shard_map` over the worker axis of the
-    mesh, so that who talks sends its replica to its peer, and nobody else sends anything. Further axes
-    of the mesh, Auto or Explicit, stay what they are, so a replica can be divided over several devices.
+    Use it in code that holds all replicas in arrays sharded over a mesh, computes gradients with
+    `jax.vmap` and leaves partitioning to XLA. Under that vmap, an exchange would gather all replicas on
+    every device. Here the transformation alone runs under `jax.shard_map` over the mesh's worker axis,
+    so a worker sends its replica only to its peer. The mesh's other axes stay Auto or Explicit, so a
+    replica can be sharded over several devices.
 
-    A mesh with Explicit axes needs `jax.set_mesh`, here as everywhere in JAX: what depends on no
-    argument, such as the first momentum, has no mesh without it.
+    A mesh with Explicit axes needs `jax.set_mesh`, as everywhere in JAX. Without it, values that depend
+    on no argument, such as the initial momentum, have no mesh.
 
     Args:
-      transformation: a protocol, or an optimizer chained with one, on one worker's values.
-      axis_name: the axis of the mesh that stacked values are divided over, and the protocol's worker
-        axis. In a transformation of your own, `jax.lax.pmean(x, axis_name)` is over the devices: where
-        each holds several workers, their axis is called as `f"{axis_name}:replicas"`.
-      mesh: the mesh; by default that of the arguments, where their types name it (Explicit axes), or
-        else that of `jax.set_mesh`.
+      transformation: a protocol, or an optimizer with one, written for one worker's values.
+      axis_name: the mesh axis that stacked values are sharded over, which is also the protocol's worker
+        axis. In a transformation of your own, `jax.lax.pmean(x, axis_name)` averages over devices. If
+        each device holds several workers, the axis within a device is `f"{axis_name}:replicas"`.
+      mesh: the mesh. Default: the mesh in the arguments' types (Explicit axes), else that of
+        `jax.set_mesh`.
 
     Returns:
-      The transformation on stacked values. What else its `update` takes, such as `round=`, is shared.
-      For large replicas call `jax.jit(init, out_shardings=...)`: by itself JAX makes the state of all
-      workers on one device, unless the mesh has Explicit axes.
+      The transformation on stacked values. Extra arguments of `update`, such as `round=`, are shared by
+      all workers. For large replicas call `jax.jit(init, out_shardings=...)`: unless the mesh has
+      Explicit axes, JAX otherwise creates all workers' state on one device.
 
     Raises:
-      ValueError: in `update`, there is no mesh, it has no such axis, or W is no multiple of its size.
+      ValueError: in `update`, there is no mesh with such an axis, or its size does not divide W.
 
     Examples:
       >>> import gossip_jax as gj
-      >>> mesh = jax.make_mesh((1,), ("workers",))
-      >>> optimizer = stacked(optax.chain(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5)), mesh=mesh)
+      >>> mesh = jax.make_mesh((1,), ("workers",), axis_types=(jax.sharding.AxisType.Auto,))
+      >>> optimizer = stacked(gj.decentralise(optax.sgd(1.0), gj.all_reduce()), mesh=mesh)
+      >>> grads = jax.numpy.array([1.0, 3.0])
+      >>> optimizer.update(grads, optimizer.init(grads), grads)[0].tolist()
+      [-2.0, -2.0]
     """
     transformation = optax.with_extra_args_support(transformation)
 
+    def update_one(updates: Any, state: Any, params: Any, shared: Any) -> Any:
+        return transformation.update(updates, state, params, **shared)
+
+    def update_all(mesh: Mesh | AbstractMesh, *arguments: Any) -> Any:
+        num_replicas = len(jax.tree.leaves(arguments[0])[0]) // mesh.shape[axis_name]
+        axes = (0, 0, 0, None)
+        return shard_map_workers(update_one, axes, mesh, axis_name, axis_name, num_replicas)(*arguments)
+
+    # Outside jit, shard_map cannot leave axes to XLA, and would compile each operation by itself.
+    jitted = jax.jit(update_all, static_argnums=0)
+
     def update(updates: Any, state: Any, params: Any = None, **shared: Any):
         leaves = jax.tree.leaves(updates)
-        found = _mesh_of(leaves, axis_name) if mesh is None else mesh
+        found = _required_mesh(leaves, axis_name) if mesh is None else mesh
         if axis_name not in found.shape:
             raise ValueError(
                 f"stacked: the mesh must have an axis {axis_name!r} for the workers; its axes are "
@@ -63,19 +78,13 @@ def stacked(
                 f"stacked: {num_workers} workers cannot be shared equally by the {num_devices} devices "
                 f"of the axis {axis_name!r}"
             )
-
-        def of_one(updates: Any, state: Any, params: Any, shared: Any) -> Any:
-            return transformation.update(updates, state, params, **shared)
-
-        axes = (0, 0, 0, None)
-        mapped = on_blocks(of_one, axes, found, axis_name, axis_name, num_workers // num_devices)
-        return mapped(updates, state, params, shared)
+        is_traced = any(isinstance(leaf, Tracer) for leaf in leaves)
+        return (update_all if is_traced else jitted)(found, updates, state, params, shared)
 
     return optax.GradientTransformationExtraArgs(jax.vmap(transformation.init), update)
 
 
-def _mesh_of(leaves: list[jax.Array], axis_name: str) -> AbstractMesh:
-    """That of the values; ValueError where there is none."""
+def _required_mesh(leaves: list[jax.Array], axis_name: str) -> AbstractMesh:
     if (mesh := mesh_of(leaves)).empty:
         raise ValueError(
             f"stacked: there is no mesh with an axis {axis_name!r} here; pass mesh=, or call "

@@ -116,7 +116,7 @@ def gradient_tracking(
             )
             moves, of_local = local.update(tracked, of_local, params, round=round, **others)
             # What is not finite concerns the local optimizer alone: the corrections would stay so.
-            is_known = axis.in_all_parts(is_finite(gradient), axis_name)
+            is_known = axis.on_all_shards(is_finite(gradient), axis_name)
             gradient = jax.tree.map(lambda leaf: jnp.where(is_known, leaf, 0), gradient)
             directions = jax.tree.map(jnp.add, gradient, tracking.correction)
             moves, mean = mixed(moves, moved(params, moves), directions, round)

@@ -155,7 +155,7 @@ def test_of_several_processes_all_have_equally_many_workers(num_workers, devices
     every = [types.SimpleNamespace(process_index=i // devices) for i in range(2 * devices)]
     monkeypatch.setattr(workers.jax, "devices", lambda: every)
     monkeypatch.setattr(workers.jax, "process_count", lambda: 2)
-    found = [device.process_index for device in workers._own_devices(num_workers)]
+    found = [device.process_index for device in workers._default_devices(num_workers)]
     assert found == [0] * used + [1] * used
 
 

@@ -174,3 +174,26 @@ def test_what_is_compiled_goes_by_the_devices_and_not_by_those_that_jax_prefers(
     gj.place(2, backend).map(note)(np.ones(2, np.float32))
     assert found
     assert all(found)
+
+
+def test_pmap_runs_under_jax_pmap_and_gives_the_results_of_map(monkeypatch):
+    calls, real = [], jax.pmap
+    monkeypatch.setattr(jax, "pmap", lambda *args, **kwargs: calls.append(1) or real(*args, **kwargs))
+    workers, protocol = gj.place(4, "pmap"), gj.elastic_gossip(0.5)
+
+    def step(round, theta, nothing):  # as many leaves as arguments, which confuses jax.pmap
+        return theta + protocol.update(0 * theta, protocol.init(theta), theta, round=round)[0]
+
+    round, theta = workers.share(gj.Round([3, -1, -1, -1])), workers.scatter(jnp.arange(4.0))
+    expected = workers.map(step, (None, 0, None))(round, theta, ())
+    assert not calls
+    pmapped = workers.pmap(step, (None, 0, None), donate_argnums=1)
+    compiled = pmapped.lower(round, theta, ()).compile(compiler_options={})
+    found = compiled(round, theta, ())
+    assert calls == [1]
+    assert theta.is_deleted()
+    assert found.tolist() == expected.tolist() == [1.5, 1, 2, 1.5]
+    assert found.sharding == expected.sharding
+    assert pmapped(round, found, ()).tolist() == expected.tolist()
+    with pytest.raises(ValueError, match="needs the backend pmap and a single process"):
+        gj.place(4, "vmap").pmap(step)

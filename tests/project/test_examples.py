@@ -20,6 +20,7 @@ MOST = {  # what a figure may be: a model that learnt nothing has 0.5, 3, or log
     "flax_nnx": 0.05,
     "grain_stream": 0.05,
     "orbax_checkpoint": 0.0,
+    "pmap_pairing": 0.01,
     "several_machines": 0.05,
     "sharded_jit": 0.01,
     "transformer_fsdp": 0.3,
@@ -27,7 +28,8 @@ MOST = {  # what a figure may be: a model that learnt nothing has 0.5, 3, or log
 
 
 def test_every_example_is_tested():
-    assert {path.stem for path in (ROOT / "examples").glob("*.py")} == set(MOST)
+    names = {path.stem for path in (ROOT / "examples").glob("*.py")}
+    assert {name for name in names if not name.startswith("asynchronous_")} == set(MOST)  # tested apart
 
 
 @pytest.mark.parametrize(
