@@ -1,0 +1,217 @@
+"""The Llama family of decoder-only transformers (Llama, SmolLM2, Qwen2) as one flax module.
+
+Parameters have the names and the [out, in] layout of Hugging Face checkpoints. The layers are stacked
+along a leading axis and scanned, so compile time does not grow with depth. Each weight is cast to the
+compute type where it is used (see `cast`). LoRA adapters are a second collection, "lora".
+"""
+
+import functools
+from typing import Any
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+from jax.typing import DTypeLike
+
+from gossip_jax.runner.tasks.pretrained import rope
+from gossip_jax.runner.tasks.pretrained.architecture import Architecture
+
+Cache = tuple[Array, Array]
+"""Keys and values of earlier positions, each [layers, B, length, key-value heads, head_dim]."""
+
+_NORMAL = nn.initializers.normal(0.02)
+
+
+class Llama(nn.Module):
+    """Maps tokens to final hidden states; `logits` maps those to the vocabulary.
+
+    Attributes:
+      architecture: the shape of the model.
+      dtype: of activations and matrix products. Norms, RoPE, softmax and logits are float32.
+      lora_scale: multiplies the output of adapters: alpha / rank.
+      remat: whether to recompute each layer in the backward pass instead of storing its activations.
+    """
+
+    architecture: Architecture
+    dtype: DTypeLike = jnp.float32
+    lora_scale: float = 1.0
+    remat: bool = False
+
+    @nn.compact
+    def __call__(
+        self, tokens: Array, cache: Cache | None = None, start: Array | int = 0
+    ) -> tuple[Array, Cache | None]:
+        """Runs the model.
+
+        Args:
+          tokens: int [B, T].
+          cache: for decoding, from `empty_cache` or an earlier call.
+          start: the position of the first token.
+
+        Returns:
+          Hidden states [B, T, hidden_size], and the updated cache.
+        """
+        shape = self.architecture
+        table = Embedding(shape.vocab_size, shape.hidden_size, name="embed_tokens")()
+        if not shape.tie_word_embeddings:
+            Embedding(shape.vocab_size, shape.hidden_size, name="lm_head")()  # for `logits`
+        positions = start + jnp.arange(tokens.shape[1])
+        layers = nn.scan(
+            nn.remat(Layer, prevent_cse=False) if self.remat else Layer,
+            variable_axes={"params": 0, "lora": 0},
+            split_rngs={"params": True},
+            in_axes=(0, nn.broadcast),
+            length=shape.num_hidden_layers,
+            check_constancy_invariants=False,  # the check would trace the layer twice
+        )(shape, self.lora_scale, name="layers")
+        x, cache = layers(cast(table[tokens], self.dtype), cache, positions)
+        return RMSNorm(shape.rms_norm_eps, name="norm")(x), cache
+
+    @nn.nowrap
+    def output_embedding(self, weights: Any) -> Array:
+        """The matrix [vocab_size, hidden_size] for `logits`, in the compute type."""
+        name = "embed_tokens" if self.architecture.tie_word_embeddings else "lm_head"
+        return cast(weights[name]["weight"], self.dtype)
+
+    @nn.nowrap
+    def empty_cache(self, batch_size: int, length: int) -> Cache:
+        """A key-value cache for `length` positions."""
+        shape = self.architecture
+        size = (shape.num_hidden_layers, batch_size, length, shape.num_key_value_heads, shape.head_dim)
+        return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
+
+
+def cast(weight: Array, dtype: DTypeLike) -> Array:
+    """Converts a weight, which is either a float array or the bits of a bfloat16 array as uint16.
+
+    XLA on CPU widens a whole bfloat16 stack to float32 before it slices out one layer, which triples
+    the memory of frozen weights. It slices integers as they are.
+    """
+    if weight.dtype == jnp.uint16:
+        weight = lax.bitcast_convert_type(weight, jnp.bfloat16)
+    return jnp.asarray(weight, dtype)
+
+
+def logits(hidden: Array, output_embedding: Array) -> Array:
+    """From hidden states [..., hidden_size] to float32 [..., vocab_size]."""
+    return jnp.einsum("...i,oi->...o", hidden, output_embedding, preferred_element_type=jnp.float32)
+
+
+@functools.cache
+def weight_shapes(architecture: Architecture) -> Any:
+    """The "params" collection of a model, as `jax.ShapeDtypeStruct`s."""
+    tokens = jax.ShapeDtypeStruct((1, 1), jnp.int32)
+    return jax.eval_shape(lambda x: Llama(architecture).init(jax.random.key(0), x), tokens)["params"]
+
+
+class Layer(nn.Module):
+    """Pre-norm attention and a SwiGLU perceptron, each with a residual connection."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array, cache: Cache | None, positions: Array) -> tuple[Array, Cache | None]:
+        """From [B, T, hidden_size] to the same shape."""
+        shape = self.architecture
+        normed = RMSNorm(shape.rms_norm_eps, name="input_layernorm")(x)
+        attended, cache = Attention(shape, self.lora_scale, name="self_attn")(normed, cache, positions)
+        x = x + attended
+        normed = RMSNorm(shape.rms_norm_eps, name="post_attention_layernorm")(x)
+        return x + SwiGLU(shape, self.lora_scale, name="mlp")(normed), cache
+
+
+class Attention(nn.Module):
+    """Causal grouped-query attention with rotary position embeddings."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array, cache: Cache | None, positions: Array) -> tuple[Array, Cache | None]:
+        """From [B, T, hidden_size] to the same shape; `cache` is that of this layer."""
+        shape = self.architecture
+
+        def project(name: str, heads: int) -> Array:
+            y = Linear(heads * shape.head_dim, shape.qkv_bias, self.lora_scale, name=name)(x)
+            return y.reshape(*x.shape[:2], heads, shape.head_dim)
+
+        angles = shape.rope.angles(positions, shape.head_dim)
+        query = rope.rotate(project("q_proj", shape.num_attention_heads), *angles)
+        key = rope.rotate(project("k_proj", shape.num_key_value_heads), *angles)
+        value = project("v_proj", shape.num_key_value_heads)
+        mask = None
+        if cache is not None:
+            key = lax.dynamic_update_slice_in_dim(cache[0], key, positions[0], axis=1)
+            value = lax.dynamic_update_slice_in_dim(cache[1], value, positions[0], axis=1)
+            cache = key, value
+            mask = (jnp.arange(key.shape[1])[None, :] <= positions[:, None])[None, None]
+        y = jax.nn.dot_product_attention(query, key, value, mask=mask, is_causal=mask is None)
+        output = Linear(shape.hidden_size, shape.output_bias, self.lora_scale, name="o_proj")
+        return output(y.reshape(*x.shape[:2], -1)), cache
+
+
+class SwiGLU(nn.Module):
+    """The gated perceptron: down(silu(gate(x)) * up(x))."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """From [B, T, hidden_size] to the same shape."""
+        shape = self.architecture
+        linear = functools.partial(Linear, use_bias=shape.mlp_bias, lora_scale=self.lora_scale)
+        gate = linear(shape.intermediate_size, name="gate_proj")(x)
+        up = linear(shape.intermediate_size, name="up_proj")(x)
+        return linear(shape.hidden_size, name="down_proj")(nn.silu(gate) * up)
+
+
+class Linear(nn.Module):
+    """x Wᵀ + b, plus lora_scale · x Aᵀ Bᵀ if the "lora" collection has an adapter for it."""
+
+    features: int
+    use_bias: bool
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """From [B, T, in] to [B, T, features], in the type of `x`."""
+        y = _times_transpose(x, self.param("weight", _NORMAL, (self.features, x.shape[-1])))
+        if self.use_bias:
+            y += cast(self.param("bias", nn.initializers.zeros, (self.features,)), x.dtype)[None, None]
+        if self.has_variable("lora", "lora_A"):
+            low_rank = _times_transpose(x, self.get_variable("lora", "lora_A"))
+            y += _times_transpose(self.lora_scale * low_rank, self.get_variable("lora", "lora_B"))
+        return y
+
+
+class RMSNorm(nn.Module):
+    """Root-mean-square normalisation, computed in float32."""
+
+    epsilon: float
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """Normalises the last axis of [B, T, features]."""
+        weight = self.param("weight", nn.initializers.ones, x.shape[-1:])
+        wide = x.astype(jnp.float32)
+        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + self.epsilon)
+        return (wide * cast(weight, jnp.float32)[None, None]).astype(x.dtype)
+
+
+class Embedding(nn.Module):
+    """A table with one row per token."""
+
+    vocab_size: int
+    features: int
+
+    @nn.compact
+    def __call__(self) -> Array:
+        """Returns the table, [vocab_size, features]."""
+        return jnp.asarray(self.param("weight", _NORMAL, (self.vocab_size, self.features)))
+
+
+def _times_transpose(x: Array, weight: Array) -> Array:
+    return jnp.einsum("bti,oi->bto", x, cast(weight, x.dtype))

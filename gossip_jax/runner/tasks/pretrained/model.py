@@ -1,0 +1,67 @@
+"""A pretrained model on disk: its architecture, tokenizer and weights."""
+
+import functools
+from pathlib import Path
+
+from gossip_jax.runner.tasks.pretrained import architecture, hub, weights
+from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
+
+
+class Pretrained:
+    """Opens a model by Hub name or folder. Tokenizer and weights are downloaded on first use.
+
+    An unsupported model is therefore refused after downloading only its config.
+
+    Args:
+      name: a Hugging Face name or a local folder.
+      revision: for a Hub model a branch, tag or commit. For a folder, the `revision` that it had
+        earlier, to make sure that its weights are still the same.
+
+    Attributes:
+      name: the Hub name, or the absolute path of the folder.
+      folder: where its files are.
+      architecture: the content of its config.
+
+    Raises:
+      ValueError: the model is not found, damaged or unsupported.
+    """
+
+    def __init__(self, name: str, revision: str | None = None):
+        self.is_local = hub.is_local(name)
+        self.folder: Path = hub.fetch(name, revision, [hub.CONFIG]).absolute()
+        self.name = str(self.folder) if self.is_local else name
+        self.architecture = architecture.read(self.folder)
+        self._expected = revision if self.is_local else None
+
+    @property
+    def revision(self) -> str:
+        """Identifies the weights: the commit of a Hub model, or a checksum of a folder's weights."""
+        return self._verified[1] if self.is_local else self.folder.name
+
+    @functools.cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The model's tokenizer."""
+        self.download(*hub.TOKENIZER_FILES)
+        return Tokenizer(self.folder, self.architecture)
+
+    @property
+    def checkpoint(self) -> weights.Checkpoint:
+        """The model's weight files, verified."""
+        return self._verified[0]
+
+    def download(self, *patterns: str) -> None:
+        """Makes sure that the matching files, if the model has them, are in `folder`."""
+        if not self.is_local:
+            hub.fetch(self.name, self.revision, patterns)
+
+    @functools.cached_property
+    def _verified(self) -> tuple[weights.Checkpoint, str]:
+        self.download(*hub.WEIGHT_FILES)
+        checkpoint = weights.Checkpoint(self.folder, self.architecture)
+        checksum = checkpoint.checksum()
+        if self._expected not in (None, checksum):
+            raise ValueError(
+                f"the weights in {self.folder} are damaged or are not those that the run started "
+                f"from: their checksum is {checksum}, not {self._expected}"
+            )
+        return checkpoint, checksum

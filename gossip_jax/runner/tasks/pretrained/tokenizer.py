@@ -1,0 +1,136 @@
+"""A model's tokenizer, for documents of any length."""
+
+import hashlib
+import itertools
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import tokenizers
+
+from gossip_jax.runner.tasks.pretrained import hub
+from gossip_jax.runner.tasks.pretrained.architecture import Architecture
+from gossip_jax.runner.util.files import brief
+
+_PIECE = 8192  # characters encoded in one call
+_BATCH = 32  # pieces encoded in parallel
+# Greedy, so they find the last place: a single space between two words, or else a line break.
+_BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
+_BETWEEN_LINES = re.compile(r".*\S\n(?=\S)", re.DOTALL)
+# Put before a piece that starts at a space, and then dropped. SentencePiece tokenizers would
+# otherwise take the piece for the start of a text and add a second space.
+_LEAD = "a"
+
+
+class _Piece(NamedTuple):
+    text: str
+    is_first: bool
+    is_last: bool
+
+    @property
+    def needs_lead(self) -> bool:
+        return not self.is_first and self.text.startswith(" ")
+
+
+class Tokenizer:
+    """Wraps tokenizer.json.
+
+    Attributes:
+      start: the tokens that the tokenizer puts before a text, such as Llama's BOS.
+      end: the end-of-sequence token, if the model has one.
+      dtype: the smallest type that holds a token.
+      checksum: identifies the mapping from documents to tokens.
+
+    Raises:
+      ValueError: tokenizer.json is missing, damaged, or has more tokens than the model.
+    """
+
+    def __init__(self, folder: Path, architecture: Architecture):
+        path = folder / "tokenizer.json"
+        if not path.exists():
+            raise ValueError(
+                f"the model in {folder} has no tokenizer.json; `save_pretrained` of a transformers "
+                f"tokenizer writes one"
+            )
+        # Some files were saved with truncation or padding switched on.
+        content = json.dumps(hub.read_json(path) | {"truncation": None, "padding": None})
+        try:
+            self._tokenizer = _compile(content)
+        except Exception as error:  # tokenizers 0.x raises plain Exception
+            raise ValueError(f"{path} is damaged: {brief(error)}") from error
+        self._path, self._vocab_size = path, architecture.vocab_size
+        marked, plain = self._tokenizer.encode(_LEAD).ids, self.encode(_LEAD)
+        self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
+        self.end = self._end_of_sequence(folder) or list(architecture.eos_token_ids[:1])
+        self.dtype = np.dtype("<u2" if architecture.vocab_size <= 2**16 else "<u4")
+        settings = repr((self.start, self.end, architecture.vocab_size))
+        self.checksum = hashlib.sha256((content + settings).encode()).hexdigest()
+
+    def encode(self, text: str) -> list[int]:
+        """The tokens of a short text, without `start` and `end`."""
+        return self._checked(self._tokenizer.encode(text, add_special_tokens=False).ids)
+
+    def decode(self, tokens: Sequence[int]) -> str:
+        """The text of tokens, without special tokens."""
+        return self._tokenizer.decode(list(tokens))
+
+    def encode_documents(self, documents: Iterable[Iterable[str]]) -> Iterator[np.ndarray]:
+        """Yields the tokens of documents, each between `start` and `end`, in bounded memory.
+
+        Args:
+          documents: each as consecutive parts of its text, which may be split anywhere.
+        """
+        pieces = itertools.chain.from_iterable(map(_pieces, documents))
+        lead = len(self.encode(_LEAD))
+        # tokenizers 0.x skips the computation of offsets only in encode_batch_fast.
+        encode = getattr(self._tokenizer, "encode_batch_fast", self._tokenizer.encode_batch)
+        while batch := list(itertools.islice(pieces, _BATCH)):
+            texts = [_LEAD * piece.needs_lead + piece.text for piece in batch]
+            encodings = encode(texts, add_special_tokens=False)
+            tokens = []
+            for piece, encoding in zip(batch, encodings, strict=True):
+                tokens += self.start * piece.is_first
+                tokens += encoding.ids[lead * piece.needs_lead :]
+                tokens += self.end * piece.is_last
+            yield np.array(self._checked(tokens), self.dtype)
+
+    def _checked(self, tokens: list[int]) -> list[int]:
+        if (largest := max(tokens, default=0)) >= self._vocab_size:
+            raise ValueError(
+                f"{self._path} does not match the model: it gives token {largest}, but vocab_size is "
+                f"{self._vocab_size}"
+            )
+        return tokens
+
+    def _end_of_sequence(self, folder: Path) -> list[int]:
+        """The tokenizer's EOS token. The config of a chat model lists several."""
+        path = folder / "tokenizer_config.json"
+        token = hub.read_json(path).get("eos_token") if path.exists() else None
+        token = token.get("content") if isinstance(token, dict) else token
+        found = self._tokenizer.token_to_id(token) if isinstance(token, str) else None
+        return [] if found is None else [found]
+
+
+def _compile(content: str) -> Any:
+    """An object that encodes and decodes, in tokenizers 1.x and in 0.x, which transformers requires."""
+    loaded: Any = tokenizers.Tokenizer.from_str(content)
+    return loaded.compile() if hasattr(loaded, "compile") else loaded
+
+
+def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:
+    """Splits a document, if possible between words, where no token spans the split."""
+    text, is_first = "", True
+    for part in parts:
+        text, start = text + part, 0
+        while len(text) - start > _PIECE:
+            limit = start + _PIECE
+            found = _BETWEEN_WORDS.match(text, start, limit) or _BETWEEN_LINES.match(text, start, limit)
+            end = found.end() if found else limit
+            yield _Piece(text[start:end], is_first, False)
+            start, is_first = end, False
+        text = text[start:]
+    if text:
+        yield _Piece(text, is_first, True)

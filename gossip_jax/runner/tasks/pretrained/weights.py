@@ -1,0 +1,231 @@
+"""Reads and writes Hugging Face safetensors checkpoints, in one file or sharded."""
+
+import hashlib
+import json
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+import safetensors
+import safetensors.numpy
+from flax import traverse_util
+
+from gossip_jax.runner.tasks.pretrained import hub, llama
+from gossip_jax.runner.tasks.pretrained.architecture import Architecture
+
+SINGLE = "model.safetensors"
+INDEX = "model.safetensors.index.json"
+SHARD_BYTES = 2 * 10**9
+
+_DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
+_ALIGNMENT = 64  # bytes: JAX uses a host array that is aligned like this on CPU without a copy
+
+
+class Tensor(NamedTuple):
+    """Where a tensor of a checkpoint is, and what it holds."""
+
+    file: Path
+    shape: tuple[int, ...]
+    dtype: str  # as safetensors names it
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in memory."""
+        return math.prod(self.shape) * _DTYPES[self.dtype].itemsize
+
+
+class Checkpoint:
+    """The weight files of a model. Opening checks their headers and reads no tensor.
+
+    Attributes:
+      tensors: those that the model uses, by their Hugging Face names.
+
+    Raises:
+      ValueError: a file is missing or damaged, or the tensors do not match the architecture.
+    """
+
+    def __init__(self, folder: Path, architecture: Architecture):
+        self._folder = folder
+        self._architecture = architecture
+        self._files = _weight_files(folder)
+        found = {name: tensor for file in self._files for name, tensor in _header(file).items()}
+        self.tensors = self._matching(found)
+
+    def read(self, name: str) -> np.ndarray:
+        """One tensor in its stored type; raises ValueError if it is not finite."""
+        file = self.tensors[name].file
+        # Opened for each tensor, because the pages of an open file count as resident memory.
+        with safetensors.safe_open(file, framework="numpy") as opened:
+            tensor = opened.get_tensor(name)
+        if not np.isfinite(tensor).all():
+            raise _damaged(file, f"{name} contains NaN or infinity")
+        return tensor
+
+    def load(self) -> Any:
+        """The "params" collection of `llama.Llama`: host arrays in their stored types.
+
+        bfloat16 arrays are viewed as uint16; `llama.cast` says why.
+        """
+        loaded = {}
+        for path, leaf in _flat_shapes(self._architecture).items():
+            names = _names(path, leaf.shape)
+            dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
+            array = _aligned_empty(leaf.shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
+            for name, part in zip(names, _layers(path, array), strict=True):
+                part[...] = self.read(name)
+            loaded[path] = array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
+        return traverse_util.unflatten_dict(loaded)
+
+    def checksum(self) -> str:
+        """A digest of all weight files. Those from the Hub's cache are verified on the way."""
+        combined = hashlib.sha256()
+        for file in self._files:
+            with file.open("rb") as opened:
+                digest = hashlib.file_digest(opened, "sha256").hexdigest()
+            # The cache links each large file to a blob that is named after its SHA-256.
+            blob = file.readlink() if file.is_symlink() else file
+            is_cached = blob.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", blob.name)
+            if is_cached and blob.name != digest:
+                raise _damaged(file, "its checksum differs from that on Hugging Face")
+            combined.update(digest.encode())
+        return combined.hexdigest()[:16]
+
+    def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
+        problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
+        if self._architecture.num_hidden_layers > len(found):
+            raise ValueError(f"{problem}: there are fewer tensors than layers")
+        used = {}
+        for path, leaf in _flat_shapes(self._architecture).items():
+            shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
+            for name in _names(path, leaf.shape):
+                if name not in found:
+                    raise ValueError(f"{problem}: {name} is missing")
+                tensor = used[name] = found[name]
+                if tensor.dtype not in _DTYPES:
+                    raise ValueError(
+                        f"{tensor.file}: {name} has type {tensor.dtype}, not {' or '.join(_DTYPES)}"
+                    )
+                if tensor.shape != shape:
+                    raise ValueError(f"{problem}: {name} has shape {tensor.shape}, not {shape}")
+        for name in sorted(found.keys() - used.keys()):
+            # Some checkpoints store a copy of a tied embedding, or the RoPE frequencies.
+            if name != "lm_head.weight" and not name.endswith("rotary_emb.inv_freq"):
+                raise ValueError(f"{problem}: {name} is not part of such a model")
+        return used
+
+
+def unstack(tree: Any) -> dict[str, np.ndarray]:
+    """The leaves of a collection of `llama.Llama` by their Hugging Face names, layer by layer."""
+    tensors = {}
+    for path, leaf in traverse_util.flatten_dict(tree).items():
+        tensors.update(zip(_names(path, leaf.shape), _layers(path, leaf), strict=True))
+    return tensors
+
+
+def save(path: Path, tensors: Mapping[str, np.ndarray]) -> None:
+    """Writes one safetensors file that transformers accepts; raises OSError."""
+    contiguous = {name: np.ascontiguousarray(tensor) for name, tensor in tensors.items()}
+    try:
+        safetensors.numpy.save_file(contiguous, path, metadata={"format": "pt"})
+    except safetensors.SafetensorError as error:
+        raise OSError(f"{path} cannot be written: {error}") from error
+
+
+def save_sharded(
+    folder: Path,
+    sizes: Mapping[str, int],
+    tensor: Callable[[str], np.ndarray],
+    shard_bytes: int = SHARD_BYTES,
+) -> None:
+    """Writes a model's weights, holding one shard in memory at a time.
+
+    Args:
+      folder: where to write.
+      sizes: the bytes of each tensor, by name.
+      tensor: computes the tensor of a name.
+      shard_bytes: the limit of a file, which only a single larger tensor exceeds.
+    """
+    shards = list(_shards(sizes, shard_bytes))
+    files = {}
+    for number, names in enumerate(shards, 1):
+        file = SINGLE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        save(folder / file, {name: tensor(name) for name in names})
+        files |= dict.fromkeys(names, file)
+    if len(shards) > 1:
+        index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": files}
+        (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+
+
+def _shards(sizes: Mapping[str, int], limit: int) -> Iterator[list[str]]:
+    names, total = [], 0
+    for name, size in sizes.items():
+        if names and total + size > limit:
+            yield names
+            names, total = [], 0
+        names.append(name)
+        total += size
+    yield names
+
+
+def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:
+    return traverse_util.flatten_dict(llama.weight_shapes(architecture))
+
+
+def _names(path: tuple[str, ...], shape: tuple[int, ...]) -> list[str]:
+    """The Hugging Face names of a leaf: one for each layer if it is stacked."""
+    if path[0] == "layers":
+        return [".".join(("model.layers", str(layer), *path[1:])) for layer in range(shape[0])]
+    return [".".join(path if path[0] == "lm_head" else ("model", *path))]
+
+
+def _layers(path: tuple[str, ...], leaf: np.ndarray) -> list[np.ndarray]:
+    """Views of a leaf, one for each of its names."""
+    return list(leaf) if path[0] == "layers" else [leaf]
+
+
+def _weight_files(folder: Path) -> list[Path]:
+    if (folder / SINGLE).exists():
+        return [folder / SINGLE]
+    if not (folder / INDEX).exists():
+        raise ValueError(
+            f"the model in {folder} has neither {SINGLE} nor {INDEX}; convert other formats with "
+            f"`save_pretrained` of transformers"
+        )
+    names = hub.read_json(folder / INDEX).get("weight_map")
+    if not isinstance(names, dict) or not all(
+        isinstance(name, str) and name == Path(name).name for name in names.values()
+    ):
+        raise ValueError(f"{folder / INDEX} is damaged: weight_map must name files in its folder")
+    return [folder / name for name in sorted(set(names.values()))]
+
+
+def _header(file: Path) -> dict[str, Tensor]:
+    if not file.is_file():
+        raise ValueError(f"{file} is missing, although {INDEX} lists it")
+    with file.open("rb") as raw:
+        if raw.read(64).startswith(b"version https://git-lfs"):
+            raise ValueError(f"{file} is a Git LFS pointer; run `git lfs pull` in its folder")
+    try:
+        with safetensors.safe_open(file, framework="numpy") as opened:
+            views = {name: opened.get_slice(name) for name in opened.keys()}  # noqa: SIM118
+            return {
+                name: Tensor(file, tuple(view.get_shape()), view.get_dtype())
+                for name, view in views.items()
+            }
+    except safetensors.SafetensorError as error:
+        raise _damaged(file, str(error)) from error
+
+
+def _damaged(file: Path, reason: str) -> ValueError:
+    return ValueError(f"{file} is damaged ({reason}); delete {file.resolve()} and download it again")
+
+
+def _aligned_empty(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    size = math.prod(shape) * dtype.itemsize
+    raw = np.empty(size + _ALIGNMENT, np.uint8)
+    offset = -raw.ctypes.data % _ALIGNMENT
+    return raw[offset : offset + size].view(dtype).reshape(shape)

@@ -1,0 +1,91 @@
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from gossip_jax.runner.tasks.pretrained import llama, loss, sampling
+from gossip_jax.runner.tasks.pretrained.lora import Lora
+from gossip_jax.runner.tasks.pretrained.model import Pretrained
+from tests.support import tiny_llama
+
+TOKENS = (np.arange(48, dtype=np.int32).reshape(2, 24) * 37 + 5) % 320
+
+# logits[1, -1, :4] for TOKENS, computed by transformers 5.27.1; test_oracle.py compares all logits.
+RECORDED = {
+    "qwen2": [-0.6703, 1.8396, 0.1852, 0.189],
+    "llama3": [-1.6458, -0.5491, -0.6424, 1.1974],
+    "llama": [1.2073, 1.0544, -0.9969, -0.6805],
+    "biases": [0.5429, -1.2802, -0.129, 0.7077],
+    "linear": [-2.2006, 0.7126, -0.5011, -1.5295],
+    "yarn": [0.5724, -0.602, 1.1877, -0.4963],
+}
+
+
+@jax.jit(static_argnums=0)
+def logits_of(model, variables, tokens):
+    return llama.logits(model.apply(variables, tokens)[0], model.output_embedding(variables["params"]))
+
+
+@pytest.fixture(scope="module")
+def base(tiny_model):
+    return Pretrained(str(tiny_model))
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize("variant", RECORDED)
+def test_logits_equal_those_recorded_from_transformers(tmp_path, variant):
+    base = Pretrained(str(tiny_llama.write(tmp_path, variant, shards=3)))
+    logits = logits_of(llama.Llama(base.architecture), {"params": base.checkpoint.load()}, TOKENS)
+    np.testing.assert_allclose(logits[1, -1, :4], RECORDED[variant], atol=2e-4)
+
+
+@pytest.mark.slow
+def test_chunks_and_rematerialisation_change_neither_loss_nor_gradient(base):
+    params = jax.tree.map(lambda leaf: llama.cast(leaf, jnp.float32), base.checkpoint.load())
+
+    def plain(params):
+        logits = logits_of(llama.Llama(base.architecture), {"params": params}, TOKENS[:, :-1])
+        return optax.softmax_cross_entropy_with_integer_labels(logits, TOKENS[:, 1:]).mean()
+
+    def lean(params):  # 23 positions in 5 chunks: the last is padded
+        model = llama.Llama(base.architecture, remat=True)
+        return loss.sequence_losses(model, {"params": params}, TOKENS, chunk=10).mean()
+
+    expected, actual = (jax.jit(jax.value_and_grad(one))(params) for one in (plain, lean))
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), actual, expected)
+
+
+@pytest.mark.slow
+def test_bfloat16_compute_gives_float32_gradients_close_to_those_of_float32(base):
+    weights, adapters = base.checkpoint.load(), Lora(4, 8).init(base.architecture, jax.random.key(0))
+
+    def gradient(dtype):
+        def mean_loss(adapters):
+            variables = {"params": weights, "lora": adapters}
+            return loss.sequence_losses(llama.Llama(base.architecture, dtype), variables, TOKENS).mean()
+
+        leaves = jax.tree.leaves(jax.jit(jax.grad(mean_loss))(adapters))
+        return np.concatenate([np.ravel(leaf) for leaf in leaves])
+
+    with jax.numpy_dtype_promotion("standard"):  # jax.nn.dot_product_attention needs it for bfloat16
+        narrow, wide = gradient(jnp.bfloat16), gradient(jnp.float32)
+    assert narrow.dtype == np.float32
+    assert 0 < np.linalg.norm(narrow - wide) < 0.1 * np.linalg.norm(wide)
+
+
+@pytest.mark.slow
+def test_frozen_bfloat16_weights_are_widened_one_layer_at_a_time(tmp_path):
+    base = Pretrained(str(tiny_llama.write(tmp_path, num_hidden_layers=32)))
+    weights = base.checkpoint.load()
+    compiled = jax.jit(llama.Llama(base.architecture).apply).lower({"params": weights}, TOKENS[:1, :2])
+    stored = sum(leaf.nbytes for leaf in jax.tree.leaves(weights))
+    assert compiled.compile().memory_analysis().temp_size_in_bytes < stored / 2
+
+
+@pytest.mark.slow
+def test_greedy_decoding_with_a_cache_picks_the_most_likely_tokens(base):
+    model, variables = llama.Llama(base.architecture), {"params": base.checkpoint.load()}
+    new = sampling.generate(model, variables, TOKENS[0, :5], jax.random.key(0), length=8, top_k=1)
+    logits = logits_of(model, variables, np.concatenate([TOKENS[0, :5], new])[None])
+    np.testing.assert_array_equal(new, logits[0, 4:-1].argmax(axis=-1))
