@@ -36,8 +36,11 @@ from gossip_jax.asynchronous.messages import (
 logger = logging.getLogger("gossip_jax.asynchronous")
 
 _STEP_EVENT_SECONDS = 0.1
-# The last chunks of a partner that has just left may still be on their way.
-_DEPARTURE_GRACE_SECONDS = 1.0
+# The share of the timeout for which the last chunks of a partner that has left may still arrive.
+_DEPARTURE_GRACE = 0.1
+# After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
+# if steps are much quicker than messages, all peers always wait for answers and refuse each other.
+_BACKOFF_ROUND_TRIPS = 4
 
 
 @dataclasses.dataclass
@@ -146,7 +149,7 @@ class Machine:
         self._aborted = collections.deque[str](maxlen=16)  # an Abort can overtake its Request
         self._warned: set[tuple[str, Reason]] = set()
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
-        self._last_step_event = -math.inf
+        self._last_step_event = self._requested_at = self._backoff_until = -math.inf
         self.record("join")
 
     # Events of the training loop.
@@ -160,7 +163,7 @@ class Machine:
             self.record("step")
         self._answer_pings()
         action = self.due()
-        if self.open is None and self.rng.random() < self.p:
+        if not self.open and self.rng.random() < self.p and self.clock() >= self._backoff_until:
             candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
             if candidates:
                 self._request(self.rng.choice(candidates), Role.SWAP)
@@ -244,7 +247,8 @@ class Machine:
             self._avoided.pop(departed, None)
             self._incompatible.discard(departed)
             if self.open and self.open.partner == departed and self.open.deadline < math.inf:
-                self.open.deadline = min(self.open.deadline, self.clock() + _DEPARTURE_GRACE_SECONDS)
+                grace = _DEPARTURE_GRACE * self.timeout
+                self.open.deadline = min(self.open.deadline, self.clock() + grace)
         self.others = others
 
     def tick(self) -> None:
@@ -283,7 +287,8 @@ class Machine:
 
     def _request(self, partner: str, role: Role) -> Exchange:
         assert self.open is None
-        deadline = self.clock() + self.timeout
+        self._requested_at = self.clock()
+        deadline = self._requested_at + self.timeout
         self.open = Exchange(next(self._ids), partner, role, Phase.REQUESTED, deadline)
         self.open.is_sent = role is Role.FETCH
         self.post(partner, Request(self.name, self.open.id, self.signature, role is Role.FETCH))
@@ -312,6 +317,9 @@ class Machine:
         if isinstance(message, Refuse | Abort):
             if isinstance(message, Refuse) and message.reason is Reason.INCOMPATIBLE:
                 self._note_incompatible(message.sender, message.signature)
+            if isinstance(message, Refuse) and message.reason is Reason.BUSY:
+                longest = min(_BACKOFF_ROUND_TRIPS * (self.clock() - self._requested_at), self.timeout)
+                self._backoff_until = self.clock() + self.rng.uniform(0, longest)
             if message.reason is Reason.NON_FINITE:
                 self._warn(message.sender, message.reason, "has non-finite parameters and is ignored")
             is_refusal = isinstance(message, Refuse) or message.reason in (Reason.BUSY, Reason.INACTIVE)

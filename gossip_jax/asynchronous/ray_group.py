@@ -98,8 +98,6 @@ def _check_address(address: str) -> None:
             f"the Ray address must be HOST:PORT, as printed by `ray start --head`, or 'auto'; got "
             f"{address!r}"
         )
-    if host == "localhost":
-        return  # Ray replaces it with the machine's own address
     try:
         socket.create_connection((host.strip("[]"), int(port)), _CONNECT_SECONDS).close()
     except OSError as error:

@@ -184,6 +184,13 @@ def test_invariants_hold_under_losses_joins_leaves_kills_and_freezes():
     assert one_sided_in_all > 10
 
 
+@pytest.mark.parametrize("workers", [2, 5])
+def test_peers_exchange_even_if_they_step_much_faster_than_messages_travel(workers):
+    world = World(0, workers, p=1, max_delay=15)
+    world.run(1500)
+    assert world.total("exchanges") > world.total("refusals") / 3
+
+
 def test_leaving_at_any_moment_keeps_the_sum():
     for seed in range(100):
         world = World(seed, p=1, max_delay=1)

@@ -1,10 +1,12 @@
 """Peers with real threads and arrays, on a LocalGroup."""
 
 import functools
+import os
 import subprocess
 import sys
 import threading
 import time
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -260,3 +262,11 @@ def test_without_ray_the_package_imports_and_ray_group_names_the_extra():
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert "pip install '.[ray]'" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_the_example_on_threads_learns():
+    root = Path(__file__).parents[2]
+    environment = os.environ | {"JAX_NUM_CPU_DEVICES": "4", "PYTHONPATH": str(root)}
+    command = [sys.executable, root / "examples" / "asynchronous_threads.py"]
+    assert float(subprocess.check_output(command, env=environment, timeout=300).split()[-1]) < 0.05

@@ -1,0 +1,1 @@
+"""Measurements of asynchronous gossip: `python -m experiments.asynchronous --help`."""
