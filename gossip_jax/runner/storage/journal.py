@@ -13,8 +13,9 @@ from gossip_jax.runner.config import completed, names_that_may_change
 from gossip_jax.runner.elastic.processes import is_first
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.provenance import code_of, has_other_code, identity, surroundings
+from gossip_jax.runner.storage.provenance import identity, surroundings
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.trainer import loop, run
 from gossip_jax.runner.trainer.replicas import of_all_workers
 from gossip_jax.runner.trainer.run import EpochMetrics, Progress, Setup
@@ -138,7 +139,7 @@ class Journal:
         began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         here = {"from_epoch": progress.epoch, "began": began}
         here |= surroundings(self.setup.program.placement)
-        here["protocol_code"] = code_of(self.setup.config.spec.factory)
+        here["protocol_revision"] = self.setup.config.spec.revision
         if not self.setup.are_all_there:
             here["lost"] = _since(self.setup, progress, are_there=False)
         if self.setup.about:
@@ -234,7 +235,7 @@ def begin(journals: Sequence[Journal], say: Callable[[str], object]) -> list[Pro
 
 def _warn_of_other_code(journal: Journal, say: Callable[[str], object]) -> None:
     """Says so where the protocol's file was changed since the run began: settings do not tell."""
-    if has_other_code(journal.provenance, journal.provenance[-1]["protocol_code"]):
+    if is_outdated(journal.setup.config.settings(), journal.provenance):
         say(
             f"warning: {journal.setup.config.communication.protocol} was changed since this run began, so a part of "
             f"its epochs is of other code; {journal.checkpoints.to_begin_anew}"

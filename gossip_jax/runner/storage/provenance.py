@@ -1,14 +1,13 @@
-"""On what a run ran: devices, versions, commit."""
+"""The provenance of a run: its hardware, software versions, commit and data."""
 
-import ast
+import contextlib
 import functools
-import hashlib
 import importlib.metadata
-import inspect
+import json
 import os
 import platform
 import subprocess
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,7 @@ _PACKAGES = ("jax", "jaxlib", "optax", "flax", "numpy", "tensorflow-datasets", "
 
 
 def surroundings(placement: Placement) -> dict[str, Any]:
-    """What can be told of the machine and the software, as JSON holds it."""
+    """Returns a description of the machine and the software, as JSON values."""
     return {
         "placement": placement.backend,
         "devices": [
@@ -30,7 +29,7 @@ def surroundings(placement: Placement) -> dict[str, Any]:
         ],
         "platform": platform.platform(),
         "processor": processor(),
-        # XLA divides a matrix product among a thread for each of either, which changes how it rounds.
+        # Both counts set how XLA splits a matrix product among threads, which changes its rounding.
         "cores": _cores(),
         "local_devices": jax.local_device_count(),
         "versions": versions(),
@@ -39,7 +38,7 @@ def surroundings(placement: Placement) -> dict[str, Any]:
 
 
 def processor() -> str:
-    """What the system calls it; empty where it does not say."""
+    """Returns the model name of the CPU, or an empty string if it is unknown."""
     try:
         lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     except OSError:
@@ -49,69 +48,67 @@ def processor() -> str:
 
 
 def versions() -> dict[str, str]:
-    """Of Python, this library, and the packages that it runs on."""
-    packages = {name: importlib.metadata.version(name) for name in _PACKAGES}
-    return {"python": platform.python_version(), "gossip_jax": gossip_jax.__version__} | packages
-
-
-@functools.cache
-def code_of(protocol: Callable[..., Any]) -> str:
-    """A digest of the file of a protocol's factory, without comments, docstrings and its `SPEC`."""
-    tree = ast.parse(inspect.getsource(inspect.getmodule(protocol) or protocol))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
-            node.body = [part for part in node.body if not _is_description(part)]
-    return hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:16]
-
-
-def has_other_code(starts: Iterable[Mapping[str, Any]], now: str) -> bool:
-    """Whether a run was at some start made by another code of its protocol than this digest is of.
-
-    Args:
-      starts: what is kept of each start of the run; older ones say nothing of it.
-      now: a digest, as `code_of` gives it.
-    """
-    return any(start.get("protocol_code", now) != now for start in starts)
+    """Returns the versions of Python, this library and those of its dependencies that are installed."""
+    found = {"python": platform.python_version(), "gossip_jax": gossip_jax.__version__}
+    for name in _PACKAGES:
+        with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+            found[name] = importlib.metadata.version(name)
+    return found
 
 
 def identity(data: Mapping[str, Any]) -> str:
-    """What tells data from others, of all that is known of them: a text may have been renamed."""
+    """Returns a key that identifies a dataset: its checksum if it has one, since files get renamed."""
     return strict_json.dumps(data.get("sha256", data))
 
 
 def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
-    """A warning of runs whose data differ though their settings agree, as a text may; else empty."""
+    """Returns a warning if provenance entries name different data, else an empty string."""
     known = [start["data"] for start in starts if start.get("data")]
     different = {identity(data): strict_json.dumps(data) for data in known}
     if len(different) < 2:
         return ""
-    they = " and ".join(sorted(different.values()))
-    return f"runs on {dataset} cannot be compared, since their data differ: {they}"
+    listed = " and ".join(sorted(different.values()))
+    return f"runs on {dataset} cannot be compared, since their data differ: {listed}"
 
 
-def _cores() -> int | None:
-    """How many this process may use; where the system does not say, how many there are."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-
-
-def _is_description(part: ast.stmt) -> bool:
-    if isinstance(part, ast.Assign):
-        return [ast.unparse(target) for target in part.targets] == ["SPEC"]
-    return isinstance(part, ast.Expr) and isinstance(part.value, ast.Constant)
-
-
-@functools.cache  # what is committed while a table runs is not what this process runs
+@functools.cache  # a commit made while a table runs does not change the code of this process
 def commit() -> str | None:
-    """Of this checkout, with "+changes" where its code differs from it; None outside git."""
-    here = Path(__file__).resolve().parents[3] / "experiments"
+    """Returns the git commit of this package's source, or None if it is unknown."""
+    return commit_of(Path(gossip_jax.__file__).resolve().parents[1])
+
+
+def commit_of(root: Path) -> str | None:
+    """Returns the commit of the package in `root`, with "+changes" if its source was modified.
+
+    `root` is a checkout, or the directory into which pip installed the package. A repository that
+    merely contains the installation, such as a user's project with a virtual environment, is ignored.
+    """
+    if not (root / ".git").exists():
+        return _installed_commit(root)
     try:
-        head = _git(here, "rev-parse", "HEAD")
-        changes = _git(here, "status", "--porcelain", "--", here.parent / "gossip_jax", here)
+        _git(root, "ls-files", "--error-unmatch", "gossip_jax/__init__.py")
+        head = _git(root, "rev-parse", "HEAD")
+        changes = _git(root, "status", "--porcelain", "--", "gossip_jax", "experiments")
     except (OSError, subprocess.CalledProcessError):
-        return None
+        return _installed_commit(root)
     return head.strip() + ("+changes" if changes else "")
 
 
-def _git(directory: Path, *arguments: Any) -> str:
+def _installed_commit(root: Path) -> str | None:
+    """Returns the commit that pip recorded when it installed from a git URL (PEP 610)."""
+    for distribution in importlib.metadata.distributions(name="gossip_jax", path=[str(root)]):
+        with contextlib.suppress(ValueError, KeyError, TypeError):
+            return json.loads(distribution.read_text("direct_url.json") or "")["vcs_info"]["commit_id"]
+    return None
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    # Inside a git hook, GIT_DIR and its relatives point to the user's repository.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
     command = ["git", "-C", directory, *arguments]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(command, check=True, capture_output=True, text=True, env=environment).stdout
+
+
+def _cores() -> int | None:
+    """Returns the number of cores that this process may use, or failing that, of the machine."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()

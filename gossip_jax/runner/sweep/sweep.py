@@ -14,8 +14,9 @@ from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal, begin
-from gossip_jax.runner.storage.provenance import code_of, different_data, has_other_code
+from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.storage.saving import Saving
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer import loop, run
@@ -133,7 +134,7 @@ def run_missing(
         missing = [job for job in jobs if job not in found]
         if found:
             console.print(f"{len(found)} of {len(jobs)} runs are there already")
-        _warn_of_older_code(jobs, found, results, console)
+        _warn_of_older_code(found, results, console)
         for job in found:
             job.checkpoints(results).delete()  # left where a kill came right after the record
         datasets = _read(missing, found, results, console)
@@ -211,14 +212,11 @@ def _checked(job: Job, results: Path, dataset: Dataset, programs: Programs) -> s
     return f"{job.label}: {warning}" if warning else None
 
 
-def _warn_of_older_code(
-    jobs: Iterable[Job], found: Mapping[Job, Record], results: Path, console: Console
-) -> None:
-    """Names the rows that ran before the file of their protocol was changed: settings do not tell."""
-    codes = {job: code_of(job.config.spec.factory) for job in jobs}  # while it is the one imported
+def _warn_of_older_code(found: Mapping[Job, Record], results: Path, console: Console) -> None:
+    """Names the rows that ran with an earlier revision of their protocol: settings do not tell."""
     changed: dict[tuple[str, str], set[str]] = {}
     for job, record in found.items():
-        if has_other_code(record.provenance, codes[job]):
+        if is_outdated(record.settings, record.provenance):
             changed.setdefault((job.config.communication.protocol, job.group), set()).add(job.name)
     for (protocol, group), names in changed.items():
         console.print(

@@ -3,7 +3,6 @@
 import collections
 import dataclasses
 import functools
-import importlib
 import io
 import itertools
 from collections.abc import Callable, Sequence
@@ -16,11 +15,11 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-import gossip_jax as gj
 from gossip_jax import training
+from gossip_jax.protocols import SPECS
 from gossip_jax.runner.recovery import nonfinite as faults
 from gossip_jax.runner.recovery.nonfinite import Diverged
-from gossip_jax.runner.storage import journal, provenance, records
+from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import rows, sweep
@@ -656,8 +655,7 @@ def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatc
 def test_a_table_says_whose_protocol_was_changed_since_it_ran(tmp_path, monkeypatch):
     wanted = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     assert "changed" not in finish(wanted, tmp_path) + finish(wanted, tmp_path)
-    code_of = sweep.code_of
-    monkeypatch.setattr(sweep, "code_of", lambda p: code_of(p) + "x" * (p is gj.elastic_gossip))
+    monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
     said = finish(wanted, tmp_path)
     assert f"warning: elastic_gossip was changed after these runs: {wanted[0].name}. To have" in said
     assert said.count("warning: ") == 1
@@ -666,24 +664,9 @@ def test_a_table_says_whose_protocol_was_changed_since_it_ran(tmp_path, monkeypa
 def test_a_run_that_goes_on_says_that_its_protocol_was_changed(tmp_path, monkeypatch):
     (job,) = jobs(GOSSIP)
     leave_checkpoints(job, tmp_path, monkeypatch)
-    code_of = journal.code_of
-    monkeypatch.setattr(journal, "code_of", lambda protocol: code_of(protocol) + "x")
+    monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
     said = finish([job], tmp_path)
     assert "warning: elastic_gossip was changed since this run began, so a part of its epochs" in said
-
-
-def test_a_protocols_code_is_what_it_does_and_not_how_it_is_described(tmp_path, monkeypatch):
-    def digest(name: str, text: str) -> str:
-        (tmp_path / f"{name}.py").write_text(text)
-        return provenance.code_of(importlib.import_module(name).mine)
-
-    monkeypatch.syspath_prepend(tmp_path)
-    first = digest("first", "def mine(x):\n    return 2 * x\n")
-    described = (
-        '"""A protocol."""\nSPEC = 3\n\ndef mine(x):\n    """Twice."""\n    return (2 * x)  # so\n'
-    )
-    assert digest("described", described) == first
-    assert digest("changed", "def mine(x):\n    return 3 * x\n") != first
 
 
 def test_a_table_says_that_runs_are_on_different_data(digits, tmp_path, monkeypatch):

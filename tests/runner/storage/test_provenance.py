@@ -1,0 +1,82 @@
+"""Versions, the commit, and revisions of protocols."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.storage import provenance, records
+from gossip_jax.runner.storage.revisions import is_outdated
+
+RESULTS = Path(__file__).parents[3] / "results"
+
+
+def settings(**given):
+    return Config(**given).checked().settings()
+
+
+def test_all_records_of_the_project_are_current():
+    found = [records.read(path) for path in RESULTS.glob("runs/**/seed-*.json")]
+    if not found:
+        pytest.skip("needs the results of a checkout")
+    assert any("protocol_code" in record.provenance[0] for record in found)
+    assert not [r.settings for r in found if is_outdated(r.settings, r.provenance)]
+
+
+def test_a_new_revision_outdates_runs_of_every_format(monkeypatch):
+    starts = [{}, {"protocol_code": "92811ec897e20946"}, {"protocol_revision": 1}]
+    assert not is_outdated(settings(), starts)
+    assert is_outdated(settings(), [{"protocol_code": "0" * 16}])
+    monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
+    assert not is_outdated(settings(), [{"protocol_revision": 2}])
+    assert all(is_outdated(settings(), [start, {"protocol_revision": 2}]) for start in starts)
+
+
+@pytest.mark.parametrize(
+    "rate", [{"warmup": 5}, {"halve_after": (1,)}, {"tenth_after": (1,)}, {"schedule": "cosine"}]
+)
+def test_old_quasi_global_runs_are_outdated_only_if_their_rate_changed(rate):
+    start = [{"protocol_code": "02589cc39d1cdb54"}]
+    assert not is_outdated(settings(protocol="quasi_global_momentum"), start)
+    assert is_outdated(settings(protocol="quasi_global_momentum", **rate), start)
+
+
+def test_versions_leave_out_missing_packages(monkeypatch):
+    monkeypatch.setattr(provenance, "_PACKAGES", ("jax", "no-such-package"))
+    assert list(provenance.versions()) == ["python", "gossip_jax", "jax"]
+
+
+def git(root, *arguments):
+    identity = ["-c", "user.name=test", "-c", "user.email=test@example.invalid"]
+    command = ["git", "-C", root, *identity, *arguments]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.strip()
+
+
+def package_in(root):
+    (root / "gossip_jax").mkdir(parents=True)
+    (root / "gossip_jax/__init__.py").write_text("")
+    return root
+
+
+def test_the_commit_of_a_checkout_marks_changes(tmp_path):
+    git(package_in(tmp_path), "init")
+    git(tmp_path, "add", ".")
+    git(tmp_path, "commit", "-m", "first")
+    head = git(tmp_path, "rev-parse", "HEAD")
+    assert provenance.commit_of(tmp_path) == head
+    (tmp_path / "gossip_jax/__init__.py").write_text("changed = True")
+    assert provenance.commit_of(tmp_path) == f"{head}+changes"
+
+
+@pytest.mark.parametrize("target", [".venv/lib/site-packages", "."])
+def test_an_installation_does_not_report_the_users_repository(tmp_path, target):
+    git(tmp_path, "init")
+    git(tmp_path, "commit", "--allow-empty", "-m", "the user's")
+    root = package_in(tmp_path / target)
+    assert provenance.commit_of(root) is None
+    (info := root / "gossip_jax-0.3.0.dist-info").mkdir()
+    (info / "direct_url.json").write_text(json.dumps({"vcs_info": {"commit_id": "abc"}}))
+    assert provenance.commit_of(root) == "abc"
