@@ -1,0 +1,46 @@
+"""Lists the files of a user's data folder, in the same order on every machine."""
+
+import os
+import re
+import unicodedata
+from collections.abc import Iterator
+from pathlib import Path, PurePath
+
+_SYSTEM_FILES = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini"}
+
+
+def is_hidden(path: PurePath) -> bool:
+    """Whether a relative path is, or is inside, something that an operating system or editor made."""
+    return any(
+        (part.startswith(".") and part != "..") or part.endswith("~") or part.lower() in _SYSTEM_FILES
+        for part in path.parts
+    )
+
+
+def natural_key(name: str) -> tuple[list[str | int], str]:
+    """A sort key that compares numbers by value, so that part2 precedes part10."""
+    name = unicodedata.normalize("NFC", name)  # macOS stores decomposed names
+    pieces = re.split(r"([0-9]{1,18})", name)
+    return [int(piece) if index % 2 else piece for index, piece in enumerate(pieces)], name
+
+
+def entries(folder: Path) -> list[Path]:
+    """Returns the visible files and subfolders of a folder, in natural order."""
+    names = (name for name in os.listdir(folder) if not is_hidden(PurePath(name)))
+    return [folder / name for name in sorted(names, key=natural_key)]
+
+
+def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path]:
+    """Yields the visible files at any depth. It follows links, but not in a cycle.
+
+    Raises:
+      OSError: a folder cannot be read, or a link is broken.
+    """
+    if (real := folder.resolve()) in parents:
+        return
+    for path in entries(folder):
+        path.stat()
+        if path.is_dir():
+            yield from files(path, parents | {real})
+        elif path.is_file():
+            yield path

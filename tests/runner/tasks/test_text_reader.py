@@ -1,0 +1,187 @@
+"""Every common form of a text reads as its plain UTF-8; bad or ambiguous files name their cause."""
+
+# ruff: noqa: RUF001
+
+import bz2
+import gzip
+import io
+import json
+import lzma
+import tarfile
+import zipfile
+
+import numpy as np
+import pytest
+import zstandard
+
+from gossip_jax.runner.tasks.text import containers, json_lines, reader
+
+TEXT = "".join(f"Line {n}: “Müller's café” costs {n} € – naïve, señor.\n" for n in range(120))
+PLAIN = TEXT.encode()
+LINES = TEXT.splitlines()
+PARTS = {f"part{n + 1}.txt": "\n".join(LINES[10 * n : 10 * n + 10]).encode() for n in range(12)}
+PARTS["part12.txt"] += b"\n"
+NOISE = np.random.default_rng(0).bytes(5_000)
+
+
+def zipped(files):
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, content in reversed(files.items()):
+            archive.writestr(name, content)
+    return buffer.getvalue()
+
+
+def tarred(files):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for name, content in reversed(files.items()):
+            info = tarfile.TarInfo(f"./{name}")
+            info.size = len(content)
+            archive.addfile(info, io.BytesIO(content))
+    return buffer.getvalue()
+
+
+def records(make):
+    return "".join(json.dumps(make(line)) + "\n" for line in LINES).encode()
+
+
+VARIANTS = {
+    "plain.txt": PLAIN,
+    "a.txt.gz": gzip.compress(PLAIN),
+    "gzip-without-extension": gzip.compress(PLAIN[:999]) + gzip.compress(PLAIN[999:]),
+    "not-compressed.gz": PLAIN,
+    "a.bz2": bz2.compress(PLAIN),
+    "a.xz": lzma.compress(PLAIN),
+    "a.zst": zstandard.compress(PLAIN[:999]) + zstandard.compress(PLAIN[999:]),
+    "a.zip": zipped({"a.txt": PLAIN, "__MACOSX/._a.txt": b"junk", "logo.png": NOISE}),
+    "parts.zip": zipped(PARTS),
+    "parts.tar.gz": tarred(PARTS),
+    "crlf.txt": PLAIN.replace(b"\n", b"\r\n"),
+    "cr.txt": PLAIN.replace(b"\n", b"\r"),
+    "notepad.txt.gz": gzip.compress(TEXT.replace("\n", "\r\n").encode("utf-16")),
+    **{f"{name}.txt": TEXT.encode(name) for name in ("utf-8-sig", "utf-32", "cp1252")},
+    **{f"{n}-{end}.txt": TEXT.encode(f"utf-{n}-{end}") for n in (16, 32) for end in ("le", "be")},
+    "bom-be.txt": f"\ufeff{TEXT}".encode("utf-16-be"),
+    "a.jsonl": records(lambda line: {"id": "a", "text": line}) + b'\n{"text": null}\n',
+    "a.jsonl.gz": gzip.compress(records(lambda line: {"id": 1, "story": line + "\n"})),
+    "records-without-extension": records(lambda line: {"content": line, "url": "a"}),
+    "strings.ndjson": records(lambda line: line),
+    "array.json": json.dumps([{"text": line} for line in LINES], indent=2).encode(),
+}
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(name, content, **options):
+        (tmp_path / name).write_bytes(content)
+        return b"".join(reader.read(tmp_path / name, **options))
+
+    return read
+
+
+@pytest.mark.parametrize("chunk_bytes", [2**20, 601])
+@pytest.mark.parametrize("name", VARIANTS)
+def test_each_variant_gives_the_plain_text(name, chunk_bytes, read, monkeypatch, tmp_path):
+    monkeypatch.setattr(containers, "CHUNK_BYTES", chunk_bytes)
+    assert read(name, VARIANTS[name]) == PLAIN
+    assert reader.is_plain(tmp_path / name) == (VARIANTS[name] == PLAIN)
+
+
+def test_a_folder_is_read_in_natural_order_without_hidden_and_binary_files(tmp_path, caplog):
+    for name, content in {**PARTS, ".notes": b"no", "part3.txt~": b"no", "logo.png": NOISE}.items():
+        (tmp_path / name).write_bytes(content)
+    (tmp_path / "part2.txt").write_bytes(gzip.compress(PARTS["part2.txt"].decode().encode("utf-16")))
+    (tmp_path / "loop").symlink_to(tmp_path)
+    assert b"".join(reader.read(tmp_path)) == PLAIN
+    assert "logo.png" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"a\rb\nc\n", b"one zero \0 in plain text\n" + b"a b\n" * 9, b'{"a": 1} is JSON\n']
+)
+def test_plain_text_that_resembles_another_form_is_unchanged(content, read):
+    assert read("a", content + b"end\n") == content + b"end\n"
+
+
+LANGUAGES = {
+    "cp1251": "Все счастливые семьи похожи друг на друга, каждая несчастливая семья несчастлива.\n",
+    "koi8_r": "Все смешалось в доме Облонских. Жена узнала, что муж был в связи.\n",
+    "cp932": "吾輩は猫である。名前はまだ無い。どこで生れたかとんと見当がつかぬ。\n",
+    "gb18030": "天下大势，分久必合，合久必分。周末七国分争，并入于秦。\n",
+    "cp1250": "Příliš žluťoučký kůň úpěl ďábelské ódy. Zażółć gęślą jaźń.\n",
+    "iso8859_2": "Az idő gyönyörű, és a hűvös erdőben sétálunk.\n",
+    "cp1254": "Pijamalı hasta yağız şoföre çabucak güvendi.\n",
+    "mac_roman": "Le cœur déçu mais l'âme plutôt naïve, il rêva d'un été à la mer.\n",
+    "cp850": "Zwölf Boxkämpfer jagen Viktor quer über den großen Sylter Deich.\n",
+}
+
+
+@pytest.mark.parametrize("encoding", LANGUAGES)
+def test_a_legacy_encoding_is_never_misread_and_can_be_named(encoding, read):
+    text = LANGUAGES[encoding] * 20
+    try:
+        outcome = read("a.txt", text.encode(encoding)).decode()
+    except ValueError as error:
+        outcome = str(error)
+    assert outcome == text or "--text-encoding" in outcome
+    assert read("a.txt", text.encode(encoding), encoding=encoding) == text.encode()
+
+
+def test_a_legacy_encoding_is_found_after_a_long_ascii_start(read, monkeypatch):
+    monkeypatch.setattr(containers, "CHUNK_BYTES", 600)
+    assert read("a.txt", b"ascii\n" * 999 + TEXT.encode("cp1252")) == b"ascii\n" * 999 + PLAIN
+
+
+def test_a_broken_utf8_character_is_replaced_with_a_warning(read, caplog):
+    assert read("a.txt", PLAIN + "€".encode()[:2]) == PLAIN + "\ufffd".encode()
+    assert f"at byte {len(PLAIN):,}" in caplog.text
+
+
+def test_ambiguous_json_fields_are_listed_and_can_be_named(read):
+    content = b'{"prompt": "a", "completion": "b"}\n'
+    with pytest.raises(ValueError, match=r"line 1 .*'prompt', 'completion'.*--text-field"):
+        read("a.jsonl", content)
+    assert read("a.jsonl", content, field="completion") == b"b\n"
+    assert read("a.txt", content, field="prompt,completion") == b"a\nb\n"
+    assert read("a.txt", content) == content
+
+
+REFUSED = {
+    "empty.txt": (b"", "holds no text"),
+    "noise.bin": (NOISE, "binary"),
+    "a.pdf": (b"%PDF-1.7\n", "binary"),
+    "a.docx": (zipped({"[Content_Types].xml": PLAIN}), "binary"),
+    **{
+        f"cut-{name}": (VARIANTS[name][:-20], "damaged or incomplete")
+        for name in ("a.txt.gz", "a.bz2", "a.xz", "a.zst", "a.zip", "parts.tar.gz")
+    },
+    "cut-utf16.txt": (TEXT.encode("utf-16")[:-1], "not valid utf-16"),
+    "bad.jsonl": (b'{"text": "a"}\n\n{"text": \n', "line 3 is not valid JSON"),
+    "missing.jsonl": (b'{"text": "a"}\n{"id": 1}\n', "line 2 has no field 'text'"),
+    "number.jsonl": (b'{"text": "a"}\n{"text": 1}\n', "line 2: .* must hold a string"),
+    "deep.jsonl": (b'{"text": "a", "b": ' + b"[" * 100 + b"]" * 100 + b"}", "nested more than 100"),
+    "deeper.json": (b"[" * 50_000, "nested more than 100"),
+    "long.jsonl": (b'{"text": "' + b"a" * 200_000 + b'"}', "more than 100,000 characters"),
+    "bomb.gz": (gzip.compress(b"a" * 2**21), "expands to more than"),
+    "bomb.zst": (zstandard.compress(b"a" * 2**21), "expands to more than"),
+    "nested.zip": (
+        zipped({"a": gzip.compress(gzip.compress(VARIANTS["parts.tar.gz"]))}),
+        "packed more",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_bad_file_is_refused_by_name_and_cause(name, read, monkeypatch):
+    monkeypatch.setattr(containers, "ALWAYS_ALLOWED_BYTES", 2**20)
+    monkeypatch.setattr(json_lines, "MAX_RECORD_CHARACTERS", 100_000)
+    content, cause = REFUSED[name]
+    with pytest.raises(ValueError, match=f"{name}.*{cause}"):
+        read(name, content)
+
+
+@pytest.mark.parametrize("encoding", ["klingon", "base64"])
+def test_an_unknown_encoding_is_refused(encoding, read):
+    with pytest.raises(ValueError, match=f"--text-encoding .* got {encoding}"):
+        read("a.txt", PLAIN, encoding=encoding)
