@@ -185,3 +185,10 @@ def test_a_bad_file_is_refused_by_name_and_cause(name, read, monkeypatch):
 def test_an_unknown_encoding_is_refused(encoding, read):
     with pytest.raises(ValueError, match=f"--text-encoding .* got {encoding}"):
         read("a.txt", PLAIN, encoding=encoding)
+
+
+def test_documents_are_the_files_and_records_without_added_newlines(read, tmp_path):
+    content = zipped({"a.txt": b"one\r\ntwo", "b.jsonl": b'{"text": "x\\ud800"}\n{"text": ""}\n"y\\n"'})
+    assert read("a.zip", content) == b"one\ntwo\nx?\n\ny\n"
+    found = ["".join(pieces) for pieces in reader.documents(tmp_path / "a.zip")]
+    assert found == ["one\ntwo", "x?", "", "y\n"]

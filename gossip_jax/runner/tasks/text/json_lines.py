@@ -29,7 +29,7 @@ def is_json(name: str, head: str) -> bool:
 
 
 def texts(pieces: Iterator[str], name: str, field: str | None) -> Iterator[str]:
-    """Yields the text of each record, ending in a newline. Records whose text is null are skipped.
+    """Yields the text of each record. Records whose text is null are skipped.
 
     Args:
       pieces: the file's characters.
@@ -51,11 +51,11 @@ def texts(pieces: Iterator[str], name: str, field: str | None) -> Iterator[str]:
             values = [record[key] for key in keys if record[key] is not None]
         else:
             raise ValueError(f"{place} is neither a JSON object nor a string")
-        for value in values:
-            if not isinstance(value, str):
-                raise ValueError(f"{place}: the field {','.join(keys or ())!r} must hold a string")
-            value = value.replace("\r\n", "\n")
-            yield value if value.endswith("\n") else value + "\n"
+        if not all(isinstance(value, str) for value in values):
+            raise ValueError(f"{place}: the field {','.join(keys or ())!r} must hold a string")
+        if values:
+            text = "\n".join(values).replace("\r\n", "\n")
+            yield text.encode(errors="replace").decode()  # JSON can hold lone surrogates
 
 
 def _text_keys(record: dict[str, Any], field: str | None, place: str) -> list[str]:

@@ -4,13 +4,17 @@ The text may be a file or a folder; compressed (gzip, bzip2, xz, zstd) or archiv
 UTF-16, UTF-32 or a legacy encoding; with any line endings; plain or JSON Lines.
 """
 
+import contextlib
 import itertools
 import logging
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TypeVar
 
 from gossip_jax.runner.tasks.text import containers, decoding, json_lines
 from gossip_jax.runner.util.files import reason
+
+T = TypeVar("T")
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
@@ -18,11 +22,13 @@ _PROBE_BYTES = 2**16
 _log = logging.getLogger(__name__)
 
 
-def read(path: Path, encoding: str | None = None, field: str | None = None) -> Iterator[bytes]:
-    """Yields the text as UTF-8 with LF line endings, in chunks of whole characters of about 1 MiB.
+def documents(
+    path: Path, encoding: str | None = None, field: str | None = None
+) -> Iterator[Iterator[str]]:
+    """Yields the text of each file or JSON record in pieces, with LF line endings.
 
-    The files of a folder or archive follow each other in the natural order of their names, each
-    starting on a new line. Hidden files are skipped, and binary ones with a warning.
+    The files of a folder or archive come in the natural order of their names. Hidden and empty files
+    are skipped, and binary ones with a warning. Consume a document before asking for the next.
 
     Args:
       path: a file or a folder.
@@ -33,22 +39,29 @@ def read(path: Path, encoding: str | None = None, field: str | None = None) -> I
       ValueError: it is empty, binary, damaged, ambiguous or past a limit; the message says which.
       OSError: it cannot be read.
     """
-    if encoding is not None:
-        decoding.check_encoding(encoding)
-    pending, size, is_empty = list[str](), 0, True
-    try:
-        for piece in _pieces(path, encoding, field):
+    return (pieces for pieces, _ in _documents(path, encoding, field))
+
+
+def read(path: Path, encoding: str | None = None, field: str | None = None) -> Iterator[bytes]:
+    """Yields all `documents` as UTF-8, in chunks of whole characters of about 1 MiB.
+
+    Each document starts on a new line, and each JSON record ends with a newline.
+    """
+    pending, size, last = list[str](), 0, "\n"
+    for pieces, is_record in _documents(path, encoding, field):
+        if last != "\n":
+            pending.append("\n")
+        last = ""
+        for piece in pieces:
             pending.append(piece)
-            size, is_empty = size + len(piece), False
+            size, last = size + len(piece) + 1, piece[-1:]
             if size >= containers.CHUNK_BYTES // 2:
-                yield "".join(pending).encode(errors="replace")  # JSON can hold lone surrogates
+                yield "".join(pending).encode()
                 pending, size = [], 0
-    except OSError as error:
-        raise OSError(f"the text cannot be read: {reason(error)}") from error
-    if is_empty:
-        raise ValueError(f"{path} holds no text")
+        if is_record and last != "\n":
+            pending.append(last := "\n")
     if pending:
-        yield "".join(pending).encode(errors="replace")
+        yield "".join(pending).encode()
 
 
 def is_plain(path: Path) -> bool:
@@ -75,10 +88,24 @@ def is_plain(path: Path) -> bool:
     return all(map(decoding.is_plain, probes))
 
 
-def _pieces(path: Path, encoding: str | None, field: str | None) -> Iterator[str]:
-    is_at_line_start, skipped = True, list[str]()
-    for member in containers.members(path):
-        pieces = filter(None, decoding.decode(member.chunks, member.name, encoding))
+@contextlib.contextmanager
+def errors_named() -> Iterator[None]:
+    """Gives an OSError a one-line message that names the file."""
+    try:
+        yield
+    except OSError as error:
+        raise OSError(f"the text cannot be read: {reason(error)}") from error
+
+
+def _documents(
+    path: Path, encoding: str | None, field: str | None
+) -> Iterator[tuple[Iterator[str], bool]]:
+    """Yields each document, and whether it is a JSON record."""
+    if encoding is not None:
+        decoding.check_encoding(encoding)
+    is_empty, skipped = True, list[str]()
+    for member in _with_errors_named(containers.members(path)):
+        pieces = filter(None, decoding.decode(_with_errors_named(member.chunks), member.name, encoding))
         try:
             head = next(pieces, "")
         except decoding.NotTextError:
@@ -86,15 +113,20 @@ def _pieces(path: Path, encoding: str | None, field: str | None) -> Iterator[str
                 raise
             skipped.append(member.name)
             continue
-        if not head:
-            continue
-        if not is_at_line_start:
-            yield "\n"
         pieces = itertools.chain([head], pieces)
         if (field is not None and member.is_alone) or json_lines.is_json(member.name, head):
-            pieces = json_lines.texts(pieces, member.name, field)
-        for piece in pieces:
-            yield piece
-            is_at_line_start = piece.endswith("\n")
+            for text in json_lines.texts(pieces, member.name, field):
+                is_empty = False
+                yield iter([text]), True
+        elif head:
+            is_empty = False
+            yield pieces, False
     if skipped:
         _log.warning("warning: skipped %d binary file(s), such as %s", len(skipped), skipped[0])
+    if is_empty:
+        raise ValueError(f"{path} holds no text")
+
+
+def _with_errors_named(items: Iterator[T]) -> Iterator[T]:
+    with errors_named():
+        yield from items
