@@ -42,8 +42,10 @@ def as_constant(value: Any) -> Any:
 
 
 def inner_axes() -> tuple[str, ...]:
-    """The mesh axes over which one worker's arrays may be sharded here, as with FSDP."""
+    """Inside shard_map, the mesh axes over which one worker's arrays may be sharded, as with FSDP."""
     mesh = jax.sharding.get_abstract_mesh()
+    if not mesh.manual_axes:
+        return ()
     return tuple(name for name, size in mesh.shape.items() if size > 1 and name not in mesh.manual_axes)
 
 

@@ -1,7 +1,7 @@
-"""Compressors: a small message for an array, and what is made of it where it arrives.
+"""Compressors: sparsification and quantisation of the arrays that workers send.
 
-Messages are bytes, so that what is counted is what goes over the wire. An array of zeros always comes
-back as zeros.
+A message is an array of bytes, so the counted traffic is the traffic on the network. An array of zeros
+always decodes to zeros.
 """
 
 import dataclasses
@@ -14,29 +14,38 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import checks
+from gossip_jax import _bitpack, checks, limits
+from gossip_jax._blocks import Blocks, blockwise
+
+Decode = Callable[[Array, Sequence[int], Any, Array], Array]
+"""`(message, shape, dtype, key) -> array`"""
+
+_MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
 
 
 @dataclasses.dataclass(frozen=True)
 class Compressor:
-    """How an array is sent.
+    """A lossy encoding of arrays as bytes.
 
     Args:
-      name: what it is called, with its arguments.
-      encode: `(array, key) -> message`, from an array of floating point of any shape to uint8 [n]. The
-        key is the same on all workers at an update.
-      decode: `(message, shape, dtype, key) -> array`, of what was encoded with the same key. What it
-        gives must be nearer to the array than 0 is: protocols send later what is missing, which
-        otherwise grows for ever.
+      name: its name, with its arguments.
+      encode: `(array, key) -> message`, from a floating-point array of any shape to uint8 [n]. At each
+        step, all workers use the same key.
+      decode: `(message, shape, dtype, key) -> array`, with the key that `encode` got. The result must
+        be closer to the original than zero is. Protocols send the error later (error feedback), and
+        it would otherwise grow without bound.
+      mask: `(message, shape, dtype, key) -> bool array`, the entries that a message contains. None if
+        all workers send the same entries.
     """
 
     name: str
     encode: Callable[[Array, Array], Array]
-    decode: Callable[[Array, Sequence[int], Any, Array], Array]
+    decode: Decode
+    mask: Decode | None = None
 
     def message(self, like: Any) -> Any:
-        """The shapes of the messages for a pytree of arrays, or of their shapes."""
-        key = jax.random.key(0)
+        """The shapes and dtypes of the messages for a pytree of arrays, or of their shapes."""
+        key = jax.eval_shape(lambda: jax.random.key(0))
 
         def of_leaf(leaf: Any) -> Any:
             return jax.eval_shape(self.encode, jax.ShapeDtypeStruct(leaf.shape, leaf.dtype), key)
@@ -45,7 +54,7 @@ class Compressor:
 
 
 def identity() -> Compressor:
-    """All of an array, as it is."""
+    """Sends the whole array, without loss."""
 
     def encode(array: Array, key: Array) -> Array:
         return array.ravel().view(jnp.uint8)
@@ -56,61 +65,141 @@ def identity() -> Compressor:
     return Compressor("identity()", encode, decode)
 
 
-def top_k(fraction: float, chunk: int | None = None) -> Compressor:
-    """The entries of largest magnitude, as they are; the others as zeros. Biased.
+def top_k(
+    fraction: float,
+    chunk: int | None = None,
+    *,
+    tile: int | None = None,
+    values: Compressor | None = None,
+    pack_indices: bool | None = None,
+) -> Compressor:
+    """Top-k sparsification: sends the entries of largest magnitude; the rest decode to zero. Biased.
+
+    With `chunk` or `tile`, entries are selected within each block, and under FSDP each device selects
+    from its own blocks. Without either, the devices of a worker have to gather the array to rank it.
 
     Args:
-      fraction: of the entries of an array, in (0, 1]; at least one is sent.
-      chunk: if given, at most 65536: the array is cut into pieces of so many entries, and the largest
-        of each piece are sent. An index then takes two bytes, not four.
+      fraction: the density, in (0, 1]. At least one entry of each block is sent.
+      chunk: select within runs of this many entries of the flattened array, at most 65536.
+      tile: select within square tiles of this side, at most 256. All axes but the last count as rows,
+        so a vector is cut into runs of `tile` entries. Tiles shrink to cover a side evenly.
+      values: a compressor for the selected values of an array, such as `quantise_std(2)`. Default: they
+        are sent exactly.
+      pack_indices: whether to bit-pack the indices, to about 2 + log2(1 / fraction) bits each.
+        Otherwise an index takes 2 bytes with `chunk` or `tile`, and 4 without. Default: True if `tile`
+        or `values` is given.
 
     Raises:
-      ValueError: an argument is out of range.
+      ValueError: an argument is out of range, or both `chunk` and `tile` are given.
+      TypeError: `values` is not a `Compressor`.
+
+    Examples:
+      SparseLoCo's settings, on a matrix of 262,144 bytes:
+
+      >>> compressor = top_k(1 / 32, tile=64, values=quantise_std(2))
+      >>> compressor.message(jnp.zeros((256, 256))).size
+      2318
     """
     fraction = checks.in_range("top_k", "fraction", fraction, "(0, 1]")
-    if chunk is not None:
-        chunk = checks.at_least_one("top_k", "chunk", chunk)
-        if chunk > 65536:
-            raise ValueError(f"top_k: chunk must be up to 65536; got {chunk}")
+    chunk, tile = _block_side("chunk", chunk, _MAX_BLOCK), _block_side("tile", tile, 256)
+    if chunk and tile:
+        raise ValueError(f"top_k: give chunk or tile, not both; got chunk={chunk} and tile={tile}")
+    if not isinstance(values, Compressor | None):
+        raise TypeError(f"top_k: values must be a compressor, such as quantise_std(2); got {values!r}")
+    is_packed = bool(tile or values) if pack_indices is None else pack_indices
+    sparsifier = _TopK(fraction, chunk, tile, values or identity(), is_packed)
+    arguments = [
+        f"{fraction:g}",
+        chunk and f"{chunk}",
+        tile and f"tile={tile}",
+        values and f"values={values.name}",
+        is_packed != bool(tile or values) and f"pack_indices={is_packed}",
+    ]
+    name = f"top_k({', '.join(argument for argument in arguments if argument)})"
+    return Compressor(name, sparsifier.encode, sparsifier.decode, sparsifier.mask)
 
-    def layout(size: int) -> tuple[int, int, int, Any]:
-        """Chunks, entries in one, entries sent of one, and the type of an index."""
-        entries = max(min(chunk or size, size), 1)
-        return -(-size // entries), entries, _count(fraction, entries), "uint16" if chunk else "int32"
 
-    def encode(array: Array, key: Array) -> Array:
+def _block_side(name: str, value: int | None, most: int) -> int | None:
+    if value is None:
+        return None
+    value = checks.at_least_one("top_k", name, value)
+    limits.check("top_k", name, value, most)
+    return value
+
+
+@dataclasses.dataclass(frozen=True)
+class _TopK:
+    """A message is the encoded values, [blocks, k], followed by their indices within the blocks."""
+
+    fraction: float
+    chunk: int | None
+    tile: int | None
+    values: Compressor
+    is_packed: bool
+
+    def encode(self, array: Array, key: Array) -> Array:
         if not array.size:
             return jnp.zeros(0, jnp.uint8)
-        chunks, entries, count, index_type = layout(array.size)
-        rows = jnp.pad(array.ravel(), (0, chunks * entries - array.size)).reshape(chunks, entries)
-        _, found = lax.top_k(jnp.abs(rows), count)
-        values = jnp.take_along_axis(rows, found, axis=1)
-        return jnp.concatenate(
-            [values.ravel().view(jnp.uint8), found.astype(index_type).ravel().view(jnp.uint8)]
-        )
+        blocks = self._blocks(array.shape)
 
-    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        size = math.prod(shape)
-        if not size:
+        def select(rows: Array) -> tuple[Array, Array]:
+            _, indices = lax.top_k(jnp.abs(rows), _count(self.fraction, blocks.size))
+            indices = jnp.sort(indices, axis=1) if self.is_packed else indices
+            return jnp.take_along_axis(rows, indices, axis=1), indices
+
+        values, indices = blockwise(select, blocks.split(array))
+        if self.is_packed:
+            index_bytes = _bitpack.pack_indices(indices, blocks.size)
+        else:
+            index_bytes = indices.astype(self._index_dtype).ravel().view(jnp.uint8)
+        return jnp.concatenate([self.values.encode(values, key), index_bytes])
+
+    def decode(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+        if not math.prod(shape):
             return jnp.zeros(shape, dtype)
-        chunks, entries, count, index_type = layout(size)
-        end = chunks * count * np.dtype(dtype).itemsize
-        values = message[:end].view(dtype).reshape(chunks, count)
-        found = message[end:].view(index_type).astype(jnp.int32).reshape(chunks, count)
-        rows = jnp.zeros((chunks, entries), dtype)
-        row = jnp.broadcast_to(jnp.arange(chunks)[:, None], found.shape)
-        return rows.at[row, found].set(values).ravel()[:size].reshape(shape)
+        value_bytes, indices = self._parse(message, shape)
+        return self._scatter(self.values.decode(value_bytes, indices.shape, dtype, key), indices, shape)
 
-    return Compressor(f"top_k({fraction:g}{f', {chunk}' if chunk else ''})", encode, decode)
+    def mask(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+        if not math.prod(shape):
+            return jnp.zeros(shape, bool)
+        _, indices = self._parse(message, shape)
+        return self._scatter(jnp.ones(indices.shape, bool), indices, shape)
+
+    @property
+    def _index_dtype(self) -> np.dtype:
+        return np.dtype("uint16" if self.chunk or self.tile else "int32")
+
+    def _blocks(self, shape: Sequence[int]) -> Blocks:
+        return Blocks.tiles(shape, self.tile) if self.tile else Blocks.chunks(shape, self.chunk)
+
+    def _parse(self, message: Array, shape: Sequence[int]) -> tuple[Array, Array]:
+        """Splits a message into the bytes of its values, and its indices: int32 [blocks, k]."""
+        blocks = self._blocks(shape)
+        layout = blocks.count, _count(self.fraction, blocks.size)
+        if self.is_packed:
+            end = message.size - _bitpack.packed_indices_size(*layout, blocks.size)
+            return message[:end], _bitpack.unpack_indices(message[end:], *layout, blocks.size)
+        end = message.size - math.prod(layout) * self._index_dtype.itemsize
+        return message[:end], message[end:].view(self._index_dtype).astype(jnp.int32).reshape(layout)
+
+    def _scatter(self, values: Array, indices: Array, shape: Sequence[int]) -> Array:
+        blocks = self._blocks(shape)
+
+        def place(values: Array, indices: Array) -> Array:
+            rows = jnp.broadcast_to(jnp.arange(len(values))[:, None], indices.shape)
+            return jnp.zeros((len(values), blocks.size), values.dtype).at[rows, indices].set(values)
+
+        return blocks.join(blockwise(place, values, indices), shape)
 
 
 def random_k(fraction: float) -> Compressor:
-    """Entries at random, as they are; the others as zeros. Biased: nothing is scaled up.
+    """Random-k sparsification: sends random entries; the rest decode to zero. Biased (no rescaling).
 
-    All workers draw the same ones at an update, so that no indices are sent.
+    All workers draw the same entries at a step, so no indices are sent.
 
     Args:
-      fraction: of the entries of an array, in (0, 1]; at least one is sent.
+      fraction: the density, in (0, 1]. At least one entry is sent.
 
     Raises:
       ValueError: the fraction is out of range.
@@ -118,7 +207,7 @@ def random_k(fraction: float) -> Compressor:
     fraction = checks.in_range("random_k", "fraction", fraction, "(0, 1]")
 
     def entries(size: int, key: Array) -> Array:
-        with jax.threefry_partitionable(True):  # the same ones, whatever the user has set
+        with jax.threefry_partitionable(True):  # the same entries whatever the user's setting is
             return jax.random.permutation(key, size)[: _count(fraction, size)]
 
     def encode(array: Array, key: Array) -> Array:
@@ -133,61 +222,107 @@ def random_k(fraction: float) -> Compressor:
 
 
 def sign() -> Compressor:
-    """The signs, a bit each, and the mean magnitude of the array. A zero counts as positive. Biased."""
+    """Sends one sign bit for each entry, and the array's mean magnitude. Zero is positive. Biased."""
 
     def encode(array: Array, key: Array) -> Array:
         scale = jnp.abs(array).mean() if array.size else jnp.zeros((), array.dtype)
         return jnp.concatenate([scale[None].view(jnp.uint8), jnp.packbits(array.ravel() >= 0)])
 
     def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        width = np.dtype(dtype).itemsize
-        (scale,) = message[:width].view(dtype)
-        is_positive = jnp.unpackbits(message[width:], count=math.prod(shape)) == 1
+        (scale,), bits = _header(message, 1, dtype)
+        is_positive = jnp.unpackbits(bits, count=math.prod(shape)) == 1
         return jnp.where(is_positive, scale, -scale).reshape(shape)
 
     return Compressor("sign()", encode, decode)
 
 
 def quantise(bits: int) -> Compressor:
-    """Each entry, rounded to a multiple of m / (2^(bits - 1) - 1), m the largest magnitude. Biased.
+    """Rounds each entry to a multiple of m / (2^(bits - 1) - 1), m the largest magnitude. Biased.
 
-    It is QSGD without its random rounding, and with the largest entry in place of the norm. QSGD is
-    right on average, but for arrays of some thousand entries its result is further from the array than
-    zeros are.
+    This is QSGD without stochastic rounding, and scaled by the largest entry instead of the norm. QSGD
+    is unbiased, but on arrays of a few thousand entries its error is larger than the array itself.
+    At 2 and 4 bits, `quantise_std` has about half the error on Gaussian values.
 
     Args:
-      bits: of an entry, its sign included: 2, 4 or 8.
+      bits: bits for each entry, including the sign: 2, 4 or 8.
 
     Raises:
-      ValueError: it is none of these.
+      ValueError: `bits` is none of these.
 
     References:
       Alistarh, Grubic, Li, Tomioka, Vojnovic, *QSGD*, 2017 (https://arxiv.org/abs/1610.02132)
     """
     if bits not in (2, 4, 8) or isinstance(bits, float):
         raise ValueError(f"quantise: bits must be 2, 4 or 8; got {bits!r}")
-    levels, in_byte = 2 ** (bits - 1) - 1, 8 // bits
+    levels = 2 ** (bits - 1) - 1
 
     def encode(array: Array, key: Array) -> Array:
-        flat = array.ravel()
-        largest = jnp.abs(flat).max(initial=0)
-        level = jnp.round(flat / jnp.where(largest == 0, 1, largest) * levels).astype(jnp.int32)
-        codes = (level + levels).astype(jnp.uint8)
-        codes = jnp.pad(codes, (0, -flat.size % in_byte)).reshape(-1, in_byte)
-        shifts = np.broadcast_to(np.arange(in_byte, dtype=np.uint8) * np.uint8(bits), codes.shape)
-        packed = (codes << shifts).sum(axis=1, dtype=jnp.uint8)
-        return jnp.concatenate([largest[None].view(jnp.uint8), packed])
+        largest = jnp.abs(array).max(initial=0)
+        level = jnp.round(array / jnp.where(largest == 0, 1, largest) * levels).astype(jnp.int32)
+        return jnp.concatenate([largest[None].view(jnp.uint8), _bitpack.pack(level + levels, bits)])
 
     def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
-        size, width = math.prod(shape), np.dtype(dtype).itemsize
-        (largest,) = message[:width].view(dtype)
-        packed = jnp.broadcast_to(message[width:][:, None], (message.size - width, in_byte))
-        shifts = np.broadcast_to(np.arange(in_byte, dtype=np.uint8) * np.uint8(bits), packed.shape)
-        codes = (packed >> shifts) & np.uint8(2**bits - 1)
-        level = codes.ravel()[:size].astype(jnp.int32) - levels
+        (largest,), codes = _header(message, 1, dtype)
+        level = _bitpack.unpack(codes, math.prod(shape), bits) - levels
         return (level.astype(dtype) * (largest / levels)).reshape(shape)
 
     return Compressor(f"quantise({bits})", encode, decode)
+
+
+def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
+    """Quantises into bins that are scaled by the standard deviation, as SparseLoCo does. Biased.
+
+    The 2^bits bins span `sigmas` standard deviations. Bin number 2^(bits - 1) is centred on the
+    array's mean, and the two outer bins also take everything beyond them. The message holds each
+    entry's bin and a table of the bins' means, so one outlier does not coarsen the rest as it does in
+    `quantise`.
+
+    Args:
+      bits: bits for each entry, from 1 to 8.
+      sigmas: the number of standard deviations that the bins span together, above 0.
+
+    Raises:
+      ValueError: an argument is out of range.
+
+    Examples:
+      >>> x, key, compressor = jnp.array([-3.0, -1.0, 1.0, 1.5]), jax.random.key(0), quantise_std(2)
+      >>> compressor.decode(compressor.encode(x, key), x.shape, x.dtype, key).round(2).tolist()
+      [-3.0, 0.0, 0.0, 1.5]
+
+    References:
+      Sarfi, Thérien, Lidin, Belilovsky, *Communication Efficient LLM Pre-training with SparseLoCo*,
+      2025 (https://arxiv.org/abs/2508.15706)
+    """
+    bits = checks.at_least_one("quantise_std", "bits", bits)
+    limits.check("quantise_std", "bits", bits, 8)
+    sigmas = checks.in_range("quantise_std", "sigmas", sigmas, "(0, inf)")
+    bins = 2**bits
+
+    def encode(array: Array, key: Array) -> Array:
+        flat = array.ravel().astype(array.dtype if array.dtype.itemsize >= 4 else jnp.float32)
+        mean = flat.sum() / max(flat.size, 1)
+        width = jnp.sqrt(jnp.square(flat - mean).sum() / max(flat.size - 1, 1)) * (sigmas / bins)
+        width = jnp.where((width > 0) & jnp.isfinite(width), width, 1)
+        levels = jnp.clip(jnp.round((flat - mean) / width), -bins // 2, bins // 2 - 1)
+        codes = levels.astype(jnp.int32) + bins // 2
+        # Summing offsets from the bins' centres keeps the sums small, and so accurate in long arrays.
+        offsets = jax.ops.segment_sum(flat - mean - levels * width, codes, bins)
+        counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins).astype(flat.dtype)
+        centres = jnp.arange(-bins // 2, bins // 2, dtype=flat.dtype) * width
+        table = (mean + (centres + offsets / jnp.maximum(counts, 1))).astype(array.dtype)
+        return jnp.concatenate([table.view(jnp.uint8), _bitpack.pack(codes, bits)])
+
+    def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
+        table, codes = _header(message, bins, dtype)
+        return table[_bitpack.unpack(codes, math.prod(shape), bits)].reshape(shape)
+
+    return Compressor(f"quantise_std({bits}{'' if sigmas == 6 else f', {sigmas:g}'})", encode, decode)
+
+
+def _header(message: Array, count: int, dtype: Any) -> tuple[Array, Array]:
+    """Splits a message into its first `count` numbers and the remaining bytes."""
+    end = count * np.dtype(dtype).itemsize
+    return message[:end].view(dtype), message[end:]
 
 
 def _count(fraction: float, size: int) -> int:

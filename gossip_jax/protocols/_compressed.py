@@ -1,21 +1,37 @@
 """Code shared by the protocols that send compressed messages."""
 
+import functools
+import math
 from typing import Any, Literal, get_args
 
 import jax
-from jax import Array
+import jax.numpy as jnp
+from jax import Array, lax
 
-from gossip_jax import keys
-from gossip_jax.compression import Compressor, identity, quantise, random_k, sign, top_k
+from gossip_jax import axis, exchange, keys
+from gossip_jax._mesh import inner_axes, with_auto_axes
+from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option
 
-CompressorName = Literal["top_k", "random_k", "sign", "quantise", "identity"]
+CompressorName = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
+
+COMPRESSION = (
+    Option("compressor", CompressorName, "How messages are compressed.", "top_k"),
+    Option("fraction", float, "Fraction of the entries that top_k and random_k send.", 0.1),
+    Option("bits", int, "Bits per entry: 2, 4 or 8 for quantise, 1 to 8 for quantise_std.", 4),
+    Option("chunk", int, "Select top_k within chunks of this many entries, at most 65536."),
+    Option("tile", int, "Select top_k within square tiles of this side, such as 64."),
+    Option("value_bits", int, "Quantise the values that top_k selects to this many bits, 1 to 8."),
+    Option(
+        "pack_indices", bool, "Bit-pack top_k's indices; always on with a tile or value bits.", False
+    ),
+)
 
 
 def check_compressor(owner: str, compressor: Any) -> None:
-    """Raises TypeError unless it is one."""
+    """Raises TypeError unless `compressor` is a `Compressor`."""
     if not isinstance(compressor, Compressor):
         raise TypeError(
             f"{owner}: compressor must be one of gossip_jax.compression, such as top_k(0.1); got "
@@ -23,23 +39,30 @@ def check_compressor(owner: str, compressor: Any) -> None:
         )
 
 
-def shared_key(key: Array, round: Round) -> Array:
-    """What compressors draw from at this update, the same whatever the settings of JAX."""
-    with jax.threefry_partitionable(True):
-        return keys.derive(key, Purpose.COMPRESSION, round.step)
-
-
-def make_compressor(compressor: str | Compressor, fraction: float, bits: int) -> Compressor:
-    """The compressor of a name, with those of the arguments that it has; one that is made, as it is."""
+def make_compressor(
+    compressor: str | Compressor,
+    fraction: float,
+    bits: int,
+    chunk: int | None = None,
+    tile: int | None = None,
+    value_bits: int | None = None,
+    pack_indices: bool = False,
+) -> Compressor:
+    """Creates a compressor from the `COMPRESSION` options. A `Compressor` is returned unchanged."""
     if isinstance(compressor, Compressor):
         return compressor
     match compressor:
         case "top_k":
-            return top_k(fraction)
+            if value_bits is not None and value_bits not in range(1, 9):
+                raise ValueError(f"top_k: value_bits must be from 1 to 8; got {value_bits!r}")
+            values = None if value_bits is None else quantise_std(value_bits)
+            return top_k(fraction, chunk, tile=tile, values=values, pack_indices=pack_indices or None)
         case "random_k":
             return random_k(fraction)
         case "quantise":
             return quantise(bits)
+        case "quantise_std":
+            return quantise_std(bits)
         case "sign":
             return sign()
         case "identity":
@@ -49,8 +72,91 @@ def make_compressor(compressor: str | Compressor, fraction: float, bits: int) ->
     )
 
 
-COMPRESSION = (
-    Option("compressor", CompressorName, "How what is sent is compressed.", "top_k"),
-    Option("fraction", float, "Of top_k and random_k: the share of the entries that is sent.", 0.1),
-    Option("bits", int, "Of quantise: the bits of an entry, 2, 4 or 8.", 4),
-)
+def shared_key(key: Array | None, round: Round) -> Array:
+    """The key of random compressors at this step, from `key` or else `run_key(0)`."""
+    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
+        return keys.derive(keys.run_key(0) if key is None else key, Purpose.COMPRESSION, round.step)
+
+
+def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
+    """The message for an array. Under FSDP it is sharded, so that each device sends only its part."""
+    message = compressor.encode(array, key)
+    mesh = jax.sharding.get_abstract_mesh()
+    shards = math.prod(mesh.shape[name] for name in inner_axes())
+    return _sharded(jnp.pad(message, (0, -message.size % shards)))
+
+
+def assembled(compressor: Compressor, messages: Array, like: Array) -> Array:
+    """Undoes the sharding and padding of `encoded`, after one or several messages [..., n] arrived."""
+    if not inner_axes():
+        return messages
+    whole = lax.with_sharding_constraint(_sharded(messages), jax.P())
+    return whole[..., : compressor.message(like).size]
+
+
+def _sharded(messages: Array) -> Array:
+    if not (axes := inner_axes()):
+        return messages
+    return lax.with_sharding_constraint(messages, jax.P(*[None] * (messages.ndim - 1), axes))
+
+
+def _all_gather(messages: Any, axis_name: Any) -> Any:
+    """All workers' messages, [W, n]. Under FSDP each device gathers only its own part of them."""
+    gather, axes = functools.partial(exchange.gathered, axis_name=axis_name), inner_axes()
+    if not axes or axis.varying_over(messages):
+        return gather(messages)
+    # Left to itself, XLA would assemble the message on each device first, and send it from all of them.
+    by_part = jax.shard_map(
+        gather, in_specs=jax.P(axes), out_specs=jax.P(None, axes), axis_names={*axes}, check_vma=False
+    )
+    return by_part(messages)
+
+
+def compressed_mean(
+    compressor: Compressor,
+    tree: Any,
+    key: Array,
+    axis_name: Any,
+    *,
+    over_senders: bool = False,
+    scale: Any = 1.0,
+) -> tuple[Any, Any]:
+    """Averages a pytree over all workers by an all-gather of compressed messages.
+
+    Args:
+      compressor: compresses each leaf.
+      tree: this worker's values, in float32 or wider.
+      key: from `shared_key`.
+      axis_name: the worker axis.
+      over_senders: divide each entry by the number of workers that sent it, instead of by W.
+      scale: a factor for the mean.
+
+    Returns:
+      The mean of the decoded messages, equal on all workers; and this worker's residual, `tree` minus
+      its own decoded message, for error feedback.
+    """
+
+    def average(tree: Any, key: Array, scale: Any) -> tuple[Any, Any]:
+        def mean(messages: Array, leaf: Array) -> Array:
+            mask = compressor.mask if over_senders else None
+
+            def add(sums: tuple[Array, Any], message: Array) -> tuple[tuple[Array, Any], None]:
+                (total, senders), layout = sums, (leaf.shape, leaf.dtype, key)
+                if mask is not None:
+                    senders += mask(message, *layout).astype(leaf.dtype)
+                return (total + compressor.decode(message, *layout), senders), None
+
+            start = jnp.zeros_like(leaf), None if mask is None else jnp.zeros_like(leaf)
+            (total, senders), _ = lax.scan(add, start, assembled(compressor, messages, leaf))
+            count = len(messages) if senders is None else jnp.maximum(senders, 1)
+            return (scale / count) * total
+
+        def residual(message: Array, leaf: Array) -> Array:
+            whole = assembled(compressor, message, leaf)
+            return leaf - compressor.decode(whole, leaf.shape, leaf.dtype, key)
+
+        messages = jax.tree.map(lambda leaf: encoded(compressor, leaf, key), tree)
+        gathered = _all_gather(messages, axis_name)
+        return jax.tree.map(mean, gathered, tree), jax.tree.map(residual, messages, tree)
+
+    return with_auto_axes(average, (tree, key, scale), like=(tree, tree))

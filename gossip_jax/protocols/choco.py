@@ -1,4 +1,4 @@
-"""CHOCO-SGD (Koloskova et al., 2019, https://arxiv.org/abs/1902.00340): gossip in compressed messages.
+"""CHOCO-SGD (Koloskova et al., 2019, https://arxiv.org/abs/1902.00340): compressed gossip.
 
 y_i = θ_i + u_i,    q_i = C(y_i - x_i),    x_i ← x_i + q_i,    θ_i ← y_i + γ Σ_k w_ik (x_k - x_i)
 """
@@ -7,18 +7,20 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import Key
 
-from gossip_jax import checks, exchange, keys
+from gossip_jax import checks, exchange, traffic
+from gossip_jax._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _arguments
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
+    assembled,
     check_compressor,
+    encoded,
     make_compressor,
     shared_key,
 )
@@ -26,51 +28,58 @@ from gossip_jax.protocols._outer import copied, moved, towards, wide_shapes
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, routes_in_use
 from gossip_jax.spec import Option, Spec
-from gossip_jax.traffic import Traffic, counted_routes
 
 
 class ChocoState(NamedTuple):
-    """What a worker's neighbours know of it, and where theirs pull it; in float32 or wider."""
+    """State of `choco`. Both fields have the parameters' structure, in float32 or wider."""
 
-    public: Any  # x_i: as the parameters
-    pull: Any  # Σ_k w_ik (x_k - x_i)
+    public: Any  # x_i: the copy of this worker's parameters that its neighbours can reconstruct
+    pull: Any  # Σ_k w_ik (x_k - x_i): the weighted difference to the neighbours' public copies
 
 
 def choco(
     compressor: Compressor, gamma: float, axis_name: str = "workers", key: Key[Array, ""] | None = None
-) -> optax.GradientTransformationExtraArgs:
-    """CHOCO-SGD: workers send compressed changes, and mix the copies that these keep up to date.
+) -> Protocol:
+    """CHOCO-SGD: gossip with compressed messages and implicit error feedback.
 
-    Every worker has a public copy x of its parameters, which its neighbours keep up to date by what it
-    sends: `q = C(θ + u - x)`, the compressed difference. All then move by γ towards their neighbours'
-    public copies. What compression leaves out stays in the difference, and is sent later. Mixing keeps
-    the sum of the parameters over workers. With `compression.identity()` and γ = 1 it is
-    `dpsgd("atc")`.
+    Each worker has a public copy x of its parameters. It sends the compressed difference
+    `q = C(θ + u - x)`, which keeps that copy up to date at its neighbours. Then it moves by γ towards
+    the neighbours' public copies. The compression error stays in the difference and is sent later.
+    Mixing conserves the sum of the parameters over workers. With `compression.identity()` and γ = 1
+    this is `dpsgd("atc")`. The gradient is taken after the consensus step; the authors' code takes it
+    before.
 
-    γ must be smaller the more is left out: 0.2 for the largest quarter of the entries, about 0.04 for
-    one in a hundred, and at most f / 2 for `random_k(f)`; too large a γ diverges. `sign()` allows any γ
-    if the weights are symmetric (w_ik = w_ki), as on a ring, but at most 0.1 on the exponential graph,
-    which is one-way. Each tensor is compressed by itself. The state is two copies of the parameters,
-    however many neighbours there are.
+    Stronger compression needs a smaller γ, or training diverges: 0.2 for the top quarter of the
+    entries, about 0.04 for the top 1%, and at most f / 2 for `random_k(f)`. `sign()` allows any γ if
+    the weights are symmetric (w_ik = w_ki), as on a ring, but at most 0.1 on the directed exponential
+    graph. Each array is compressed separately. The state is two copies of the parameters, for any
+    number of neighbours.
 
     Args:
-      compressor: of `gj.compression`: `top_k`, `random_k`, `sign`, `quantise` or `identity`.
+      compressor: a compressor from `gj.compression`.
       gamma: the consensus step size γ, in (0, 1].
       axis_name: the worker axis.
-      key: what random compressors draw from, the same on every worker; `gj.keys.run_key(0)` by default.
+      key: the key of random compressors, equal on all workers. Default: `gj.keys.run_key(0)`.
 
     Returns:
-      A transformation whose state is a `ChocoState`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`, from `gj.every(graph)`, with any period.
+      A protocol whose state is a `ChocoState`. It goes after the optimizer, and needs the schedule
+      `gj.schedules.static(graph)`, with any period.
 
     Raises:
-      ValueError: γ is out of range; in `update`, `params` or `round` is missing, the round is for
-        another number of workers, or its graph may change: nobody would know what others know.
-      TypeError: `compressor` is not a `Compressor`; in `update`, a parameter is not floating point.
+      ValueError: γ is out of range. In `update`: `params` or `round` is missing, the round is for
+        another number of workers, or the graph may change, which would put public copies out of sync.
+      TypeError: `compressor` is not a `Compressor`. In `update`: a parameter is not floating point.
 
     Examples:
+      >>> import optax
       >>> import gossip_jax as gj
-      >>> optimizer = optax.chain(optax.sgd(0.1), choco(gj.compression.top_k(0.1), gamma=0.2))
+      >>> protocol, ring = choco(gj.compression.top_k(0.5), gamma=0.5), gj.every(gj.graphs.ring(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.1), protocol, ring)
+      >>> params = jnp.array([[4.0, 1.0], [0.0, 0.0]])  # two workers
+      >>> step = jax.vmap(optimizer.update, axis_name="workers")
+      >>> updates, _ = step(0 * params, jax.vmap(optimizer.init)(params), params)
+      >>> (params + updates).tolist()  # only the larger entry was sent
+      [[3.0, 1.0], [1.0, 0.0]]
 
     References:
       Koloskova, Stich, Jaggi, *Decentralized Stochastic Optimization and Gossip Algorithms with
@@ -78,41 +87,45 @@ def choco(
     """
     check_compressor("choco", compressor)
     gamma = checks.in_range("choco", "gamma", gamma, "(0, 1]")
-    drawn_from = keys.run_key(0) if key is None else key
 
     def init(params: Any) -> ChocoState:
-        nothing = jax.tree.map(jnp.zeros_like, copied(params))
-        return ChocoState(nothing, jax.tree.map(jnp.zeros_like, nothing))
+        zeros = jax.tree.map(jnp.zeros_like, copied(params))
+        return ChocoState(zeros, jax.tree.map(jnp.zeros_like, zeros))
+
+    def advance(point: Any, state: ChocoState, round: Round, step_key: Array) -> ChocoState:
+        """Exchanges the compressed differences, and updates the public copies with them."""
+        weights = exchange.of_worker(graph_weights(round), axis_name)
+
+        def encode(y: Array, x: Array) -> Array:
+            return encoded(compressor, jnp.where(_is_mask(y), 0, y - x), step_key)
+
+        def decode(message: Array, like: Array) -> Array:
+            whole = assembled(compressor, message, like)
+            return compressor.decode(whole, like.shape, like.dtype, step_key)
+
+        def add(pull: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
+            return pull + weights[route].astype(pull.dtype) * (
+                decode(theirs, pull) - decode(mine, pull)
+            )
+
+        messages, num_routes = jax.tree.map(encode, point, state.public), round.graph.num_routes
+        all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
+        pull = exchange.receive(messages, all_in_use, axis_name, add, state.pull)
+        return ChocoState(jax.tree.map(lambda x, q: x + decode(q, x), state.public, messages), pull)
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round("choco", params, round, axis_name)
-        if round.num_workers == 1 or max(round.num_routes) == 0:
+        if round.num_workers == 1 or round.is_silent:
             return updates, state
         _arguments.require_fixed("choco", round, may_be_silent=True)
-        every = round.graph.num_routes
-        own = exchange.of_worker(graph_weights(round), axis_name)
         rate = jnp.asarray(gamma, float)
 
         def gossip(carry: tuple[Any, ChocoState]) -> tuple[Any, ChocoState]:
             updates, state = carry
             point = moved(params, updates)
-            news = jax.tree.map(jnp.subtract, point, state.public)
-            of_update = shared_key(drawn_from, round)
-            messages = jax.tree.map(lambda leaf: compressor.encode(leaf, of_update), news)
-
-            def decode(message: Array, like: Array) -> Array:
-                return compressor.decode(message, like.shape, like.dtype, of_update)
-
-            def add(pull: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
-                return pull + own[route].astype(pull.dtype) * (
-                    decode(theirs, pull) - decode(mine, pull)
-                )
-
-            talking = round.replace(num_routes=range(every, every + 1))
-            pull = exchange.receive(messages, talking, axis_name, add, state.pull)
-            public = jax.tree.map(lambda x, q: x + decode(q, x), state.public, messages)
-            new = jax.tree.map(lambda y, move: y + rate.astype(y.dtype) * move, point, pull)
-            return towards(new, params, updates), ChocoState(public, pull)
+            state = with_auto_axes(advance, (point, state, round, shared_key(key, round)), like=state)
+            new = jax.tree.map(lambda y, pull: y + rate.astype(y.dtype) * pull, point, state.pull)
+            return towards(new, params, updates), state
 
         if 0 not in round.num_routes:
             return gossip((updates, state))
@@ -121,33 +134,60 @@ def choco(
     return Protocol(init, update, "after", axis_name)
 
 
-def _traffic(rounds: Round, params: Any, compressor: str, fraction: float, bits: int) -> Traffic:
-    made = make_compressor(compressor, fraction, bits)
-    return counted_routes(rounds, made.message(wide_shapes(params)))
+def _is_mask(values: Array) -> Array:
+    """Entries such as `-inf` or `finfo.min`. They are not sent: a compressor's sums would overflow."""
+    return jnp.abs(values) > 1e30
+
+
+def _make(
+    compressor: str | Compressor,
+    fraction: float,
+    bits: int,
+    gamma: float,
+    key: Array | None = None,
+    *,
+    chunk: int | None = None,
+    tile: int | None = None,
+    value_bits: int | None = None,
+    pack_indices: bool = False,
+) -> Protocol:
+    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
+    return choco(made, gamma, key=key)
+
+
+def _traffic(
+    rounds: Round,
+    params: Any,
+    compressor: str | Compressor,
+    fraction: float,
+    bits: int,
+    chunk: int | None = None,
+    tile: int | None = None,
+    value_bits: int | None = None,
+    pack_indices: bool = False,
+) -> traffic.Traffic:
+    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
+    return traffic.counted_routes(rounds, made.message(wide_shapes(params)))
+
+
+def _check(round: Round, compressor: str, fraction: float, gamma: float, **_: Any) -> None:
+    if compressor == "random_k":
+        checks.in_range("choco", "gamma with random_k", gamma, f"(0, {fraction:g}]")
 
 
 SPEC = Spec(
     factory=choco,
     label="CHOCO-SGD",
-    summary="neighbours average their parameters, in compressed messages",
+    summary="neighbours average their parameters, with compressed messages",
     when=(
-        "When neighbours in a fixed graph have a slow network between them, so that messages must"
-        " be small. Tune γ: if it is too large, training diverges; if it is too small, the workers"
-        " drift apart."
+        "When the links of a fixed graph are slow, so that messages must be small. Tune γ: if it is"
+        " too large, training diverges; if it is too small, the replicas drift apart."
     ),
     color="magenta",
     line="-",
     rounds="fixed graph",
     traffic=_traffic,
-    options=(
-        *COMPRESSION,
-        Option("gamma", float, "The consensus step size.", 0.2, is_traced=True),
-    ),
-    check=lambda round, compressor, fraction, gamma, **_: (
-        compressor != "random_k"
-        or checks.in_range("choco", f"gamma with {compressor}", gamma, f"(0, {fraction:g}]")
-    ),
-    make=lambda compressor, fraction, bits, gamma, key=None: choco(
-        make_compressor(compressor, fraction, bits), gamma, key=key
-    ),
+    options=(*COMPRESSION, Option("gamma", float, "Consensus step size.", 0.2, is_traced=True)),
+    check=_check,
+    make=_make,
 )

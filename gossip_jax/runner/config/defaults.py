@@ -35,7 +35,11 @@ DEPENDS_ON = {
 
 _IDLE_WITH = {
     "width": ("model", OF_FIXED_WIDTH),
-    "fraction": ("compressor", ("quantise", "sign", "identity")),
+    "fraction": ("compressor", ("quantise", "quantise_std", "sign", "identity")),
+    **dict.fromkeys(
+        ("chunk", "tile", "value_bits", "pack_indices"),
+        ("compressor", ("random_k", "quantise", "quantise_std", "sign", "identity")),
+    ),
     "bits": ("compressor", ("top_k", "random_k", "sign", "identity")),
 }
 

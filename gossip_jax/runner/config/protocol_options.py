@@ -9,7 +9,7 @@ import tyro
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config.roles import ADDED, OPTION
 
-_Compressor = Literal["top_k", "random_k", "sign", "quantise", "identity"]
+_Compressor = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
 _ADDED_OPTION = OPTION | ADDED
 
 
@@ -77,6 +77,13 @@ class ProtocolOptions:
     )
     fraction: Annotated[float | None, _help("fraction")] = field(default=None, metadata=_ADDED_OPTION)
     bits: Annotated[int | None, _help("bits")] = field(default=None, metadata=_ADDED_OPTION)
+    chunk: Annotated[int | None, _help("chunk")] = field(default=None, metadata=_ADDED_OPTION)
+    tile: Annotated[int | None, _help("tile")] = field(default=None, metadata=_ADDED_OPTION)
+    value_bits: Annotated[int | None, _help("value_bits")] = field(default=None, metadata=_ADDED_OPTION)
+    pack_indices: Annotated[bool, _help("pack_indices")] = field(default=False, metadata=_ADDED_OPTION)
+    mean_over_senders: Annotated[bool, _help("mean_over_senders")] = field(
+        default=False, metadata=_ADDED_OPTION
+    )
     error_decay: Annotated[float | None, _help("error_decay")] = field(
         default=None, metadata=_ADDED_OPTION
     )

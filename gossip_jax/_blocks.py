@@ -1,0 +1,88 @@
+"""Cutting an array into equal blocks, flat chunks or tiles, and working on them block by block."""
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+
+from gossip_jax import axis
+from gossip_jax._mesh import inner_axes
+
+
+@dataclasses.dataclass(frozen=True)
+class Blocks:
+    """An array viewed as a matrix, padded with zeros and cut into blocks of `height` by `width`."""
+
+    rows: int
+    columns: int
+    height: int
+    width: int
+
+    @classmethod
+    def chunks(cls, shape: Sequence[int], chunk: int | None) -> "Blocks":
+        """Runs of `chunk` entries of the flattened array; one block if `chunk` is None."""
+        size = math.prod(shape)
+        return cls(1, size, 1, min(chunk or size, size))
+
+    @classmethod
+    def tiles(cls, shape: Sequence[int], tile: int) -> "Blocks":
+        """Tiles of at most `tile` by `tile` of the matrix [..., last axis]; a vector is one row.
+
+        A side that `tile` does not divide is cut evenly, so that there is next to no padding.
+        """
+        rows, columns = math.prod(shape[:-1]), math.prod(shape[-1:])
+        return cls(rows, columns, _even_part(rows, tile), _even_part(columns, tile))
+
+    @property
+    def _grid(self) -> tuple[int, int]:
+        return -(-self.rows // self.height), -(-self.columns // self.width)
+
+    @property
+    def count(self) -> int:
+        """The number of blocks."""
+        return math.prod(self._grid)
+
+    @property
+    def size(self) -> int:
+        """The number of entries in a block."""
+        return self.height * self.width
+
+    def split(self, array: Array) -> Array:
+        """One row for each block: [count, size]."""
+        down, across = self._grid
+        padding = (0, down * self.height - self.rows), (0, across * self.width - self.columns)
+        matrix = jnp.pad(array.reshape(self.rows, self.columns), padding)
+        blocks = matrix.reshape(down, self.height, across, self.width).swapaxes(1, 2)
+        return blocks.reshape(self.count, self.size)
+
+    def join(self, blocks: Array, shape: Sequence[int]) -> Array:
+        """The inverse of `split`."""
+        down, across = self._grid
+        matrix = blocks.reshape(down, across, self.height, self.width).swapaxes(1, 2)
+        matrix = matrix.reshape(down * self.height, across * self.width)
+        return matrix[: self.rows, : self.columns].reshape(shape)
+
+
+def _even_part(size: int, most: int) -> int:
+    parts = -(-size // most)
+    return -(-size // parts)
+
+
+def blockwise(function: Callable[..., Any], *arrays: Array) -> Any:
+    """Calls a function that treats the rows of its arguments independently, and returns as many rows.
+
+    If a worker is sharded over several devices (FSDP), each takes its share of the rows. Left to
+    itself, XLA would gather the whole array on every device for `top_k`.
+    """
+    mesh, axes, count = jax.sharding.get_abstract_mesh(), inner_axes(), len(arrays[0])
+    shards = math.prod(mesh.shape[name] for name in axes)
+    if not axes or count < shards or mesh.explicit_axes or axis.varying_over(arrays):
+        return function(*arrays)
+    padded = [jnp.pad(array, ((0, -count % shards), (0, 0))) for array in arrays]
+    rows = jax.P(axes)
+    mapped = jax.shard_map(function, in_specs=rows, out_specs=rows, axis_names={*axes}, check_vma=False)
+    return jax.tree.map(lambda result: result[:count], mapped(*padded))
