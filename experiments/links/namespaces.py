@@ -92,6 +92,24 @@ def address(worker: int) -> str:
     return f"10.77.{(worker + 1) // 250}.{(worker + 1) % 250 + 1}"
 
 
+def limit_link(namespace: str, rate: str) -> None:
+    """Limits both directions of one worker's link."""
+    _limit(namespace, DEVICE, rate)
+    _limit(*_bridge_port(namespace), rate)
+
+
+def set_link(namespace: str, is_up: bool) -> None:
+    """Connects or cuts one worker's link at the bridge, like a cable."""
+    hub, link = _bridge_port(namespace)
+    _run("ip", "-n", hub, "link", "set", link, "up" if is_up else "down")
+
+
+def _bridge_port(namespace: str) -> tuple[str, str]:
+    """Returns the namespace of the bridge, and the device there that leads to a worker."""
+    network, _, worker = namespace.rpartition("-")
+    return f"{network}-hub", f"link{worker}"
+
+
 def remove_stale() -> None:
     """Removes the namespaces of owners that have ended, also of one that had this process's PID."""
     for owner in {int(found[1]) for found in map(_owned, _existing()) if found}:
@@ -133,8 +151,7 @@ def _make(owner: int, num_workers: int, rate: str) -> None:
         for namespace, device in ((name, "lo"), (name, DEVICE), (hub, link)):
             _run("ip", "-n", namespace, "link", "set", device, "up")
         if rate != UNLIMITED:
-            for namespace, device in ((name, DEVICE), (hub, link)):
-                _limit(namespace, device, rate)
+            limit_link(name, rate)
 
 
 def _limit(namespace: str, device: str, rate: str) -> None:

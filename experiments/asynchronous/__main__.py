@@ -1,0 +1,74 @@
+"""Measures asynchronous gossip, and prints one JSON object for each result.
+
+The studies on Ray need root: they start their cluster in network namespaces.
+"""
+
+import dataclasses
+import json
+import os
+import sys
+from typing import Literal
+
+import jax
+import tyro
+
+from experiments.asynchronous import faults, memory, rates
+from experiments.asynchronous.cluster import ray_cluster
+from experiments.links import namespaces
+
+_HOSTS = "GOSSIP_JAX_STUDY_HOSTS"  # names the namespaces, for the process that runs inside one
+
+
+@dataclasses.dataclass(frozen=True)
+class Study:
+    """A measurement of asynchronous gossip."""
+
+    name: tyro.conf.Positional[Literal["rates", "rates-ray", "memory", "faults"]]
+    p: float = 1 / 32
+    """rates: the communication probability."""
+    seconds: float = 20.0
+    """rates: the duration of each measurement."""
+    repeats: int = 3
+    """rates: the number of measurements."""
+    megabytes: int = 400
+    """memory: the size of a replica."""
+    wire_dtype: Literal["bfloat16"] | None = None
+    """memory: the dtype of snapshots."""
+    faults: int = 20
+    """faults: their number. Host 2 is behind 100 Mbit/s."""
+
+
+def main() -> int:
+    """Runs the study that the command line names."""
+    study = tyro.cli(Study)
+    if study.name in ("rates-ray", "faults") and _HOSTS not in os.environ:
+        return _run_in_cluster(3 if study.name == "faults" else 1)
+    jax.config.update("jax_num_cpu_devices", 4)
+    results = {
+        "rates": lambda: rates.on_threads(study.p, study.seconds, study.repeats),
+        "rates-ray": lambda: rates.on_ray(study.p, study.seconds, study.repeats),
+        "memory": lambda: memory.measure(study.megabytes, study.wire_dtype),
+        "faults": lambda: faults.inject(os.environ[_HOSTS].split(), study.faults),
+    }
+    for result in results[study.name]():
+        print(json.dumps(result | {"load_average": round(os.getloadavg()[0], 1)}), flush=True)
+    return 0
+
+
+def _run_in_cluster(num_hosts: int) -> int:
+    """Runs this command again on the head node of a new cluster."""
+    try:
+        with ray_cluster(num_hosts) as cluster:
+            if num_hosts > 1:
+                namespaces.limit_link(cluster.hosts[-1], "100mbit")
+            cluster.environment[_HOSTS] = " ".join(cluster.hosts)
+            code = cluster.start("-m", "experiments.asynchronous", *sys.argv[1:]).wait()
+            print(json.dumps({"unroutable_packets": cluster.unroutable_packets()}))
+            return code
+    except OSError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+
+
+if __name__ == "__main__":
+    sys.exit(main())
