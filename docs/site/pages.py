@@ -15,8 +15,8 @@ import runs
 from gossip_jax.graphs import measures
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.config.schedules import GraphName, make_graph
-from gossip_jax.runner.trainer.protocols import as_often
 from gossip_jax.spec import Option, Spec
 
 PROTOCOLS = {name: spec.label[0].upper() + spec.label[1:] for name, spec in SPECS.items()}
@@ -90,7 +90,7 @@ def _often(spec: Spec) -> str:
     """How often workers talk in the picture."""
     if spec.name == "no_communication":
         return "Other pages show workers that communicate at about every eighth update."
-    if as_often(spec.name, 1 / 8) == {"protocol": spec.name}:
+    if at_frequency(spec.name, 1 / 8) == {"protocol": spec.name}:
         return "They communicate at every update."
     return "They communicate at about every eighth update."
 
@@ -105,7 +105,7 @@ def _source(first: str) -> str:
 
 
 def _settings(spec: Spec, p: float) -> Config:
-    return Config(workers=runs.WORKERS, **as_often(spec.name, p)).checked()
+    return Config(workers=runs.WORKERS, **at_frequency(spec.name, p)).checked()
 
 
 def _state(spec: Spec) -> str:

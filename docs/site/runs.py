@@ -10,7 +10,7 @@ import optax
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.trainer.protocols import as_often
+from gossip_jax.runner.config.presets import at_frequency
 
 WORKERS = 8
 UPDATES = 240
@@ -25,7 +25,7 @@ _CHANGED: dict[str, dict[str, Any]] = {"post_local_sgd": {"start": 20}, "choco":
 def settings_of(protocol: str) -> Config:
     """The settings of `experiments.train` that a protocol is shown with: W = 8, p or 1/τ of 1/8."""
     changed = _CHANGED.get(protocol, {})
-    return Config(workers=WORKERS, **as_often(protocol, _COMMUNICATES), **changed).checked()
+    return Config(workers=WORKERS, **at_frequency(protocol, _COMMUNICATES), **changed).checked()
 
 
 @functools.cache

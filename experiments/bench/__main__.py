@@ -15,8 +15,8 @@ from experiments.bench import commands, compiling, exchanges, limits, steps, tab
 from experiments.bench.limits import Rates
 from gossip_jax import checks, traffic
 from gossip_jax.runner.config import ProtocolName
+from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.storage.provenance import surroundings
-from gossip_jax.runner.trainer.protocols import USUAL
 from gossip_jax.runner.util import strict_json, xla
 from gossip_jax.runner.util.cli import (
     flag,
@@ -48,7 +48,7 @@ class Bench:
     tensorflow-datasets must find MNIST for it; tpu compiles for TPUs, of which none need be here, and
     wants the extra of this name: pip install '.[tpu]'."""
 
-    protocols: tuple[ProtocolName, ...] = USUAL
+    protocols: tuple[ProtocolName, ...] = DEFAULT_PROTOCOLS
     """Whose steps to measure, and to compile for eight TPUs."""
 
     workers: tuple[int, ...] = (4, 8)

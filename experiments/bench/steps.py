@@ -15,10 +15,10 @@ from experiments.bench.limits import Rates
 from experiments.bench.timing import in_turn, ratio
 from gossip_jax import keys, traffic, training
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.program import compiler_options
-from gossip_jax.runner.trainer.protocols import as_often
 
 IMAGE, NUM_INPUTS, CLASSES = (28, 28, 1), 28 * 28, 10  # MNIST's
 BATCH = 32  # of one worker, as the thesis has it for four
@@ -131,7 +131,7 @@ def configured(protocol: str, num_workers: int, backend: Any, width: int, update
         width=width,
         batch_size=num_workers * BATCH,
         validation_examples=1,
-        **as_often(protocol, 1 / updates),
+        **at_frequency(protocol, 1 / updates),
     ).checked()
 
 

@@ -25,7 +25,7 @@ from gossip_jax.runner.config import Config, typed
 from gossip_jax.runner.elastic.processes import Processes, is_first, joined
 from gossip_jax.runner.storage.provenance import surroundings
 from gossip_jax.runner.tasks.images.classification import ACCURACY
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.run import Setup
@@ -92,7 +92,7 @@ def main() -> None:
                 record = measure(job, config, setup)
                 if is_first():
                     link_records.write(Path(path), record)
-                    print(f"{Path(path).stem}: {record.updates_per_second:.3g} updates/s", flush=True)
+                    print(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s", flush=True)
 
 
 def _config(job: Job, settings: dict[str, Any]) -> Config:
@@ -133,7 +133,7 @@ class _Measure:
         self._parts.append((progress.traffic, float(every[:, 0].max()), every[:, 1], every[:, 2]))
         first, *others = (seconds for _, seconds, *_ in self._parts)
         measured = sum(others)
-        scores = run.scores(self._setup, progress.state, self._setup.validation)
+        scores = evaluation.scores(self._setup, progress.state, self._setup.validation)
         accuracy = float(scores[ACCURACY.name].mean())
         updates = progress.epoch * self._setup.updates_per_epoch
         self._samples.append([updates, first + measured, accuracy])

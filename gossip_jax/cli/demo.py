@@ -1,57 +1,57 @@
-"""Protocols on scikit-learn's digits: a table and a picture, in a minute or two on two cores."""
+"""`gossip-jax demo`: compares protocols on scikit-learn's digits, with a table and a plot."""
 
 import dataclasses
-import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import tyro
 from matplotlib.figure import Figure
 
-from gossip_jax.cli.train import begin, train
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner import training
 from gossip_jax.runner.config import Config, ProtocolName
+from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
+from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer import loop, run
 from gossip_jax.runner.trainer.progress import result_grid
-from gossip_jax.runner.trainer.protocols import USUAL, as_often
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
 
-# The thesis's learning rate and momentum, on a smaller model, with batches that leave each worker
-# eight of its 300 images. EASGD communicates at every 32nd update, as a worker of the others initiates.
+# The thesis's learning rate and momentum, with a smaller model and eight images a worker and step.
 SETTINGS = Config(
     width=128,
     epochs=60,
     batch_size=32,
     learning_rate=0.001,
     momentum=0.99,
-    checkpoint_every=0,  # it takes a minute
-    backend="vmap",  # several programs run at once: on several GPUs, they would wait for each other
+    checkpoint_every=0,  # the runs are short
+    backend="vmap",  # programs compile and warm up concurrently, which could deadlock on several GPUs
 )
+_FREQUENCY = 1 / 32  # of communication, for the protocols that can communicate rarely
 
 
 @dataclasses.dataclass(frozen=True)
 class Demo:
-    """Train with several protocols, four workers each, and compare what they reach and send."""
+    """Train four workers with each of several protocols, and compare accuracy and traffic."""
 
-    protocols: tuple[ProtocolName, ...] = USUAL
-    """Which protocols, of those that gossip-jax train offers."""
+    protocols: tuple[ProtocolName, ...] = DEFAULT_PROTOCOLS
+    """The protocols to compare."""
 
     out: Path | None = None
-    """A new directory for the runs and the picture; runs/demo-TIME-PROCESS where not given."""
+    """A new directory for the runs and the plot. Default: runs/demo-TIME-PID."""
 
     epochs: int = SETTINGS.training.epochs
-    """Passes over the training set, of each run."""
+    """Passes over the training set in each run."""
 
     seed: int = SETTINGS.training.seed
-    """Of each run."""
+    """Random seed."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs the command line: exits with 2 on bad input, with 130 on an interrupt."""
+    """Runs the command. It exits with 2 on bad input, and with 130 on an interrupt."""
     options = tyro.cli(Demo, prog="gossip-jax demo", args=arguments)
     console = make_console()
     out = options.out or new_path("demo")
@@ -60,74 +60,60 @@ def main(arguments: Sequence[str] | None = None) -> None:
         require_devices()
         if not options.protocols:
             raise ValueError("demo: --protocols needs a name; leave it out for the usual ones")
+        common = SETTINGS.replace(epochs=options.epochs, seed=options.seed)
         configs = {
-            protocol: dataclasses.replace(
-                SETTINGS,
-                epochs=options.epochs,
-                seed=options.seed,
-                **{**SPECS[protocol].defaults} | as_often(protocol, 1 / 32),
-            ).checked()
-            for protocol in options.protocols
+            name: common.replace(**{**SPECS[name].defaults, **at_frequency(name, _FREQUENCY)}).checked()
+            for name in options.protocols
         }
-        dataset = SETTINGS.task.load(None)
+        dataset = SETTINGS.load()
         RunDirectory(out).make()
-    results = {}
-    ahead = ThreadPoolExecutor(2)
-    setups = {protocol: ahead.submit(compiled, config, dataset) for protocol, config in configs.items()}
+    records = {}
+    compiler = ThreadPoolExecutor(2)
+    setups = {name: compiler.submit(_warm_up, config, dataset) for name, config in configs.items()}
     with reported(OSError, kept=out):
         try:
-            for protocol, setup in setups.items():
-                directory = RunDirectory(out / protocol)
+            for name, setup in setups.items():
+                directory = RunDirectory(out / name)
                 directory.make()
-                course, progress = begin(setup.result(), directory, console)
-                results[protocol] = train(course, progress, directory, console).result
+                journal, progress = training.begin(setup.result(), directory, console)
+                records[name] = training.train(journal, progress, directory, console)
         finally:
-            ahead.shutdown(cancel_futures=True)
-        picture = out / "accuracy.png"
-        plot({protocol: out / protocol for protocol in configs}).savefig(picture, dpi=150)
+            compiler.shutdown(cancel_futures=True)
+        plot(records).savefig(out / "accuracy.png", dpi=150)
+    results = {name: record.result for name, record in records.items()}
     console.print(result_grid(results, SETTINGS.task.metric).rich(console.width))
-    console.print(f"picture: {picture}", soft_wrap=True)
+    console.print(f"plot: {out / 'accuracy.png'}", soft_wrap=True)
 
 
-def compiled(config: Config, dataset: Dataset) -> run.Setup:
-    """A run that finds its programs compiled, by an epoch that nobody looks at."""
+def _warm_up(config: Config, dataset: Dataset) -> run.Setup:
+    """Sets up a run and compiles its programs, by training one epoch that is discarded."""
     setup = run.set_up(config, dataset)
     next(loop.epochs_of_one(setup, run.start(setup)))
     return setup
 
 
-def plot(runs: dict[str, Path]) -> Figure:
-    """Validation accuracy over bytes sent and over updates, read from the runs' metrics.
-
-    Args:
-      runs: the run directories, by protocol.
-    """
+def plot(records: Mapping[str, Record]) -> Figure:
+    """Plots each protocol's validation accuracy against bytes sent and against steps."""
     figure = Figure(figsize=(11, 4.5), layout="constrained")
-    over_bytes, over_updates = figure.subplots(1, 2, sharey=True)
-    ends = []
-    for label, path in runs.items():
-        color = SPECS[label].color
-        lines = (path / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
-        epochs = [json.loads(line) for line in lines]
-        updates, mean, low, high, sent = (
-            [epoch[name] for epoch in epochs]
-            for name in (
-                "updates",
-                "validation_accuracy_mean",
-                "validation_accuracy_min",
-                "validation_accuracy_max",
-                "bytes_sent_per_worker",
-            )
+    over_bytes, over_steps = figure.subplots(1, 2, sharey=True)
+    final = []
+    for name, record in records.items():
+        color, epochs = SPECS[name].color, record.metrics
+        steps = [epoch.updates for epoch in epochs]
+        megabytes = [epoch.bytes_sent_per_worker / 1e6 for epoch in epochs]
+        mean, low, high = (
+            [epoch.scores[f"validation_accuracy_{reduction}"] for epoch in epochs]
+            for reduction in ("mean", "min", "max")
         )
-        ends.append(mean[-1])
-        over_updates.plot(updates, mean, color=color, label=label)
-        over_updates.fill_between(updates, low, high, color=color, alpha=0.15, linewidth=0)
-        if sent[-1] > 0:
-            over_bytes.plot([size / 1e6 for size in sent], mean, color=color, label=label)
+        final.append(mean[-1])
+        over_steps.plot(steps, mean, color=color, label=name)
+        over_steps.fill_between(steps, low, high, color=color, alpha=0.15, linewidth=0)
+        if megabytes[-1] > 0:
+            over_bytes.plot(megabytes, mean, color=color, label=name)
         else:
-            over_bytes.axhline(mean[-1], color=color, linestyle="--", label=f"{label} (sends nothing)")
+            over_bytes.axhline(mean[-1], color=color, linestyle="--", label=f"{name} (sends nothing)")
     over_bytes.set(xscale="log", xlabel="MB sent by a worker", ylabel="validation accuracy")
-    over_bytes.set_ylim(0.6 if min(ends) > 0.6 else 0, 1)  # short runs end lower
-    over_updates.set(xlabel="updates (band: worst to best worker)")
+    over_bytes.set_ylim(0.6 if min(final) > 0.6 else 0, 1)  # short runs end lower
+    over_steps.set(xlabel="steps (band: worst to best worker)")
     figure.legend(*over_bytes.get_legend_handles_labels(), loc="outside upper center", ncols=4)
     return figure

@@ -1,1 +1,30 @@
-"""The trainer as a Python API."""
+"""The trainer as a Python API. `gossip-jax train` is its command line."""
+
+import importlib
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from gossip_jax.runner.api import FinishedRun, train
+    from gossip_jax.runner.config import Config
+    from gossip_jax.runner.tasks.data import Dataset
+    from gossip_jax.runner.tasks.metric import Metric
+    from gossip_jax.runner.tasks.task import Stream, Task
+
+__all__ = ["Config", "Dataset", "FinishedRun", "Metric", "Stream", "Task", "train"]
+
+# Imported on first use, so that a command loads only the subpackages that it needs.
+_MODULES = {
+    "Config": "config",
+    "Dataset": "tasks.data",
+    "FinishedRun": "api",
+    "Metric": "tasks.metric",
+    "Stream": "tasks.task",
+    "Task": "tasks.task",
+    "train": "api",
+}
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -16,7 +16,7 @@ import pytest
 from jax.errors import JaxRuntimeError
 
 from gossip_jax.cli import demo
-from gossip_jax.runner.trainer.protocols import USUAL
+from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.util.cli import make_console, reported, require_devices
 from gossip_jax.runner.util.files import only_one_process
 
@@ -68,7 +68,7 @@ def test_a_run_writes_its_settings_its_metrics_and_its_result(run_train, tmp_pat
     assert result["updates_per_second"] > 0
     assert f"{result['rank0_accuracy']:.4f}" in shown
     assert "epoch 2/2" in shown
-    assert "updates/s" in shown
+    assert "steps/s" in shown
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
@@ -288,7 +288,7 @@ def test_the_demo_compares_the_usual_protocols(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(sys, "argv", ["demo", "--epochs", "1", "--out", str(tmp_path / "demo")])
     demo.main()
     shown = capsys.readouterr().out
-    for protocol in USUAL:
+    for protocol in DEFAULT_PROTOCOLS:
         assert (tmp_path / "demo" / protocol / "result.json").exists()
         assert shown.count(protocol) >= 2  # in the progress and in the table
     assert (tmp_path / "demo" / "accuracy.png").read_bytes().startswith(b"\x89PNG")

@@ -17,6 +17,7 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import train
+from gossip_jax.runner import training
 from gossip_jax.runner.config import Config, names_of, names_that_may_change
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.storage import journal
@@ -86,13 +87,13 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     console = Console(file=shown, width=300)
     directory = RunDirectory(out)
     setup = run.set_up(config, dataset)
-    course, progress = train.begin(setup, directory, console)
+    course, progress = training.begin(setup, directory, console)
     if keep_all:
         save = course.checkpoints.begin_to_save
         course.checkpoints.begin_to_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=range(epoch)
         )
-    train.train(course, progress, directory, console)
+    training.train(course, progress, directory, console)
     return shown.getvalue()
 
 
@@ -169,7 +170,7 @@ def test_checkpoints_come_as_often_as_was_asked_for_and_last(train_cli, tmp_path
     assert not (tmp_path / "none" / "checkpoints").exists()
     code, shown, _ = train_cli("--resume", "none", "--epochs", "5")
     assert code == 0
-    assert "there is no checkpoint to go on from: the run begins again at epoch 0" in shown
+    assert "there is no checkpoint to resume from: the run begins again at epoch 0" in shown
 
 
 def test_a_torn_checkpoint_is_named_and_the_one_before_taken(stopped, unbroken, train_cli):
@@ -292,7 +293,7 @@ def test_a_signal_ends_the_epoch_saves_and_says_how_to_go_on(number, code, train
     after = lines[lines.index("stopping after this epoch; Ctrl-C stops at once") + 1 :]
     assert all(", epoch " in line for line in after)  # a line is shown every few seconds
     command = f"gossip-jax train --resume '{out}'"
-    assert message == f"error: interrupted; to go on: {command}\n"
+    assert message == f"error: interrupted; resume with: {command}\n"
     (epoch,) = Checkpoints(out / "checkpoints").epochs()
     assert [line["epoch"] for line in metrics_of(out)] == list(range(1, epoch + 1))
     # The command that it printed works, and the run goes on where it was.
@@ -318,7 +319,7 @@ def test_a_second_interrupt_does_not_wait(tmp_path):
         when=has_begun,
     )
     assert code == 130
-    how = f"to go on: gossip-jax train --resume {out}"
+    how = f"resume with: gossip-jax train --resume {out}"
     assert message == f"error: stopped at once: what came after the last checkpoint is lost; {how}\n"
     assert "stopping after this epoch; Ctrl-C stops at once" in shown
     assert metrics_of(out) == []
@@ -330,14 +331,14 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 
     directory, console = RunDirectory(tmp_path), Console(file=io.StringIO())
     short = run.set_up(Config(width=8, epochs=1, backend="vmap"), digits)
-    course, progress = train.begin(short, directory, console)
-    train.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
+    course, progress = training.begin(short, directory, console)
+    training.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
     assert directory.has_result
     directory = RunDirectory(tmp_path)
     longer = run.set_up(Config(width=8, epochs=3, backend="vmap"), digits)
-    course, progress = train.begin(longer, directory, console)
-    with pytest.raises(Interrupted, match=r"to go on: python -m .* --resume \S+ --epochs 3$"):
-        train.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
+    course, progress = training.begin(longer, directory, console)
+    with pytest.raises(Interrupted, match=r"resume with: python -m .* --resume \S+ --epochs 3$"):
+        training.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
     assert not directory.has_result
     assert Checkpoints(tmp_path / "checkpoints").epochs()[-1] == 2
 
@@ -346,7 +347,7 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 def test_a_run_whose_disk_fills_up_stops_with_a_message_and_goes_on_once_there_is_room(
     small_disk, train_cli, monkeypatch, tmp_path
 ):
-    out, ballast, update = small_disk / "run", small_disk / "ballast", train.EpochProgress.update
+    out, ballast, update = small_disk / "run", small_disk / "ballast", training.EpochProgress.update
 
     def fill_up(shown: Any, after: Sequence[Epoch]) -> None:
         update(shown, after)
@@ -356,11 +357,11 @@ def test_a_run_whose_disk_fills_up_stops_with_a_message_and_goes_on_once_there_i
             ballast.write_bytes(bytes(shutil.disk_usage(small_disk).free - 200_000))
 
     with monkeypatch.context() as patched:
-        patched.setattr(train.EpochProgress, "update", fill_up)
+        patched.setattr(training.EpochProgress, "update", fill_up)
         code, _, message = train_cli(*FLAGS, "--width", "64", "--out", str(out))
     assert code == 2
     assert f"the checkpoint {out}/checkpoints/3 cannot be written: it takes up to 1 MB" in message
-    assert f"to go on: gossip-jax train --resume {out}" in message
+    assert f"resume with: gossip-jax train --resume {out}" in message
     assert len(message.splitlines()) == 1
     assert Checkpoints(out / "checkpoints").epochs() == [1, 2]
     ballast.unlink()
@@ -372,7 +373,7 @@ def test_a_run_whose_disk_fills_up_stops_with_a_message_and_goes_on_once_there_i
 
 
 def test_where_there_is_no_room_at_all_a_run_stops_with_a_message(small_disk, train_cli, monkeypatch):
-    begin, out = train.begin, small_disk / "run"
+    begin, out = training.begin, small_disk / "run"
 
     def fill_up(*arguments: Any) -> Any:
         begun = begin(*arguments)

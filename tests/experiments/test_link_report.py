@@ -69,7 +69,7 @@ def lines(records: list[LinkRecord]) -> dict[tuple[str, str], dict[str, str]]:
 
 def test_rates_are_beside_all_reduce_s_over_links_of_the_same_rate(records):
     line = lines(records)["100mbit", "elastic_gossip p = 1/32"]
-    assert (line["updates/s"], line["× All-reduce"]) == ("8.4", "12")
+    assert (line["steps/s"], line["× All-reduce"]) == ("8.4", "12")
     assert (line["updates"], line["exchanges"]) == ("840", "7")
     assert lines(records)["unlimited", "all_reduce"]["× All-reduce"] == "1"
 

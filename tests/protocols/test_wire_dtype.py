@@ -13,7 +13,7 @@ import gossip_jax as gj
 from gossip_jax import traffic, wire
 from gossip_jax.cli import demo
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import loop, program, run
+from gossip_jax.runner.trainer import evaluation, loop, program, run
 from tests.support import reference
 from tests.support.cases import BACKENDS, telling_peers
 from tests.support.hlo import collectives, computations
@@ -181,7 +181,7 @@ def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
             config = dataclasses.replace(settings, wire_dtype=wire_dtype, seed=seed)
             setup = run.set_up(config, dataset, programs)
             *_, (progress, _) = loop.epochs_of_one(setup, run.start(setup))
-            yield run.result(setup, progress).scores["worker_accuracy"]
+            yield evaluation.result(setup, progress).scores["worker_accuracy"]
 
     whole, half = (np.array([*accuracies(wire)]) for wire in (None, "bfloat16"))
     assert whole.mean() > 0.95, "it learns"

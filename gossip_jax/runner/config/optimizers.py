@@ -1,4 +1,4 @@
-"""What each worker trains with, beside its protocol: any optimizer of optax, by its name."""
+"""The local optimizer: any optax optimizer, by name."""
 
 import functools
 import inspect
@@ -9,26 +9,28 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+import optax.contrib
 
 from gossip_jax.runner.util import keywords
 
-# The first searches along a line, for which it needs the loss; the second's noise would be the same on
-# every worker.
-_CANNOT = ("lbfgs", "noisy_sgd")
-OF_ONE_RATE = ("optimistic_adam", "sm3")
-"""Those to which optax gives no schedule, only a number."""
-_FLOOR = 0.1  # what a cosine schedule leaves of the learning rate
+# lbfgs needs the loss for its line search; noisy_sgd's noise would be the same on every worker.
+_UNSUPPORTED = ("lbfgs", "noisy_sgd")
+SCALAR_RATE_ONLY = ("optimistic_adam", "sm3")
+"""Optimizers whose learning rate cannot be a schedule."""
+_FLOOR = 0.1  # the share of the peak learning rate to which a cosine schedule decays
 
 
 def _is_optimizer(name: str, found: Any) -> bool:
-    if name.startswith(("_", "scale_by_")) or name in _CANNOT:
+    if name.startswith(("_", "scale_by_")) or name in _UNSUPPORTED:
         return False
     is_function = inspect.isfunction(found) or isinstance(found, functools.partial)
     return is_function and "learning_rate" in inspect.signature(found).parameters
 
 
-OPTIMIZERS = tuple(name for name, found in sorted(vars(optax).items()) if _is_optimizer(name, found))
-"""Those of optax that take a learning rate and need nothing but gradients and parameters."""
+OPTIMIZERS = tuple(
+    sorted({"muon", *(name for name, one in vars(optax).items() if _is_optimizer(name, one))})
+)
+"""The optax optimizers that take a learning rate and need only gradients and parameters."""
 
 
 def make(
@@ -38,35 +40,35 @@ def make(
     momentum: float,
     clip: float = 0.0,
 ) -> optax.GradientTransformation:
-    """The optimizer of a name.
+    """Builds an optimizer.
 
     Args:
       name: one of `OPTIMIZERS`.
-      arguments: of optax's function, as in "weight_decay=0.1", which SGD takes, too.
-      learning_rate: of it: a scalar, traced or not, or a function of the update.
-      momentum: of SGD, which is with Nesterov's momentum unless the arguments say otherwise.
-      clip: the largest norm that a worker's gradient may have; 0 for any.
+      arguments: keyword arguments of the optax function, such as "weight_decay=0.1".
+      learning_rate: a scalar, traced or not, or a schedule.
+      momentum: the momentum of SGD, which is Nesterov's unless `arguments` say otherwise.
+      clip: the largest global norm of the gradient; 0 for no limit.
 
     Raises:
-      ValueError: there is no such optimizer, or it has no such argument; it says what there is.
+      ValueError: the name or an argument is unknown.
     """
     given = _parsed(name, arguments)
     if name == "sgd":
-        given = {"momentum": momentum or None, "nesterov": True} | given  # optax keeps one of 0, too
+        given = {"momentum": momentum or None, "nesterov": True} | given  # 0 would keep a buffer
     made = _function(name)(learning_rate, **given)
     return optax.chain(optax.clip_by_global_norm(clip), made) if clip else made
 
 
 @functools.cache  # a table checks the same one for each of its rows
 def check(name: str, arguments: tuple[str, ...]) -> None:
-    """Raises ValueError, and says why, where an optimizer cannot be made of its arguments."""
+    """Raises ValueError if the optimizer cannot be built with these arguments."""
     if not arguments and name == "sgd":
         return
     _parsed(name, arguments)
-    # Shapes alone: an array would have JAX make its devices, of which there may be others later.
+    # Shapes only: an array would make JAX create its devices before their number is set.
     params, rate = {"weight": jax.ShapeDtypeStruct((2, 2), float)}, jax.ShapeDtypeStruct((), float)
     try:
-        # Those of optax mix float and int32, whatever JAX is told of that.
+        # optax mixes float and int32, which strict promotion refuses.
         with jax.numpy_dtype_promotion("standard"), warnings.catch_warnings(action="ignore"):
             jax.eval_shape(functools.partial(_update, name, arguments), params, rate)
     except Exception as error:
@@ -79,15 +81,12 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
 def schedule(
     learning_rate: optax.ScalarOrSchedule, warmup: int, num_updates: int | None
 ) -> optax.ScalarOrSchedule:
-    """The learning rate over the updates.
-
-    It grows in a straight line for `warmup` updates, and falls from then on along half a cosine to a
-    tenth.
+    """Adds linear warm-up and cosine decay to a learning rate.
 
     Args:
-      learning_rate: what it would be without; a number, or a function of the update.
-      warmup: updates until it is reached.
-      num_updates: of the run; None for a rate that does not fall.
+      learning_rate: the peak, a number or a schedule.
+      warmup: the number of warm-up steps.
+      num_updates: the step at which the decay reaches a tenth of the peak; None for no decay.
     """
     if not warmup and num_updates is None:
         return learning_rate
@@ -109,7 +108,7 @@ def _update(name: str, arguments: Sequence[str], params: Any, learning_rate: Any
 
 
 def _function(name: str) -> Callable[..., optax.GradientTransformation]:
-    return _sgd if name == "sgd" else getattr(optax, name)
+    return {"sgd": _sgd, "muon": optax.contrib.muon}.get(name) or getattr(optax, name)
 
 
 def _sgd(
@@ -119,7 +118,7 @@ def _sgd(
     accumulator_dtype: Any = None,
     weight_decay: float = 0.0,
 ) -> optax.GradientTransformation:
-    """`optax.sgd`, with the weight decay that is usual with it: so many parameters in the gradient."""
+    """`optax.sgd` with L2 weight decay, which is added to the gradient."""
     made = optax.sgd(learning_rate, momentum, nesterov, accumulator_dtype)
     return optax.chain(optax.add_decayed_weights(weight_decay), made) if weight_decay else made
 

@@ -1,4 +1,4 @@
-"""The options of the protocols, as settings. Their help and defaults come from each protocol's `Spec`."""
+"""The options of the protocols, as settings. Their help and defaults come from each `Spec`."""
 
 import dataclasses
 from dataclasses import field
@@ -30,7 +30,7 @@ def _help(name: str) -> Any:
 
 @dataclasses.dataclass(frozen=True)
 class ProtocolOptions:
-    """Hyperparameters of individual protocols. An option that is not given has its protocol's default."""
+    """Hyperparameters of individual protocols. Each protocol has its own defaults."""
 
     alpha: Annotated[float | None, _help("alpha")] = field(default=None, metadata=OPTION)
     period: Annotated[int | None, _help("period")] = field(default=None, metadata=OPTION)

@@ -87,7 +87,7 @@ def check_compatible(config: "Config") -> None:
 
 
 def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
-    """Raises ValueError if one of these settings has no effect because of the one that it depends on."""
+    """Raises ValueError if one of these settings has no effect because of one that it depends on."""
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other)} {needed}"

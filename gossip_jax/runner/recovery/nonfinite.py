@@ -77,9 +77,7 @@ class Treatment:
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(sick) - known):
             # At which update is not looked for: the last one of the epoch will do.
-            journal.faults.append(
-                Fault(worker, at * setup.updates_per_epoch, at, "continued")._asdict()
-            )
+            journal.faults.append(Fault(worker, setup.steps_after(at), at, "continued")._asdict())
             self._say(f"worker {worker} is NaN or infinite since epoch {at}")
         return epoch
 
@@ -122,7 +120,7 @@ def _watched(course: Journal, before: Progress, saved: int, say: Callable[[str],
     """An epoch once more, with those that turn sick out from then on; one before it is saved."""
     setup, policy, epoch = course.setup, course.setup.config.faults.on_nan, before.epoch + 1
     # A run may go on from a state that was sick already, with --on-nan continue.
-    sick = dict.fromkeys(_not_finite(setup, before), before.epoch * setup.updates_per_epoch + 1)
+    sick = dict.fromkeys(_not_finite(setup, before), setup.steps_after(before.epoch) + 1)
     were_sick = {*sick}
     # Copied: NumPy arrays may share memory with buffers that are then given up.
     held = jax.tree.map(np.array, setup.program.placement.gather(before.state))

@@ -171,7 +171,7 @@ CLAIMS = (
         "The saving matters where the network is the bottleneck.",
         (
             SlowLink(
-                "updates/s of EG-4-0.031 / updates/s of AR-4",
+                "steps/s of EG-4-0.031 / steps/s of AR-4",
                 "mnist_protocols",
                 "EG-4-0.031",
                 "AR-4",

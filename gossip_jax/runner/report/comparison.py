@@ -125,7 +125,7 @@ def of_length(rows: Sequence[RowRuns]) -> Grid:
             "distance",
             "exchanges",
             "MB sent",
-            "updates/s",
+            "steps/s",
         ),
         tuple(lines),
         f"Test {_in_unit(metric)}: of worker 0, of the mean replica, the mean over workers, of the "

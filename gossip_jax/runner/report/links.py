@@ -90,7 +90,7 @@ def measured(records: Sequence[LinkRecord], title: str) -> Grid:
             "link",
             "protocol",
             "updates",
-            "updates/s",
+            "steps/s",
             "× All-reduce",
             "exchanges",
             "MB counted",

@@ -1,7 +1,6 @@
 """What a run has done so far, and how it goes on from there: a journal, kept with its checkpoints."""
 
 import contextlib
-import dataclasses
 import datetime
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,9 +15,10 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpoint
 from gossip_jax.runner.storage.provenance import identity, surroundings
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.replicas import of_all_workers
-from gossip_jax.runner.trainer.run import EpochMetrics, Progress, Setup
+from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import brief
 from gossip_jax.traffic import Traffic
@@ -83,7 +83,7 @@ class Journal:
         """
         settings = self.setup.config.settings() | numerics.unusual()
         on_nan = next((_DONE[fault["action"].split()[0]] for fault in reversed(self.faults)), "stop")
-        result, provenance = run.result(self.setup, progress), self.provenance
+        result, provenance = evaluation.result(self.setup, progress), self.provenance
         if isolated := _since(self.setup, progress, are_there=True):
             provenance = [*provenance[:-1], provenance[-1] | {"isolated": isolated}]
         return Record(settings | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
@@ -166,7 +166,7 @@ class Journal:
         else:
             progress = run.start(self.setup)
         if progress.epoch < epoch:
-            until = dataclasses.replace(self.setup.config, epochs=epoch)
+            until = self.setup.config.replace(epochs=epoch)
             *_, (progress, _) = loop.epochs_of_one(self.setup._replace(config=until), progress)
         return progress
 
@@ -199,7 +199,7 @@ class Journal:
 
     def _progress(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
         """How far notes say that a run has come; others may have been lost then than are now."""
-        since, setup = epoch * self.setup.updates_per_epoch + 1, self.setup
+        since, setup = self.setup.steps_after(epoch) + 1, self.setup
         isolated = {int(worker): int(update) for worker, update in notes["isolated"].items()}
         for worker in range(setup.config.training.workers):
             if worker not in setup.workers:

@@ -130,7 +130,7 @@ def of_run(
       directory: of the run; there will be a folder of the log's name in it.
       say: is told where it fails.
     """
-    updates = progress.epoch * course.setup.updates_per_epoch
+    updates = course.setup.steps_after(progress.epoch)
     if name is None or not is_first():
         kept = contextlib.nullcontext(lambda updates, figures: None)
     elif name == "tensorboard":

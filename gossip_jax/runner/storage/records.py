@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_jax.runner.config import completed
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer.run import EpochMetrics, Result
+from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import write_whole
 

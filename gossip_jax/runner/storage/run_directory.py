@@ -12,7 +12,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.trainer.run import EpochMetrics
+from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_whole
 

@@ -19,7 +19,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.storage.saving import Saving
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import advice, loop, run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.progress import EpochProgress
@@ -206,7 +206,7 @@ def _checked(job: Job, results: Path, dataset: Dataset, programs: Programs) -> s
         setup = run.set_up(job.config, dataset, programs)
         if job.checkpoints(results).epochs():
             begin([Journal(setup, job.checkpoints(results))], lambda text: None)
-        warning = run.warning(setup)
+        warning = advice.warnings(setup)
     except ValueError as error:
         raise ValueError(f"{job.label}: {error}") from error
     return f"{job.label}: {warning}" if warning else None

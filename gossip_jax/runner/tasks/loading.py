@@ -36,21 +36,25 @@ class Source:
         return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
 
 
+class UserCodeError(ValueError):
+    """A function of a task raised an exception."""
+
+
 @contextlib.contextmanager
 def user_code(what: str) -> Iterator[None]:
-    """Turns an exception of a user's code into a ValueError that names the line that caused it."""
+    """Turns an exception of a user's code into a UserCodeError that names the line that caused it."""
     try:
         yield
-    except MemoryError:
+    except (MemoryError, UserCodeError):
         raise
     except Exception as error:
         frames = traceback.extract_tb(error.__traceback__)
         own = [frame for frame in frames if not _is_library(frame.filename)]
         if not own and isinstance(error, ValueError | OSError):  # a message of a built-in task
-            raise
+            raise UserCodeError(str(error)) from error
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
         first_line, *_ = str(error).splitlines() or [""]
-        raise ValueError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
+        raise UserCodeError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
 
 
 def _is_library(filename: str) -> bool:

@@ -21,8 +21,8 @@ class Learner(NamedTuple):
     """(params, model_state, batch, key) -> (mean loss, model_state)"""
     score: Callable[[Any, Any, Any], dict[str, Array]]
     """(params, model_state, examples) -> a scalar for each metric, by name"""
-    write: Callable[[Any, Any, Array], Array | str | None] | None = None
-    """(params, model_state, key) -> a generated text, as a string or as uint8 [n]; called on the host"""
+    write: Callable[[Any, Any, Array], Array | str] | None = None
+    """(params, model_state, key) -> generated text, a string or uint8 [n]; called on the host"""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

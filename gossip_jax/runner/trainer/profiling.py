@@ -1,4 +1,4 @@
-"""A trace of a few updates, by JAX's profiler."""
+"""`--profile`: a trace of a few steps by JAX's profiler."""
 
 import contextlib
 from pathlib import Path
@@ -14,22 +14,22 @@ from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Setup
 from gossip_jax.runner.util.files import in_utf8
 
-_OF_EACH_KIND = 3  # updates
-_AMONG = 1_000  # updates: some protocols talk once in a hundred
+_OF_EACH_KIND = 3  # steps
+_AMONG = 1_000  # steps to search: some protocols communicate once in hundreds
 
 
 def profile(setup: Setup, directory: Path) -> None:
-    """Traces some silent updates and some that talk, of the run's first 1,000, on a state of its own.
+    """Traces some silent and some communicating steps among the first 1,000, on a separate state.
 
-    Every update is a dispatch to itself here, and a step of the trace, which also names its exchanges.
-    In the program, operations carry the names of the gradient, the optimizer and each exchange.
+    Each step is dispatched by itself and annotated with its exchanges. Operations carry the names of
+    the gradient, the optimizer and each exchange.
 
     Args:
-      setup: of the run.
-      directory: where the profiler writes: what XProf reads, and a perfetto_trace.json.gz.
+      setup: the run.
+      directory: receives the XProf files and a perfetto_trace.json.gz.
     """
     rounds = training.draw_rounds(setup.draw, setup.key, 1, _AMONG)
-    chosen: dict[bool, dict[int, gj.Round]] = {False: {}, True: {}}  # whether they talk, by index
+    chosen: dict[bool, dict[int, gj.Round]] = {False: {}, True: {}}  # by whether they communicate
     for i in range(_AMONG):
         round = jax.tree.map(lambda leaf, i=i: leaf[i : i + 1], rounds)
         of_kind = chosen[bool(run.sent(setup, round).bytes_sent.any())]
@@ -37,15 +37,16 @@ def profile(setup: Setup, directory: Path) -> None:
             of_kind[i] = round
         if sum(map(len, chosen.values())) == 2 * _OF_EACH_KIND:
             break
+    share = setup.program.placement.share
     each = chosen[False] | chosen[True]
     state = run.start(setup).state
-    # Of a whole shard, each would draw an order, as an epoch does once.
+    # With its whole shard, each step would pay for the shuffle that an epoch does once.
     batch = setup.config.training.batch_size // setup.config.training.workers
     first = setup.program.placement.map(lambda of_worker: jax.tree.map(lambda x: x[:batch], of_worker))
-    examples, rest = first(setup.shards), (setup.key, setup.traced, None)
-    update = setup.program.compile_epoch(state, examples, each[0], *rest)
+    examples, rest = first(setup.examples(1)), (*share((setup.key, setup.traced)), None)
+    update = setup.program.compile_epoch(state, examples, share(each[0]), *rest)
     with together(update, rounds, "the profile"):  # warms up
-        state, *_ = jax.block_until_ready(update(state, examples, each[0], *rest))
+        state, *_ = jax.block_until_ready(update(state, examples, share(each[0]), *rest))
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
     with in_utf8(directory) as here, contextlib.ExitStack() as traced:
@@ -58,10 +59,10 @@ def profile(setup: Setup, directory: Path) -> None:
                 jax.profiler.StepTraceAnnotation("update", step_num=index + 1),
                 jax.profiler.TraceAnnotation(name),
             ):
-                state, *_ = jax.block_until_ready(update(state, examples, each[index], *rest))
+                state, *_ = jax.block_until_ready(update(state, examples, share(each[index]), *rest))
 
 
 def _name(round: gj.Round) -> str:
-    """Who exchanges in a round in which some do, stacked as a single one."""
+    """Names the exchanges of a round, which is stacked with T = 1."""
     pairs = [f"{one}-{other}" for _, one, other in np.argwhere(np.triu(in_contact(round)))]
     return f"exchange {', '.join(pairs) or 'of all workers'}"

@@ -1,4 +1,4 @@
-"""What runs share that differ only in what is not compiled in: learning rate, p, seed, length."""
+"""The compiled functions of a run. Runs that differ only in traced settings or seed share them."""
 
 import functools
 from collections.abc import Callable
@@ -17,154 +17,206 @@ from gossip_jax.rounds import silence
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer.protocols import make_optimizer
+from gossip_jax.runner.trainer.accumulation import accumulated
+from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.training import WorkerState
 from gossip_jax.workers import Backend
 
-WORKERS = "workers"
-"""The name of their numbers among the values of a program."""
+# Keys of `traced`, the program's shared arguments, beside the traced settings.
+WORKERS = "workers"  # int32 [W]: the original IDs of the present workers, if some were lost
+FROZEN = "frozen"  # the task's frozen parameters, if it has any
 
 
 class Programs:
-    """The programs of one dataset, each made when first asked for."""
+    """Builds and caches the programs of one dataset."""
 
     def __init__(self, dataset: Dataset):
-        """Makes none yet."""
         self._dataset = dataset
-        self._made: dict[tuple[Config, int], Program] = {}
+        self._programs: dict[tuple[Config, int], Program] = {}
+        self._frozen: dict[tuple[Any, ...], Any] = {}  # by devices: programs share them
 
     def __call__(self, config: Config, updates_per_epoch: int) -> "Program":
-        """The program that runs with these settings."""
+        """Returns the program for these settings, or raises ValueError if they do not fit the devices."""
         key = config.compiled(), updates_per_epoch
-        if key not in self._made:
-            self._made[key] = Program(*key, self._dataset)
-        return self._made[key]
+        if key not in self._programs:
+            placement = _place(config.training.workers, config.training.backend)
+            if placement.devices not in self._frozen:
+                frozen = config.task.frozen()
+                self._frozen[placement.devices] = None if frozen is None else placement.share(frozen)
+            self._programs[key] = Program(
+                *key, self._dataset, placement, self._frozen[placement.devices]
+            )
+        return self._programs[key]
 
 
 class Program:
-    """The functions of a run, placed on devices."""
+    """The functions of a run, placed on devices. Each is compiled when it is first needed."""
 
-    placement: gj.Placement
-    init: Callable[[Array, dict[str, Array]], WorkerState]
-    """(key, traced) -> the state of all workers, stacked."""
-    score: Callable[[Any, Any, Any], dict[str, Array]]
-    """(params, model_state, examples) -> what the task's `score` gives of each worker: [W]."""
-    score_one: Callable[[Any, Any, Any], dict[str, Array]]
-    """The same for one replica."""
-    write: Callable[[Any, Any, Array], Array | str | None] | None
-    """(params, model_state, key) -> what one replica writes: the task's `write`, where it has one."""
+    init: Callable[[Array, dict[str, Any]], WorkerState]
+    """(key, traced) -> the stacked state of all workers."""
 
-    def __init__(self, compiled: Config, updates_per_epoch: int, dataset: Dataset):
-        """Compiles nothing yet.
+    def __init__(
+        self,
+        compiled: Config,
+        updates_per_epoch: int,
+        dataset: Dataset,
+        placement: gj.Placement,
+        frozen: Any = None,
+    ):
+        """Builds the functions.
 
         Args:
-          compiled: of `Config.compiled`.
-          updates_per_epoch: as often as the learning rate's schedule counts an epoch.
-          dataset: what to learn.
-
-        Raises:
-          ValueError: the settings do not fit the devices.
+          compiled: the result of `Config.compiled`.
+          updates_per_epoch: the length of an epoch, for the learning-rate schedule.
+          dataset: the task's data.
+          placement: where the workers run.
+          frozen: the task's frozen parameters, on every device. They are always passed as an argument:
+            as constants, they would be copied into each compiled program.
         """
-        config = self._config = compiled
-        self._updates_per_epoch = updates_per_epoch
-        self._learner = make_learner(config, dataset)
-        self._compiled: dict[Any, Any] = {}  # by what `_kind` says
-        self.placement = _place(config.training.workers, config.training.backend)
-        self.init = self.placement.map(self._init_worker, in_axes=(None, None))
-        self.score = self.placement.map(self._learner.score, in_axes=(0, 0, None))
-        self.score_one = jax.jit(self._learner.score)
-        self.write = self._learner.write
+        self._config, self._updates_per_epoch = compiled, updates_per_epoch
+        self.placement, self.frozen = placement, frozen
+        self._learner = make_learner(compiled, dataset, frozen)
+        self._epochs: dict[Any, Any] = {}  # compiled, by `_signature`
+        self.init = placement.map(self._init_worker, in_axes=(None, None))
+        self._score_all = placement.map(self._score, in_axes=(0, 0, None, None))
+        self._score_one = jax.jit(self._score)
+
+    def score(self, params: Any, model_state: Any, examples: Any) -> dict[str, Array]:
+        """Returns the task's scores of stacked replicas, each [W]."""
+        return self._score_all(params, model_state, examples, self.frozen)
+
+    def score_one(self, params: Any, model_state: Any, examples: Any) -> dict[str, Array]:
+        """Returns the task's scores of one replica on this process's first device."""
+        return self._score_one(params, model_state, examples, self._local_frozen())
+
+    @property
+    def can_write(self) -> bool:
+        """Whether the task generates text."""
+        return self._learner.write is not None
+
+    def write(self, params: Any, model_state: Any, key: Array) -> Any:
+        """Returns a text generated by one replica."""
+        write = self._with(self._local_frozen()).write
+        assert write is not None
+        return write(params, model_state, key)
+
+    def trace_task(self, key: Array, batch: Any, *evaluation_sets: Any) -> None:
+        """Traces the task's functions without running them, to raise their errors."""
+
+        def trace(frozen: Any, batch: Any, evaluation_sets: Any) -> None:
+            learner = self._with(frozen)
+            params, model_state = learner.init(key)
+            for leaf in jax.tree.leaves(params):
+                if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
+                    raise ValueError(
+                        f"the task's init function must return floating-point parameters; got "
+                        f"{jnp.result_type(leaf)}. Constants belong in its frozen function"
+                    )
+            learner.loss(params, model_state, batch, key)
+            for examples in evaluation_sets:
+                learner.score(params, model_state, examples)
+
+        jax.eval_shape(trace, self._local_frozen(), batch, evaluation_sets)
 
     @property
     def is_compiled(self) -> bool:
-        """Whether an epoch has been, for some arguments."""
-        return bool(self._compiled)
+        """Whether an epoch has been compiled for any arguments."""
+        return bool(self._epochs)
 
     def is_compiled_for(self, *inputs: Any) -> bool:
-        """Whether an epoch has been, for arguments like these."""
-        return _kind(*inputs) in self._compiled
+        """Whether an epoch has been compiled for arguments like these."""
+        return _signature(*inputs) in self._epochs
 
     def compile_epoch(
         self, states: Any, shards: Any, rounds: Any, keys: Any, traced: Any, absent: Any
     ) -> Any:
-        """Compiles an epoch for arguments like these, where that has not been done.
+        """Returns an epoch compiled for arguments like these. S is the number of seeds, if several.
 
         Args:
-          states: of all workers, leaves [W, ...]; of several seeds [W, S, ...].
+          states: of all workers, [W, ...] or [W, S, ...].
           shards: the training examples, likewise.
-          rounds: of the epoch, stacked [T, ...]; of several seeds [S, T, ...].
-          keys: the key of the run; of several seeds [S] of them.
-          traced: the settings that are values of the program: float32 scalars by name, the same for
-            all seeds. Where workers are gone, also "workers", int32 [W]: by which numbers those that
-            are left draw.
-          absent: who sits out which update, stacked as the rounds are, bool [..., W]. None for nobody:
-            nothing of it is then in the program.
+          rounds: the epoch's stacked rounds, [T, ...] or [S, T, ...].
+          keys: the run's key, or [S] of them.
+          traced: float32 settings by name, the same for all seeds, and maybe `WORKERS` and `FROZEN`.
+          absent: who skips which step, bool [..., T, W]. None leaves that logic out of the program.
 
         Returns:
-          The compiled program, to be called with such arguments. It returns the states, the mean losses
-          [W], and, where `absent` is given, int32 [W]: the update at which a worker turned NaN or
-          infinite, or 0; of several seeds [W, S].
+          A program that takes such arguments. It returns the states, the mean losses, and, with
+          `absent`, the step at which each worker became non-finite, or 0; each [W] or [W, S].
         """
         inputs = states, shards, rounds, keys, traced, absent
-        kind = _kind(*inputs)
-        if kind in self._compiled:
-            return self._compiled[kind]
-        epoch = self._epoch()
+        signature = _signature(*inputs)
+        if signature in self._epochs:
+            return self._epochs[signature]
+        epoch = self._epoch
         if keys.ndim:
             axes = (0, 0, 0, 0, None, None if absent is None else 0)
-            epoch = jax.vmap(self._epoch("seeds"), axes, axis_name="seeds")
-        mapped: Any = self.placement.map(
-            epoch, in_axes=(0, 0, None, None, None, None), donate_argnums=(0,)
-        )
+            epoch = jax.vmap(functools.partial(epoch, lockstep="seeds"), axes, axis_name="seeds")
+        over_workers = self.placement.pmap if self.placement.supports_pmap else self.placement.map
+        mapped: Any = over_workers(epoch, in_axes=(0, 0, None, None, None, None), donate_argnums=(0,))
         compiled = mapped.lower(*inputs).compile(compiler_options=compiler_options(self.placement))
-        self._compiled[kind] = compiled
+        self._epochs[signature] = compiled
         memory.trim()
         return compiled
 
-    def _epoch(self, lockstep: str | None = None) -> Callable[..., tuple[Any, Array, Any]]:
-        batch_size = self._config.training.batch_size // self._config.training.workers
+    def _epoch(
+        self,
+        state: WorkerState,
+        shard: Any,
+        rounds: gj.Round,
+        key: Array,
+        traced: Any,
+        absent: Any,
+        lockstep: str | None = None,
+    ) -> tuple[Any, Array, Any]:
+        settings = self._config.training
+        worker = traced[WORKERS][axis.worker_index()] if WORKERS in traced else None
+        if not self._config.spec.draws_rounds:
+            rounds = silence(settings.workers, rounds.step)  # makes that known at compile time
+        make_epoch = functools.partial(
+            training.train_epoch,
+            accumulated(self._with(traced.get(FROZEN)).loss, settings.accumulate),
+            self._optimizer(traced, key),
+            settings.batch_size // settings.workers,
+            lockstep=lockstep,
+        )
+        if absent is None:
+            state, loss = make_epoch()(state, shard, rounds, key, worker)
+            return state, loss, None
 
-        def epoch(
-            state: WorkerState, shard: Any, rounds: gj.Round, key: Array, traced: Any, absent: Any
-        ) -> Any:
-            traced = dict(traced)
-            numbers = traced.pop(WORKERS, None)
-            worker = None if numbers is None else numbers[axis.worker_index()]
-            if not self._config.spec.draws_rounds:
-                rounds = silence(self._config.training.workers, rounds.step)  # all are: now known to be
-            train: Any = functools.partial(
-                training.train_epoch,
-                self._learner.loss,
-                self._optimizer(traced, key),
-                batch_size,
-                lockstep=lockstep,
-            )
-            if absent is None:
-                return *train()(state, shard, rounds, key, worker), None
+        def wrap(step: training.Update) -> training.Update:
+            return health.watching(sitting_out(step, absent, rounds.step[0]))
 
-            def wrap(update: training.Update) -> training.Update:
-                return health.watching(sitting_out(update, absent, rounds.step[0]))
-
-            start = Watched(state, jnp.int32(0))
-            watched, loss = train(wrap=wrap)(start, shard, rounds, key, worker)
-            return watched.state, loss, watched.sick_from
-
-        return epoch
+        start = Watched(state, jnp.int32(0))
+        (state, first_nonfinite), loss = make_epoch(wrap=wrap)(start, shard, rounds, key, worker)
+        return state, loss, first_nonfinite
 
     def _init_worker(self, key: Array, traced: Any) -> WorkerState:
-        params, model_state = self._learner.init(key)
+        params, model_state = self._with(traced.get(FROZEN)).init(key)
         return training.init_worker(params, model_state, self._optimizer(traced))
+
+    def _score(self, params: Any, model_state: Any, examples: Any, frozen: Any) -> dict[str, Array]:
+        return self._with(frozen).score(params, model_state, examples)
 
     def _optimizer(
         self, traced: Any, key: Array | None = None
     ) -> optax.GradientTransformationExtraArgs:
-        return make_optimizer(self._config, traced, self._updates_per_epoch, key)
+        settings = {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
+        return make_optimizer(self._config, settings, self._updates_per_epoch, key)
+
+    def _with(self, frozen: Any) -> Learner:
+        """Returns the task's functions, reading these (usually traced) frozen parameters."""
+        return self._learner if frozen is None else make_learner(self._config, None, frozen)
+
+    def _local_frozen(self) -> Any:
+        return jax.tree.map(lambda leaf: leaf.addressable_data(0), self.frozen)
 
 
-def make_learner(compiled: Config, dataset: Dataset) -> Learner:
-    """The functions of the run's task, with the settings that it takes."""
-    return compiled.task.make(dataset, **compiled.select(compiled.task.options))
+def make_learner(config: Config, dataset: Dataset | None, frozen: Any = None) -> Learner:
+    """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
+    options = config.select(config.task.options)
+    return config.task.make(dataset, **options, **({} if frozen is None else {"frozen": frozen}))
 
 
 def compiler_options(placement: gj.Placement) -> dict[str, Any]:
@@ -172,17 +224,14 @@ def compiler_options(placement: gj.Placement) -> dict[str, Any]:
     return xla.compiler_options(placement.devices[0].platform)
 
 
-def _kind(states: Any, shards: Any, rounds: Any, keys: Array, traced: Any, absent: Any) -> Any:
-    """What tells programs apart: the numbers of seeds, examples and updates, what is known of the
-    rounds, and whether workers are gone or sit out.
-    """
-    known = jax.tree.structure((rounds, traced))
-    shape = jax.tree.leaves(shards)[0].shape
-    return keys.shape, shape, rounds.step.shape, known, absent is not None
+def _signature(states: Any, shards: Any, rounds: Any, keys: Array, traced: Any, absent: Any) -> Any:
+    """Returns what distinguishes the compiled epochs of one program."""
+    static = jax.tree.structure((rounds, traced))
+    return keys.shape, jax.tree.leaves(shards)[0].shape, rounds.step.shape, static, absent is not None
 
 
 def _place(num_workers: int, backend: Backend) -> gj.Placement:
-    """Where the workers run; CPU devices that are left over were made for other rows of a table."""
+    """Places the workers. Spare CPU devices were created for other rows of a table, and stay idle."""
     devices = None
     if jax.process_count() == 1 and jax.default_backend() == "cpu" and backend != "vmap":
         devices = jax.devices()[:num_workers]

@@ -1,4 +1,4 @@
-"""What a run shows on the terminal: progress while it trains, a table at the end."""
+"""A run on the terminal: its progress, and a table of results."""
 
 import datetime
 import math
@@ -19,12 +19,12 @@ from gossip_jax.runner.trainer.run import Setup
 from gossip_jax.runner.util.grids import Grid, megabytes, percent
 
 _SECONDS_BETWEEN_LINES = 2.0
-_TIME_BETWEEN_LINES = 0.01  # at least, of the time so far: a log of months can still be read
-_MOST_OF_AN_EPOCH = 0.99  # that is shown before it is over
+_TIME_BETWEEN_LINES = 0.01  # minimum, as a share of the elapsed time: keeps long logs short
+_MOST_OF_AN_EPOCH = 0.99  # the largest share shown before an epoch has ended
 
 
 class _Bar(Bar):
-    """Runs within an epoch too, as far as the one before tells how long that takes."""
+    """A bar that also advances within an epoch, estimated from the previous one."""
 
     def __init__(self, *columns: ProgressColumn, now: Callable[[], tuple[float, str]], **options: Any):
         self._now = now
@@ -32,44 +32,46 @@ class _Bar(Bar):
 
     def get_renderables(self) -> Iterable[RenderableType]:
         for task in self.tasks:
-            task.completed, task.fields["figures"] = self._now()
+            task.completed, task.fields["status"] = self._now()
         return super().get_renderables()
 
 
 class EpochProgress:
-    """Epochs done, updates a second, the validation score, time left, and what is done just now.
+    """Shows the position, steps a second, the validation score, the time left and the current phase.
 
-    A bar on a terminal; elsewhere, now and then a line.
+    It draws a bar on a terminal, and prints occasional lines elsewhere.
     """
 
     def __init__(self, console: Console, label: str, setup: Setup, done: int = 0):
-        """Shows on `console` how far runs that train together have come, from an epoch on."""
+        """Starts after `done` epochs."""
         self._console, self._label, self._setup = console, label, setup
         self._epochs, self._first = setup.config.training.epochs, done
+        steps = setup.config.training.steps
+        self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
         self._last_line = -_SECONDS_BETWEEN_LINES
         self._score, self._phase = "", ""
         self._began = self._entered = time.monotonic()
-        self._settled = 0.0  # since when all is compiled: the first epoch's end
+        self._settled = 0.0  # the end of the first epoch, after which everything is compiled
         self._has_bar = console.is_terminal and not console.is_dumb_terminal
         self._done, self._epoch_began, self._epoch_took = done, self._began, math.inf
-        self._figures = ""
+        self._status = ""
         self._bar = _Bar(
             SpinnerColumn(),
-            TextColumn("{task.description}, epoch", markup=False),
+            TextColumn(f"{{task.description}}, {self._unit}", markup=False),
             MofNCompleteColumn(),
             BarColumn(bar_width=None),
-            TextColumn("{task.fields[figures]}", markup=False),
+            TextColumn("{task.fields[status]}", markup=False),
             console=console,
             disable=not self._has_bar,
             transient=True,
             now=self._now,
         )
-        self._bar.add_task(label, total=self._epochs, completed=done, figures="")
+        self._bar.add_task(label, total=self._total, completed=self._position(done), status="")
 
     def __enter__(self) -> "EpochProgress":
         self._bar.start()
         if self._first:
-            self._print(f"resumed at epoch {self._first} of {self._epochs}")
+            self._print(f"resumed at {self._unit} {self._position(self._first)} of {self._total}")
         return self
 
     def __exit__(
@@ -78,33 +80,33 @@ class EpochProgress:
         self._bar.stop()
 
     def enter(self, phase: str) -> None:
-        """Shows what is done from now on: "compiling", "training", "scoring", "saving"."""
+        """Shows the current phase: "compiling", "training", "scoring", "saving"."""
         if phase == self._phase:
             return
         now = time.monotonic()
         if self._phase == "compiling":
             self._epoch_began = now
         self._phase, self._entered = phase, now
-        if not self._has_bar and not self._figures and phase in ("compiling", "training"):
+        if not self._has_bar and not self._status and phase in ("compiling", "training"):
             self._print(phase)
 
     def update(self, after: Sequence[Epoch]) -> None:
-        """Shows how far the runs have come, after an epoch."""
+        """Shows the progress after an epoch."""
         progress, metrics = after[0]
         if metrics is not None:
             metric = self._setup.config.task.metric
             score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
             self._score = f", validation {score}"
-        updates = progress.epoch * self._setup.updates_per_epoch
+        updates = self._setup.steps_after(progress.epoch)
         now = time.monotonic()
         if epochs := progress.epoch - self._first - 1:
-            # All that an epoch takes counts: training, scoring, checkpoints.
+            # This includes evaluation and checkpoints.
             of_epoch = (now - self._settled) / epochs
         else:
             self._settled, of_epoch = now, now - self._epoch_began
         left = of_epoch * (self._epochs - progress.epoch)
-        self._figures = (
-            f"{updates / progress.seconds:.1f} updates/s{self._score}, "
+        self._status = (
+            f"{updates / progress.seconds:.1f} steps/s{self._score}, "
             f"left {datetime.timedelta(seconds=round(left))}"
         )
         self._done, self._epoch_began, self._epoch_took = progress.epoch, now, now - self._epoch_began
@@ -112,22 +114,26 @@ class EpochProgress:
         is_due = since_line >= max(_SECONDS_BETWEEN_LINES, apart)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
-            self._print(f"epoch {progress.epoch}/{self._epochs}, {self._figures}")
+            self._print(f"{self._unit} {self._position(progress.epoch)}/{self._total}, {self._status}")
 
     def _now(self) -> tuple[float, str]:
-        """Epochs done, with the part of one that is being trained, and what is said beside them."""
+        """Returns the position, including the current epoch's share, and the text beside the bar."""
         now = time.monotonic()
         part = min((now - self._epoch_began) / self._epoch_took, _MOST_OF_AN_EPOCH)
         seconds = datetime.timedelta(seconds=round(now - self._entered))
         phase = f"{self._phase} {seconds}" if self._phase else ""
-        return self._done + part, ", ".join(filter(None, (self._figures, phase)))
+        start, end = self._position(self._done), self._position(self._done + 1)
+        return start + part * (end - start), ", ".join(filter(None, (self._status, phase)))
+
+    def _position(self, epoch: int) -> int:
+        return epoch if self._unit == "epoch" else self._setup.steps_after(epoch)
 
     def _print(self, line: str) -> None:
         self._console.print(f"{self._label}, {line}", soft_wrap=True)
 
 
 def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:
-    """A line for each run, by its label: its scores by one metric, but not of workers that are gone."""
+    """Returns a table with a row for each run. The range of scores leaves out the `gone` workers."""
     lines = []
     for label, result in results.items():
         rank0, aggregate, workers = (
@@ -148,8 +154,8 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
         )
     return Grid(
         "",
-        ("run", "rank-0", "aggregate", "workers", "exchanges", "MB sent", "share"),
+        ("run", "worker 0", "mean", "workers", "exchanges", "MB sent", "share"),
         tuple(lines),
         f"Test {metric.label} of worker 0, of the mean replica, and of the worst to the best worker; "
-        "exchanges; MB sent by a worker, on average, and as a share of what All-reduce sends",
+        "exchanges; mean MB sent by a worker, and its share of All-reduce's",
     )

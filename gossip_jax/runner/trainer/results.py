@@ -1,4 +1,4 @@
-"""What comes out of a run: figures after an epoch, and at the end."""
+"""The metrics of an epoch, and the result of a run."""
 
 from typing import Any, NamedTuple
 
@@ -7,55 +7,55 @@ class EpochMetrics(NamedTuple):
     """A line of metrics.jsonl."""
 
     epoch: int
-    updates: int  # since the start, as are all counts
-    training_loss: float  # mean over workers and over the epoch's updates
+    updates: int  # steps since the start; all counts are cumulative
+    training_loss: float  # mean over workers and over the epoch's steps
     scores: dict[str, float]
-    """On the validation set, of each of the task's metrics: `validation_accuracy_mean` over workers,
+    """Validation scores for each metric: `validation_accuracy_mean` over workers,
     `validation_accuracy_min`, `validation_accuracy_max`, and `validation_accuracy_aggregate` of the
-    mean replica, which runs before 2026-12-24 lack."""
+    mean replica, which older records lack."""
     consensus_distance: float
     exchanges: int
     bytes_sent_per_worker: float  # mean over workers
     seconds: float
 
     def flat(self) -> dict[str, Any]:
-        """All figures by name, as they are written."""
+        """Returns all values by their stored names."""
         return _flat(self._asdict())
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "EpochMetrics":
-        """The inverse of `flat`; KeyError where a figure is missing, or is none of these."""
+        """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
         return cls(**_divided(flat, cls._fields, ("validation_",)))
 
 
 class Result(NamedTuple):
-    """The figures of a finished run, after the last update."""
+    """The result of a finished run."""
 
     scores: dict[str, Any]
-    """On the test set, of each of the task's metrics: `rank0_accuracy` of worker 0,
+    """Test scores for each metric: `rank0_accuracy` of worker 0,
     `aggregate_accuracy` of the mean replica, and `worker_accuracy`, the list of all."""
     consensus_distance: float
     exchanges: int
     bytes_sent_per_worker: float  # mean over workers
-    share_of_all_reduce_bytes: float  # of what All-reduce SGD sends in as many updates
+    share_of_all_reduce_bytes: float  # relative to All-reduce SGD over the same steps
     updates: int
     updates_per_second: float
 
     def flat(self) -> dict[str, Any]:
-        """All figures by name, as they are written."""
+        """Returns all values by their stored names."""
         return _flat(self._asdict())
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "Result":
-        """The inverse of `flat`; KeyError where a figure is missing, or is none of these."""
+        """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
         return cls(**_divided(flat, cls._fields, ("rank0_", "aggregate_", "worker_")))
 
 
-def _flat(figures: dict[str, Any]) -> dict[str, Any]:
-    """Puts the scores where the dictionary of them was."""
+def _flat(values: dict[str, Any]) -> dict[str, Any]:
+    """Replaces `scores` by its entries."""
     return {
         name: value
-        for key, own in figures.items()
+        for key, own in values.items()
         for name, value in (own if key == "scores" else {key: own}).items()
     }
 
@@ -63,7 +63,7 @@ def _flat(figures: dict[str, Any]) -> dict[str, Any]:
 def _divided(
     flat: dict[str, Any], fields: tuple[str, ...], prefixes: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Collects the scores, which are named so, from among the other fields."""
+    """Collects the entries with these prefixes in `scores`."""
     others = {name: flat[name] for name in fields if name != "scores"}
     scores = {name: value for name, value in flat.items() if name not in others}
     for name in scores:

@@ -16,8 +16,8 @@ from gossip_jax.rounds import silence
 from gossip_jax.runner.config import Config, completed, optimizers, typed
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.protocols import make_optimizer
 
 PARAMS = {"weight": jnp.arange(1.0, 5.0).reshape(2, 2)}
 GRADS = {"weight": jnp.full((2, 2), 3.0)}

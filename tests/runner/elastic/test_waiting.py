@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from gossip_jax.cli.train import how_to_go_on
+from gossip_jax.runner import resume
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.supervisor import PEER_LOST, Address, Keeper
@@ -18,9 +18,9 @@ from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
 
 
-def test_a_process_that_ends_for_another_says_how_to_go_on(capsys, tmp_path):
+def test_a_process_that_ends_for_another_says_resume.hint(capsys, tmp_path):
     keeper = Keeper(Address("localhost", 1), b"", {"process": 1, "of": 2, "peer_timeout": 5}, print)
-    keeper._how_to_go_on = how_to_go_on(tmp_path / "my run", Config())
+    keeper._how_to_go_on = resume.hint(tmp_path / "my run", Config())
     own, other = socket.socketpair()
     other.close()
     keeper._connection = Connection(own, 5)
@@ -28,7 +28,7 @@ def test_a_process_that_ends_for_another_says_how_to_go_on(capsys, tmp_path):
         keeper._obey({"end": "process 0 failed: the disk is full"})
     assert ended.value.code == PEER_LOST
     assert capsys.readouterr().err == (
-        "error: process 0 failed: the disk is full; this process ends too; to go on: "
+        "error: process 0 failed: the disk is full; this process ends too; resume with: "
         f"gossip-jax train --resume '{tmp_path}/my run'\n"
     )
 

@@ -16,11 +16,11 @@ from rich.console import Console
 
 import gossip_jax as gj
 from gossip_jax import health, training
-from gossip_jax.cli import train
 from gossip_jax.delayed import InFlight
 from gossip_jax.keys import Purpose
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
+from gossip_jax.runner import training as runner_training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery import nonfinite as faults
 from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
@@ -28,8 +28,8 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import load
 from gossip_jax.runner.trainer import loop, program, run
+from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.protocols import make_optimizer
 from gossip_jax.runner.trainer.replicas import copied
 
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 updates an epoch
@@ -118,14 +118,14 @@ def go(path, dataset, **changes: Any) -> str:
     console = Console(file=shown, width=300)
     config = dataclasses.replace(CONFIG, **changes)
     directory = RunDirectory(path)
-    course, progress = train.begin(run.set_up(config, dataset), directory, console)
-    train.train(course, progress, directory, console)
+    course, progress = runner_training.begin(run.set_up(config, dataset), directory, console)
+    runner_training.train(course, progress, directory, console)
     return shown.getvalue()
 
 
 def checkpoint(path, dataset, epoch: int, **changes: Any) -> run.Progress:
     setup = run.set_up(dataclasses.replace(CONFIG, **changes), dataset)
-    return train.Journal(setup, RunDirectory(path).checkpoints).restore(epoch)
+    return runner_training.Journal(setup, RunDirectory(path).checkpoints).restore(epoch)
 
 
 def lines(path) -> list[dict[str, Any]]:
@@ -154,7 +154,7 @@ def test_stop_names_the_worker_and_the_update_and_saves_the_run_as_it_was(
     said = f"worker {worker} turned NaN or infinite at update {update}, in epoch 2: stopped"
     with pytest.raises(Diverged, match=said) as error:
         go(tmp_path, digits, on_nan="stop", checkpoint_every=0)
-    assert f"the run is as it was after epoch 1; to go on: {train._PROGRAM} --resume" in str(
+    assert "the run is as it was after epoch 1; resume with: gossip-jax train --resume" in str(
         error.value
     )
     assert not (tmp_path / "result.json").exists()
@@ -181,7 +181,7 @@ def test_an_isolated_worker_infects_nobody_and_counts_no_more(backend, poison, d
     poison((2, 10))  # the first of epoch 2
     shown = go(tmp_path, digits, p=1.0, backend=backend)
     assert shown.count("turned NaN") == 1
-    assert "worker 2 is isolated since update 10" in shown
+    assert "worker 2 is isolated since step 10" in shown
     last = checkpoint(tmp_path, digits, 4, p=1.0, backend=backend)
     assert last.isolated == {2: 10}
     assert last.workers == [0, 1, 3]
@@ -343,13 +343,13 @@ def test_seeds_that_train_together_stay_together_where_a_worker_of_one_is_sick(
     configs = [dataclasses.replace(CONFIG, epochs=3, seed=seed) for seed in (0, 1)]
     setups = [run.set_up(config, digits) for config in configs]
     journals = [
-        train.Journal(setup, RunDirectory(tmp_path / str(seed)).checkpoints)
+        runner_training.Journal(setup, RunDirectory(tmp_path / str(seed)).checkpoints)
         for seed, setup in enumerate(setups)
     ]
     said, seen = list[str](), []
     loop.train(
         setups,
-        train.journal.begin(journals, said.append),
+        runner_training.journals.begin(journals, said.append),
         [lambda after: seen.append([epoch.progress.epoch for epoch in after])],
         Treatment(journals, said.append),
     )

@@ -14,7 +14,7 @@ from gossip_jax.rounds import initiated
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import make_graph
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
 from tests.support.decentral_cases import of_type
 
@@ -97,7 +97,7 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     ):  # whose routes are in use whether somebody is there or not
         free["bytes_sent_per_worker"] = 0
     assert own._replace(**free).flat() == pytest.approx(metrics._replace(**free).flat(), rel=1e-5)
-    (here, there) = run.result(three, left), run.result(whole, isolated)
+    (here, there) = evaluation.result(three, left), evaluation.result(whole, isolated)
     assert np.isnan(here.scores["worker_accuracy"][GONE])
     assert here.scores["aggregate_accuracy"] == pytest.approx(there.scores["aggregate_accuracy"])
 

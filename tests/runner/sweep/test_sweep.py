@@ -26,7 +26,7 @@ from gossip_jax.runner.sweep import rows, sweep
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import Job
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util.interrupts import Interrupted
@@ -111,7 +111,9 @@ def plain_outcome(digits) -> Callable[[Job], str]:
     def finish_plainly(job: Job) -> str:
         setup = run.set_up(job.config, digits, of_their_own)
         after = list(loop.epochs_of_one(setup, run.start(setup)))
-        return outcome(run.result(setup, after[-1][0]), [metrics for _, metrics in after if metrics])
+        return outcome(
+            evaluation.result(setup, after[-1][0]), [metrics for _, metrics in after if metrics]
+        )
 
     return finish_plainly
 

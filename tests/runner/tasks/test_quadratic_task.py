@@ -6,7 +6,7 @@ import pytest
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 
 pytestmark = pytest.mark.usefixtures("compiled_once")
 DATASET = quadratic.load(None)
@@ -19,7 +19,7 @@ def distances(**settings) -> np.ndarray:
     config = Config(**(WHOLE | usual | settings)).checked()
     setup = run.set_up(config, DATASET)
     (progress,) = loop.train([setup], [run.start(setup)], ())
-    return np.array(run.result(setup, progress).scores["worker_distance"])
+    return np.array(evaluation.result(setup, progress).scores["worker_distance"])
 
 
 @pytest.mark.parametrize("train_examples", [None, 256])

@@ -16,6 +16,7 @@ import tensorflow_datasets
 
 from gossip_jax import keys
 from gossip_jax.cli import train
+from gossip_jax.runner import training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.text import corpus
 from gossip_jax.runner.tasks.text import language as text
@@ -164,10 +165,10 @@ def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
 
 def test_processes_that_read_another_text_are_told(monkeypatch):
     setup = SimpleNamespace(about={"sha256": "a"})
-    train.require_same_data(cast(run.Setup, setup))
+    training.require_same_data(cast(run.Setup, setup))
     monkeypatch.setattr(train, "from_first", lambda text, what: text.replace('"a"', '"b"'))
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
-        train.require_same_data(cast(run.Setup, setup))
+        training.require_same_data(cast(run.Setup, setup))
 
 
 def test_what_is_no_text_is_shown_as_question_marks():

@@ -12,7 +12,7 @@ from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import classification
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.run import Progress, Setup
 
@@ -68,7 +68,7 @@ def test_the_mean_replica_is_scored_with_one_worker_s_statistics_or_with_the_mea
     }
     scored = {}
     for of, setup in setups.items():
-        scored[of] = run.result(setup, progress).scores["aggregate_accuracy"]
+        scored[of] = evaluation.result(setup, progress).scores["aggregate_accuracy"]
         right = setup.program.score_one(params, statistics[of], setup.test)
         assert scored[of] == int(right["accuracy"]) / len(setup.test.label)
     assert scored["rank0"] != scored["mean"]

@@ -25,8 +25,8 @@ from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
-from gossip_jax.runner.trainer import loop, run
-from gossip_jax.runner.trainer.protocols import make_optimizer
+from gossip_jax.runner.trainer import advice, evaluation, loop, run
+from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
 
@@ -56,7 +56,7 @@ def finish_once(config: Config) -> tuple[Result, list[EpochMetrics]]:
     metrics = []
     for progress, epoch in loop.epochs_of_one(setup, start):  # noqa: B007
         metrics.append(epoch)
-    return run.result(setup, progress), metrics
+    return evaluation.result(setup, progress), metrics
 
 
 def test_the_command_line_offers_every_protocol_of_the_library():
@@ -176,7 +176,7 @@ def test_a_run_can_go_on_from_where_it_came_to(digits):
     rest = run.set_up(dataclasses.replace(SMALL, epochs=4), digits)
     (*_, (progress, _)) = loop.epochs_of_one(half, run.start(half))
     (*_, (progress, _)) = loop.epochs_of_one(rest, progress)
-    resumed = run.result(rest, progress)
+    resumed = evaluation.result(rest, progress)
     assert resumed.scores == whole.scores
     assert resumed.consensus_distance == whole.consensus_distance
     assert resumed.exchanges == whole.exchanges
@@ -271,7 +271,7 @@ def test_the_table_for_a_gpu_runs_small_on_a_cpu(label, workers, digits):
         ((progress, metrics),) = loop.epochs_of_one(setup, run.start(setup))
         assert metrics is not None
         assert metrics.updates == 2
-        assert 0 < run.result(setup, progress).consensus_distance < np.inf
+        assert 0 < evaluation.result(setup, progress).consensus_distance < np.inf
 
 
 class Linear(nn.Module):
@@ -339,7 +339,7 @@ def test_groups_that_never_hear_of_each_other_are_those_of_the_rounds(graph, per
 def test_a_run_that_lost_a_worker_says_that_the_others_count_unequally(digits):
     def said(**settings: Any) -> str | None:
         config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
-        return run.warning(run.set_up(config, digits, workers=(0, 1, 3)))
+        return advice.warnings(run.set_up(config, digits, workers=(0, 1, 3)))
 
     directed = said(protocol="dpsgd", graph="exponential")
     assert directed is not None
@@ -354,7 +354,7 @@ def test_a_run_says_that_workers_of_unequal_pace_count_unequally(digits):
         config = dataclasses.replace(
             SMALL, protocol="dpsgd", alpha=None, workers=4, peers="graph", graph=graph, pace=pace
         )
-        return run.warning(run.set_up(config, digits))
+        return advice.warnings(run.set_up(config, digits))
 
     directed = said("exponential")
     assert directed is not None
@@ -371,7 +371,7 @@ def test_a_run_says_that_some_only_send_while_others_are_slow(digits):
             "graph": graph,
             "pace": pace,
         }
-        return run.warning(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
+        return advice.warnings(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
 
     directed = said("exponential", 1, 1, 10, 10)
     assert directed is not None
@@ -384,7 +384,7 @@ def test_a_run_says_that_some_only_send_while_others_are_slow(digits):
 def test_a_run_says_that_its_protocol_is_not_made_for_few_exchanges(protocol, digits):
     def said(period: int, **settings: Any) -> str | None:
         settings = {"protocol": protocol, "alpha": None, "momentum": 0, "period": period} | settings
-        return run.warning(run.set_up(dataclasses.replace(SMALL, **settings), digits))
+        return advice.warnings(run.set_up(dataclasses.replace(SMALL, **settings), digits))
 
     picked = said(1, peers="pairing", p=1 / 16)  # whoever picks nobody may be picked
     assert picked is not None
@@ -401,7 +401,7 @@ def test_a_run_says_which_workers_those_that_were_lost_had_between_them(protocol
     config = dataclasses.replace(
         SMALL, protocol=protocol, alpha=None, workers=8, peers="graph", graph="ring"
     )
-    said = run.warning(run.set_up(config, digits, workers=(0, 1, 4, 5)))
+    said = advice.warnings(run.set_up(config, digits, workers=(0, 1, 4, 5)))
     assert said is not None
     assert "the groups of workers (0 1) and (4 5) never learn from each other: ring(8) does not" in said
 
@@ -411,9 +411,9 @@ def test_a_run_says_which_workers_will_never_hear_of_each_other(digits):
         dataclasses.replace(SMALL, protocol="dpsgd", alpha=None, graph="base", workers=4, pace=pace)
         for pace in [(1, 1, 2, 2), (1, 1, 3, 3)]
     )
-    said = run.warning(run.set_up(apart, digits))
+    said = advice.warnings(run.set_up(apart, digits))
     assert said is not None
     assert said.startswith(
         "with --pace 1 1 2 2, the groups of workers (0 1) and (2 3) never learn from each other"
     )
-    assert run.warning(run.set_up(whole, digits)) is None
+    assert advice.warnings(run.set_up(whole, digits)) is None

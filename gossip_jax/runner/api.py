@@ -1,0 +1,78 @@
+"""`train`: a whole run, from Python."""
+
+import contextlib
+import dataclasses
+import threading
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from gossip_jax.runner import resume, training
+from gossip_jax.runner.config import DEFAULTS, Config
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+
+
+@dataclasses.dataclass(frozen=True)
+class FinishedRun:
+    """A finished run. It can be used as its path, as in `load_model(run)`."""
+
+    path: Path
+    record: Record
+
+    @property
+    def scores(self) -> dict[str, Any]:
+        """Test scores: `aggregate_NAME` of the mean replica, `rank0_NAME`, and `worker_NAME` of all."""
+        return self.record.result.scores
+
+    def __fspath__(self) -> str:
+        return str(self.path)
+
+
+def train(
+    task: Task | str | None = None, config: Config | None = None, *, quiet: bool = False
+) -> FinishedRun:
+    """Trains in this process and writes a run directory, as `gossip-jax train` does.
+
+    Args:
+      task: a `Task`; "FILE.py:NAME" or "MODULE:NAME"; or None for the task that `config` names. Only a
+        task given by name can later be resumed or exported by the command line.
+      config: the settings. With `resume`, those that differ from their defaults override the stored
+        ones.
+      quiet: print nothing.
+
+    Raises:
+      ValueError: the settings, the task or the data are invalid.
+      OSError: a file cannot be read or written.
+      KeyboardInterrupt: Ctrl-C; the run is saved and can be resumed.
+      Diverged: a worker became NaN or infinite, and `on_nan` is "stop".
+    """
+    xla.configure()
+    config = config or Config()
+    if isinstance(task, Task):
+        config = config.replace(task=task.name, task_object=task)
+    elif task is not None:
+        config = config.replace(task=task)
+    if config.output.resume is not None:
+        stored = resume.stored_config(config.output.resume)
+        changes = {name: config[name] for name in DEFAULTS if config[name] != DEFAULTS[name]}
+        config = resume.checked(stored, stored.replace(**changes))
+    console = Console(markup=False, emoji=False, highlight=False, quiet=quiet)
+    config = training.configure(config, console)
+    with contextlib.suppress(RuntimeError):  # the caller has used JAX already: its devices stay
+        training.make_devices(config, config.training.workers)
+    out = training.directory_of(config)
+    with contextlib.ExitStack() as held:
+        started = training.prepare(config, out, console, held)
+        interrupts = None
+        if threading.current_thread() is threading.main_thread():
+            interrupts = held.enter_context(Interrupts(console, resume.hint(out, config)))
+        try:
+            record = training.train(*started, console, interrupts)
+        except Interrupted as interrupted:
+            raise KeyboardInterrupt(str(interrupted)) from None
+    training.show_result(config, record, out, console)
+    return FinishedRun(out, record)

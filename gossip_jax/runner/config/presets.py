@@ -1,0 +1,35 @@
+"""Settings for comparing protocols side by side, as the demo and the benchmarks do."""
+
+import math
+from typing import Any
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config.groups import ProtocolName
+
+DEFAULT_PROTOCOLS: tuple[ProtocolName, ...] = (
+    "no_communication",
+    "all_reduce",
+    "elastic_gossip",
+    "gossiping_sgd",
+    "elastic_averaging",
+    "dpsgd",
+    "push_sum",
+    "local_sgd",
+)
+"""Compared if the user names none: compiling all protocols takes minutes."""
+
+
+def at_frequency(protocol: str, p: float) -> dict[str, Any]:
+    """Returns settings with which a protocol communicates at about a share `p` of the steps."""
+    spec = SPECS[protocol]
+    if spec.rounds == "graph":
+        settings = {"p": p, "peers": "graph", "graph": "exponential", "routes": "at_random"}
+    elif spec.rounds == "peers":
+        settings = {"p": p}
+    elif spec.is_of_every_update or (spec.rounds == "none" and "period" not in spec.compiled):
+        settings = {}
+    else:
+        settings = {"period": round(1 / p)}
+    if "fragments" in spec.compiled:  # it must divide the period
+        settings["fragments"] = math.gcd(4, round(1 / p))
+    return {"protocol": protocol} | settings

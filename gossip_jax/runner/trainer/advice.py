@@ -1,0 +1,129 @@
+"""Warnings about settings that are valid but unlikely to do what the user wants."""
+
+from collections.abc import Iterable, Sequence
+
+import jax
+
+from gossip_jax import training
+from gossip_jax.mixing import keeps_sum
+from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.run import Setup
+
+
+def warnings(setup: Setup) -> list[str]:
+    """Returns the warnings to print before a run."""
+    checks = (
+        _second_momentum,
+        _disconnected_by_loss,
+        _period_too_long,
+        _disconnected_by_pace,
+        _weight_drains,
+        _mixes_too_rarely,
+        _unequal_weights,
+    )
+    return [warning for check in checks if (warning := check(setup))]
+
+
+def _second_momentum(setup: Setup) -> str | None:
+    config, momentum = setup.config, setup.config.optimization.momentum
+    if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
+        return None
+    return (
+        f"{config.spec.name} has a momentum of its own, and SGD has {momentum} as well: give "
+        f"--momentum 0, or in a table momentum = 0.0 in its row"
+    )
+
+
+def _disconnected_by_loss(setup: Setup) -> str | None:
+    if not setup.config.spec.draws_rounds or setup.are_all_there:
+        return None
+    left = setup.draw.graph.among(setup.workers)
+    groups = groups_in_turn(left, 1, (1,) * left.num_workers)
+    if len(groups) == 1:
+        return None
+    return (
+        f"without the lost workers, the groups of workers "
+        f"{_named([setup.workers[i] for i in group] for group in groups)} never learn from each other: "
+        f"{setup.draw.graph.name} does not connect them"
+    )
+
+
+def _period_too_long(setup: Setup) -> str | None:
+    spec, period = setup.config.spec, setup.config["period"]
+    steps = setup.steps_after(setup.config.training.epochs)
+    if (
+        not (spec.draws_rounds or "period" in spec.compiled)
+        or period <= steps
+        or not setup.are_all_there
+    ):
+        return None
+    if run.sent(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).bytes_sent.any():
+        return None  # some protocols also communicate within a period
+    return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
+
+
+def _disconnected_by_pace(setup: Setup) -> str | None:
+    config, graph, pace = setup.config, setup.draw.graph, setup.config.faults.pace
+    settings = config.communication
+    is_round_robin = (
+        settings.peers == "graph" and routes_of(settings.graph, settings.routes) == "in_turn"
+    )
+    if not (config.spec.draws_rounds and is_round_robin and pace):
+        return None
+    groups = groups_in_turn(graph, config["period"], pace)
+    if len(groups) == 1:
+        return None
+    return (
+        f"with --pace {' '.join(map(str, pace))}, the groups of workers {_named(groups)} never learn "
+        f"from each other: a slow worker always takes part in the same of the {graph.num_turns} phases "
+        f"of {graph.name}. Give --pace numbers that share no factor with {graph.num_turns}"
+    )
+
+
+def _weight_drains(setup: Setup) -> str | None:
+    pace = setup.config.faults.pace
+    if not (setup.config.spec.conserved and pace):
+        return None
+    fastest = setup.draw.graph.among([worker for worker, one in enumerate(pace) if one == min(pace)])
+    if without_one_way_edges(fastest) == fastest:
+        return None
+    return (
+        "between the steps of the slow workers, some of the others send and receive nothing back: they "
+        "lose their weight, and may diverge. Use an undirected graph, such as --graph ring"
+    )
+
+
+def _mixes_too_rarely(setup: Setup) -> str | None:
+    config = setup.config
+    if not config.spec.is_of_every_update:
+        return None
+    p = config["p"] if config.depends_on_p else 1
+    involved = p if config.communication.peers == "graph" else 1 - (1 - p) ** 2  # a peer may pick, too
+    frequency = involved / config["period"]
+    if not 0 < frequency < 1 / 8:
+        return None
+    return (
+        f"{config.spec.name} can diverge if workers communicate rarely: it is designed for an exchange "
+        f"at every step, and here there is one in {1 / frequency:.0f}"
+    )
+
+
+def _unequal_weights(setup: Setup) -> str | None:
+    spec = setup.config.spec
+    some_are_missing = len({*setup.config.faults.pace}) > 1 or not setup.are_all_there
+    if spec.rounds != "graph" or spec.conserved or not some_are_missing:
+        return None
+    if keeps_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=True):
+        return None
+    who = "with --pace, workers do not"
+    if not setup.are_all_there:
+        who = "without the lost workers, the others no longer"
+    return (
+        f"{who} count equally, since they do not give each other equal weights on "
+        f"{setup.draw.graph.name}. With non-IID data, use push_sum"
+    )
+
+
+def _named(groups: Iterable[Sequence[int]]) -> str:
+    return " and ".join(f"({' '.join(map(str, group))})" for group in groups)

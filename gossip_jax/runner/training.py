@@ -1,0 +1,252 @@
+"""One run from settings to result: connects the trainer to its directory, recovery and the terminal."""
+
+import contextlib
+import json
+import math
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from rich.console import Console
+
+from gossip_jax.runner import resume
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic.processes import (
+    from_first,
+    handover,
+    has_begun,
+    has_gone_on,
+    in_memory,
+    is_first,
+    most,
+    require_one_cpu_device,
+    wait_for_all,
+    workers_there,
+)
+from gossip_jax.runner.recovery.lost_process import note, take_up
+from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
+from gossip_jax.runner.storage import journal as journals
+from gossip_jax.runner.storage import logs
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.run_directory import RunDirectory, require_free
+from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.tasks.text.corpus import as_text
+from gossip_jax.runner.trainer import advice, evaluation, loop, run
+from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer.profiling import profile
+from gossip_jax.runner.trainer.progress import EpochProgress, result_grid
+from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.util import cache, strict_json
+from gossip_jax.runner.util.cli import flag, make_cpu_devices, new_path
+from gossip_jax.runner.util.files import make_directory, only_one_process
+from gossip_jax.runner.util.interrupts import Interrupts
+
+OnPhase = Callable[[str], object]
+"""Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
+
+
+def configure(given: Config, console: Console) -> Config:
+    """Validates the settings, warns of those without effect, and turns on the cache."""
+    config = given.checked()
+    if config.output.resume is None:
+        config.require_effect()
+        if unused := ", ".join(map(flag, config.without_effect(given))):
+            console.print(f"warning: without an effect in this run: {unused}", soft_wrap=True)
+    logs.require_installed(config.output.log)
+    if config.output.cache:
+        cache.use()
+    return config
+
+
+def make_devices(config: Config, local_workers: int) -> None:
+    """On CPU, creates a device for each local worker if the backend needs them."""
+    if config.training.backend in ("pmap", "shard_map"):
+        make_cpu_devices(local_workers)
+
+
+def directory_of(config: Config) -> Path:
+    """Returns the run directory: the one given, or a new name below `runs/`."""
+    name = re.sub(r"[^\w.-]+", "_", Path(config.task.name).name)
+    return config.output.resume or config.output.out or new_path(f"{name}-{config.spec.name}")
+
+
+def prepare(
+    config: Config,
+    out: Path,
+    console: Console,
+    held: contextlib.ExitStack,
+    on_phase: OnPhase = lambda phase: None,
+) -> tuple[Journal, Progress, RunDirectory]:
+    """Loads the data, locks the run directory for as long as `held`, and starts or restores the run.
+
+    Raises:
+      ValueError: the settings do not fit the data, the devices or the directory.
+      OSError: a file cannot be read or written.
+    """
+    require_one_cpu_device()
+    # If all processes that trained are lost, those that joined since resume from their checkpoint.
+    has_files = has_begun() and RunDirectory(out).has_config
+    is_new = config.output.resume is None and in_memory() is None and not has_files
+    if is_new and is_first():
+        require_free(out)
+    if config.output.profile is not None:  # before the run has files
+        make_directory(config.output.profile, "--profile")
+    console.print(f"reading {config.task.name}", soft_wrap=True)
+    dataset = config.load()
+    on_phase("compiling")
+    setup = run.set_up(config, dataset, workers=workers_there(config.training.workers))
+    del dataset  # the workers hold their shards now
+    require_same_data(setup)
+    for warning in advice.warnings(setup):
+        console.print(f"warning: {warning}", soft_wrap=True)
+    # The previous first process may be about to exit, or hang for good.
+    if is_first() and not held.enter_context(only_one_process(out, patience=handover())):
+        console.print(f"warning: a process that was lost still holds {out}", soft_wrap=True)
+    directory = RunDirectory(out, writes=is_first())
+    if is_new:
+        directory.make()
+    return *begin(setup, directory, console), directory
+
+
+def write_profile(setup: Setup, console: Console) -> None:
+    """Writes the trace of `--profile`, if it was asked for, at the first start of the trainer."""
+    if setup.config.output.profile is None or has_gone_on():
+        return
+    if setup.are_all_there:
+        profile(setup, setup.config.output.profile)
+    else:
+        console.print("there is no --profile, since processes are missing")
+
+
+def require_same_data(setup: Setup) -> None:
+    """Raises ValueError if this process read other data than the first. Streams may differ."""
+    if not setup.about or setup.is_streamed:
+        return
+    here = strict_json.dumps(setup.about)
+    there = from_first(here, "the same data")
+    if identity(json.loads(there)) != identity(setup.about):
+        raise ValueError(
+            f"the first process has read {there}, and this one {here}: give all the same data"
+        )
+
+
+def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Journal, Progress]:
+    """Restores a run from its processes' snapshots or its last checkpoint, or starts it.
+
+    Raises:
+      ValueError: a checkpoint has other settings, is from a longer run, or is missing.
+      OSError: a file cannot be read or written.
+    """
+    is_new, epochs = not directory.has_config, setup.config.training.epochs
+    journal = Journal(setup, directory.checkpoints, keeps_best=True)
+    held = in_memory()
+    if held is not None:
+        progress = take_up(journal, held)
+        if progress.epoch:  # a replay cannot go back past the loss of a process
+            journal.begin_to_save(progress)
+    else:
+        (progress,) = journals.begin([journal], lambda text: console.print(text, soft_wrap=True))
+    if most(progress.epoch, "the first epoch") != -most(-progress.epoch, "the first epoch"):
+        raise ValueError(
+            f"the processes see other checkpoints in {directory.path}: it must be the same directory, "
+            f"on a file system that they share"
+        )
+    if progress.epoch > epochs:
+        raise ValueError(
+            f"the run in {directory.path} has come to epoch {progress.epoch}: --epochs must be that or "
+            f"more; got {epochs}"
+        )
+    note(journal, progress)  # before any file exists: a restarted trainer would take it for another run
+    if is_new:
+        directory.catch_up(journal)
+        if setup.label_counts is not None and setup.config.data.shards != "iid":
+            directory.draw_shards(setup.label_counts)
+    else:
+        directory.require_checkpoints()
+        if not progress.epoch and held is None:
+            console.print("there is no checkpoint to resume from: the run begins again at epoch 0")
+    return journal, progress
+
+
+def train(
+    journal: Journal,
+    progress: Progress,
+    directory: RunDirectory,
+    console: Console,
+    interrupts: Interrupts | None = None,
+    on_phase: OnPhase = lambda phase: None,
+) -> Record:
+    """Trains to the end, showing progress and writing the run's files.
+
+    Raises:
+      Interrupted: a signal arrived; the run has been saved.
+      Diverged: a worker became NaN or infinite, and --on-nan is stop.
+      OSError: a file cannot be written.
+    """
+    setup, config = journal.setup, journal.setup.config
+    hint = resume.hint(directory.path, config)
+    write_profile(setup, console)
+    saving = Saving([journal], interrupts=interrupts, then=lambda: directory.catch_up(journal))
+
+    def say(text: str) -> None:
+        console.print(text, soft_wrap=True)
+
+    def append_metrics(after: Sequence[Epoch]) -> None:
+        if in_memory() is not None and not journal.checkpoints.is_writing:
+            journal.checkpoints.finish()  # the one that `begin` started
+            directory.catch_up(journal)
+        if after[0].metrics is not None:
+            directory.append_metrics(after[0].metrics)
+
+    def snapshot(after: Sequence[Epoch]) -> None:
+        note(journal, after[0].progress)
+
+    with (
+        logs.of_run(config.output.log, journal, progress, directory.path, say) as log,
+        saving,
+        EpochProgress(console, config.spec.name, setup, progress.epoch) as shown,
+    ):
+
+        def show(phase: str) -> None:
+            on_phase(phase)
+            shown.enter(phase)
+
+        observers = append_metrics, log, saving, snapshot, shown.update, lambda _: saving.stop(hint)
+        try:
+            (progress,) = loop.train([setup], [progress], observers, Treatment([journal], say), show)
+            on_phase("scoring")
+            record = journal.record(progress)
+            log.end(record.result)
+            on_phase("saving")
+            saving.finish()
+            wait_for_all("the last checkpoint")
+        except Diverged as diverged:
+            can_isolate = config.spec.may_miss_workers and config.faults.on_nan == "stop"
+            remedy = resume.hint(
+                directory.path, config, on_nan="isolate" if can_isolate else "continue"
+            )
+            raise Diverged(f"{diverged}; {remedy}") from None
+        except OSError as error:
+            raise OSError(f"{error}; {hint}") from error
+    for worker, step in progress.isolated.items():
+        say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
+    directory.catch_up(journal)
+    directory.write_result(record)
+    if (text := evaluation.sample(setup, progress)) is not None:
+        say(f"the mean replica writes:\n{as_text(text)}")
+    wait_for_all("the result")  # until then, a signal ends no process
+    return record
+
+
+def show_result(config: Config, record: Record, out: Path, console: Console) -> None:
+    """Prints the table of a finished run."""
+    result = record.result
+    grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
+    console.print(grid.rich(console.width))
+    if not math.isfinite(result.consensus_distance):
+        console.print("training diverged: a replica holds NaN or infinity")
+    console.print(
+        f"{result.updates} steps, {result.updates_per_second:.1f} a second; see {out}", soft_wrap=True
+    )
