@@ -237,7 +237,7 @@ def _warn_of_other_code(journal: Journal, say: Callable[[str], object]) -> None:
     """Says so where the protocol's file was changed since the run began: settings do not tell."""
     if is_outdated(journal.setup.config.settings(), journal.provenance):
         say(
-            f"warning: {journal.setup.config.communication.protocol} was changed since this run began, so a part of "
+            f"warning: {journal.setup.config.spec.name} was changed since this run began, so a part of "
             f"its epochs is of other code; {journal.checkpoints.to_begin_anew}"
         )
 

@@ -206,7 +206,7 @@ def _checked(job: Job, results: Path, dataset: Dataset, programs: Programs) -> s
         setup = run.set_up(job.config, dataset, programs)
         if job.checkpoints(results).epochs():
             begin([Journal(setup, job.checkpoints(results))], lambda text: None)
-        warning = advice.warnings(setup)
+        warning = "; ".join(advice.warnings(setup))
     except ValueError as error:
         raise ValueError(f"{job.label}: {error}") from error
     return f"{job.label}: {warning}" if warning else None

@@ -31,8 +31,8 @@ def require_fit(state: WorkerState, placement: gj.Placement) -> None:
         available = (local[0].memory_stats() or {}).get("bytes_limit", math.inf)
     if needed > available:
         raise ValueError(
-            f"out of memory: parameters, gradients and optimizer state need {needed / 1e9:,.1f} GB, and "
-            f"{available / 1e9:,.1f} GB are available; use a smaller model or fewer --workers"
+            f"out of memory: parameters, gradients and optimizer state need {needed / 1e9:,.1f} GB, "
+            f"and {available / 1e9:,.1f} GB are available; use a smaller model or fewer --workers"
         )
 
 

@@ -37,7 +37,7 @@ class Programs:
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by devices: programs share them
 
     def __call__(self, config: Config, updates_per_epoch: int) -> "Program":
-        """Returns the program for these settings, or raises ValueError if they do not fit the devices."""
+        """Returns the program for these settings. Raises ValueError if the devices do not fit."""
         key = config.compiled(), updates_per_epoch
         if key not in self._programs:
             placement = _place(config.training.workers, config.training.backend)

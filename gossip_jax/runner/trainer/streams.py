@@ -49,7 +49,7 @@ def read(stream: Stream, settings: TrainingConfig, worker: int, steps: range) ->
 def read_stacked(
     stream: Stream, settings: TrainingConfig, workers: Sequence[int], steps: range, to: gj.Placement
 ) -> Any:
-    """Returns the examples of all `workers`, on their devices. A process reads only its own workers'."""
+    """Returns the examples of all `workers`, on their devices. Each process reads only its own."""
     own = {
         row: read(stream, settings, worker, steps)
         for row, worker in enumerate(workers)

@@ -18,7 +18,7 @@ from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
 
 
-def test_a_process_that_ends_for_another_says_resume.hint(capsys, tmp_path):
+def test_a_process_that_ends_for_another_says_how_to_resume(capsys, tmp_path):
     keeper = Keeper(Address("localhost", 1), b"", {"process": 1, "of": 2, "peer_timeout": 5}, print)
     keeper._how_to_go_on = resume.hint(tmp_path / "my run", Config())
     own, other = socket.socketpair()

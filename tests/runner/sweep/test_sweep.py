@@ -587,10 +587,8 @@ def test_data_that_are_missing_are_missed_before_the_first_run(tmp_path, monkeyp
 
 def test_a_row_that_cannot_be_run_is_missed_before_the_first_run(tmp_path, monkeypatch):
     forbid_training(monkeypatch)
-    with pytest.raises(
-        ValueError, match=r"^B: 1200 training examples cannot be divided equally among 7"
-    ):
-        finish(jobs(GOSSIP, "B = { workers = 7, batch_size = 70 }"), tmp_path)
+    with pytest.raises(ValueError, match=r"^B: --batch-size 7000 takes 1000 examples"):
+        finish(jobs(GOSSIP, "B = { workers = 7, batch_size = 7000 }"), tmp_path)
 
 
 def test_after_a_signal_nothing_begins(tmp_path, monkeypatch):

@@ -59,6 +59,10 @@ def finish_once(config: Config) -> tuple[Result, list[EpochMetrics]]:
     return evaluation.result(setup, progress), metrics
 
 
+def first_warning(setup):
+    return next(iter(advice.warnings(setup)), None)
+
+
 def test_the_command_line_offers_every_protocol_of_the_library():
     factories = "gossip_jax.protocols."
     exported = {
@@ -339,7 +343,7 @@ def test_groups_that_never_hear_of_each_other_are_those_of_the_rounds(graph, per
 def test_a_run_that_lost_a_worker_says_that_the_others_count_unequally(digits):
     def said(**settings: Any) -> str | None:
         config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
-        return advice.warnings(run.set_up(config, digits, workers=(0, 1, 3)))
+        return first_warning(run.set_up(config, digits, workers=(0, 1, 3)))
 
     directed = said(protocol="dpsgd", graph="exponential")
     assert directed is not None
@@ -354,7 +358,7 @@ def test_a_run_says_that_workers_of_unequal_pace_count_unequally(digits):
         config = dataclasses.replace(
             SMALL, protocol="dpsgd", alpha=None, workers=4, peers="graph", graph=graph, pace=pace
         )
-        return advice.warnings(run.set_up(config, digits))
+        return first_warning(run.set_up(config, digits))
 
     directed = said("exponential")
     assert directed is not None
@@ -371,7 +375,7 @@ def test_a_run_says_that_some_only_send_while_others_are_slow(digits):
             "graph": graph,
             "pace": pace,
         }
-        return advice.warnings(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
+        return first_warning(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
 
     directed = said("exponential", 1, 1, 10, 10)
     assert directed is not None
@@ -384,7 +388,7 @@ def test_a_run_says_that_some_only_send_while_others_are_slow(digits):
 def test_a_run_says_that_its_protocol_is_not_made_for_few_exchanges(protocol, digits):
     def said(period: int, **settings: Any) -> str | None:
         settings = {"protocol": protocol, "alpha": None, "momentum": 0, "period": period} | settings
-        return advice.warnings(run.set_up(dataclasses.replace(SMALL, **settings), digits))
+        return first_warning(run.set_up(dataclasses.replace(SMALL, **settings), digits))
 
     picked = said(1, peers="pairing", p=1 / 16)  # whoever picks nobody may be picked
     assert picked is not None
@@ -401,7 +405,7 @@ def test_a_run_says_which_workers_those_that_were_lost_had_between_them(protocol
     config = dataclasses.replace(
         SMALL, protocol=protocol, alpha=None, workers=8, peers="graph", graph="ring"
     )
-    said = advice.warnings(run.set_up(config, digits, workers=(0, 1, 4, 5)))
+    said = first_warning(run.set_up(config, digits, workers=(0, 1, 4, 5)))
     assert said is not None
     assert "the groups of workers (0 1) and (4 5) never learn from each other: ring(8) does not" in said
 
@@ -411,9 +415,9 @@ def test_a_run_says_which_workers_will_never_hear_of_each_other(digits):
         dataclasses.replace(SMALL, protocol="dpsgd", alpha=None, graph="base", workers=4, pace=pace)
         for pace in [(1, 1, 2, 2), (1, 1, 3, 3)]
     )
-    said = advice.warnings(run.set_up(apart, digits))
+    said = first_warning(run.set_up(apart, digits))
     assert said is not None
     assert said.startswith(
         "with --pace 1 1 2 2, the groups of workers (0 1) and (2 3) never learn from each other"
     )
-    assert advice.warnings(run.set_up(whole, digits)) is None
+    assert first_warning(run.set_up(whole, digits)) is None
