@@ -11,6 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
+from jax.core import Tracer
 
 from gossip_jax import wire
 from gossip_jax.asynchronous.messages import Signature
@@ -92,7 +93,7 @@ class Layout:
             raise ValueError(f"params has the structure {structure}, but joined as {self._structure}")
         selected = [leaves[index] for index in self._indices]
         for path, leaf, (shape, dtype) in zip(self._paths, selected, self._types, strict=True):
-            if isinstance(leaf, jax.core.Tracer):
+            if isinstance(leaf, Tracer):
                 raise ValueError("a peer cannot be used inside jax.jit: call it between the steps")
             if _shape_and_dtype(leaf) != (shape, dtype):
                 raise ValueError(
