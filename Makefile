@@ -1,37 +1,41 @@
-# It makes .venv: before another one is named, `make clean`.
+# The Python that creates .venv. To change it, run `make clean` first.
 PYTHON ?= python3
 BIN := .venv/bin
-INSTALLED := .venv/.installed
+STAMP := .venv/.installed
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-# uv takes a third of the time; pip knows mirrors that uv was not told of.
+# uv takes a third of the time; pip is the fallback for mirrors that uv does not know.
 install = $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable $(1) || $(PIP) --editable $(1)
 
-# The tests start Python hundreds of times: without this it may have to compile all sources each time.
+# The tests start Python many times, which is slow without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo setup test test-slow lint docs dist clean
+.PHONY: demo setup oracles test test-slow lint docs dist clean
 
-demo: setup  ## all protocols on digits: a table and a picture
-	$(BIN)/python -m experiments.demo
+demo: $(STAMP)-plain  ## compares protocols on digits: a table and a plot
+	$(BIN)/gossip-jax demo
 
-setup: $(INSTALLED)  ## makes .venv, with everything in it
+setup: $(STAMP)-dev  ## creates .venv with the tools for development
 
-test: setup  ## the tests, without the slow ones
+oracles: setup  ## adds torch and transformers, which some slow tests compare with
+	$(PIP) --editable '.[oracles]'
+
+test: $(STAMP)-test  ## the default tests
 	$(BIN)/python -m pytest -n 2 -m "not slow"
 
-test-slow: setup $(INSTALLED)-docs  ## what takes minutes, the documentation as a site among it
+test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
 	$(BIN)/python -m pytest -n 2 -m slow
 
 lint: setup
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports
 	$(BIN)/pyright
 
-docs: setup $(INSTALLED)-docs  ## the documentation as a site, in site/; a broken link or reference fails
+docs: $(STAMP)-docs  ## builds the site into site/; a broken link or reference fails
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
-	@echo "to look at it: $(BIN)/python -m http.server --directory site"
+	@echo "to view it: $(BIN)/python -m http.server --directory site"
 
-dist: setup  ## what a release uploads, in dist/, checked
+dist: setup  ## builds and checks the wheel and the source archive, in dist/
 	rm -rf dist
 	$(BIN)/python -m build
 	$(BIN)/twine check --strict dist/*
@@ -39,13 +43,16 @@ dist: setup  ## what a release uploads, in dist/, checked
 clean:
 	rm -rf .venv site
 
-$(INSTALLED): pyproject.toml
+.venv/.created:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossip_jax needs Python 3.11 or newer; name one: make PYTHON=python3.11")'
 	$(PYTHON) -m venv .venv
 	-$(PIP) uv
-	$(call install,'.[dev]')
 	touch $@
 
-$(INSTALLED)-docs: $(INSTALLED)
-	$(call install,'.[docs]')
+$(STAMP)-plain: pyproject.toml .venv/.created
+	$(call install,.)
+	touch $@
+
+$(STAMP)-%: pyproject.toml .venv/.created
+	$(call install,'.[$*]')
 	touch $@

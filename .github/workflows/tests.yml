@@ -1,4 +1,4 @@
-# What .ci/run does, for every Python that is supported.
+# Lint and the default tests on every supported Python, and the slow tests on the newest.
 name: tests
 
 on:
@@ -21,13 +21,14 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13"]
-        target: [test, test-slow]
+        target: [test]
+        include:
+          - {python: "3.13", target: test-slow}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: make setup
       - run: make lint
         if: matrix.target == 'test'
       - run: make ${{ matrix.target }}

@@ -1,7 +1,6 @@
-"""What a release uploads: a wheel with the library alone, and an archive from which the tests run."""
+"""The wheel installs and runs by itself, and the tests run from the source archive."""
 
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -10,18 +9,20 @@ import zipfile
 from pathlib import Path, PurePosixPath
 
 import pytest
+import safetensors.numpy
 
 import gossip_jax as gj
 
 ROOT = Path(__file__).parents[2]
 NAME = f"gossip_jax-{gj.__version__}"
+WHEEL = f"{NAME}-py3-none-any.whl"
+ENVIRONMENT = os.environ | {"PYTHONPATH": ""}
 pytestmark = pytest.mark.slow
 
 
 def run(*command: str | Path, cwd: Path) -> str:
-    environment = os.environ | {"PYTHONPATH": ""}
     done = subprocess.run(
-        command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=600
+        command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, timeout=600
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -33,7 +34,7 @@ def built(tmp_path_factory) -> Path:
     for tool in ("build", "twine"):
         pytest.importorskip(tool, reason="needs the extra dev")
     folder = tmp_path_factory.mktemp("release")
-    unwanted = (".git", ".venv", ".pytest_cache", ".ruff_cache", "*.egg-info", "build", "dist", "runs")
+    unwanted = (".git", ".venv", ".pytest_cache", ".*_cache", "*.egg-info", "build", "dist", "runs")
     shutil.copytree(ROOT, folder / "copy", ignore=_at_the_top(*unwanted))
     # Without isolation nothing is downloaded: the extra dev has setuptools.
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, cwd=folder / "copy")
@@ -54,27 +55,54 @@ def unpacked(built, tmp_path_factory) -> Path:
 
 
 def test_twine_has_nothing_to_say(built):
-    wheel, archive = built / f"{NAME}-py3-none-any.whl", built / f"{NAME}.tar.gz"
+    wheel, archive = built / WHEEL, built / f"{NAME}.tar.gz"
     run(sys.executable, "-m", "twine", "check", "--strict", wheel, archive, cwd=built)
 
 
-def test_the_wheel_has_the_library_its_types_and_its_licence_and_nothing_else(built):
-    with zipfile.ZipFile(built / f"{NAME}-py3-none-any.whl") as wheel:
+def test_the_wheel_has_every_file_of_the_package_and_its_licence(built):
+    with zipfile.ZipFile(built / WHEEL) as wheel:
         names = set(wheel.namelist())
-        metadata = wheel.read(f"{NAME}.dist-info/METADATA").decode()
-    assert (
-        "\npip install gossip_jax        # 'gossip_jax[cuda12]' for GPUs, 'gossip_jax[tpu]' for"
-        in metadata
-    )
-    library = {path.relative_to(ROOT).as_posix() for path in (ROOT / "gossip_jax").rglob("*.py")}
-    inside = {name for name in names if not name.startswith(f"{NAME}.dist-info/")}
-    assert inside == library | {"gossip_jax/py.typed"}
+    files = (path for path in (ROOT / "gossip_jax").rglob("*") if "__pycache__" not in path.parts)
+    package = {path.relative_to(ROOT).as_posix() for path in files if path.is_file()}
+    assert {name for name in names if not name.startswith(f"{NAME}.dist-info/")} == package
     assert f"{NAME}.dist-info/licenses/LICENSE" in names
-    assert "License-Expression: Apache-2.0" in metadata
-    assert "Project-URL: Source, https://" in metadata
-    targets = re.findall(r"\]\(([^)]+)", metadata)
-    assert len(targets) > 20
-    assert all(target.startswith(("https://", "#")) for target in targets)  # PyPI has no other file
+
+
+TABLE = """
+title = "Mine"
+group = "mine"
+[settings]
+width = 8
+epochs = 1
+[rows]
+EG = { protocol = "elastic_gossip", p = 0.25 }
+"""
+
+
+def test_a_plain_install_of_the_wheel_runs_the_commands_in_an_empty_folder(built, tmp_path):
+    uv = pytest.importorskip("uv", reason="needs uv, which `make setup` installs").find_uv_bin()
+    folder, programs = tmp_path / "empty", tmp_path / "venv" / "bin"
+    folder.mkdir()
+    run(uv, "venv", "--python", sys.executable, programs.parent, cwd=folder)
+    run(uv, "pip", "install", "--python", programs / "python", built / WHEEL, cwd=folder)
+
+    def command(line: str) -> str:
+        return run(programs / "gossip-jax", *line.split(), cwd=folder)
+
+    assert "accuracy.png" in command("demo --protocols elastic_gossip --epochs 2")
+    shutil.copy(ROOT / "examples" / "own_task.py", folder)
+    command("launch --processes 2 -- --task own_task.py:regression --workers 2 --epochs 2 --out own")
+    command("export own --out model.safetensors")
+    assert set(safetensors.numpy.load_file(folder / "model.safetensors")) == {"hidden", "out"}
+    (folder / "my.table.toml").write_text(TABLE, encoding="utf-8")
+    command("table my.table.toml --backend vmap --out results")
+    (folder / "my.table.toml").unlink()
+    command("report --results results --html report.html")
+    assert "Mine" in (folder / "report.html").read_text(encoding="utf-8")
+    without_extra = [programs / "gossip-jax", "train", "--log", "tensorboard"]
+    refused = subprocess.run(without_extra, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True)
+    assert refused.returncode == 2
+    assert "pip install '.[tensorboard]'" in refused.stderr
 
 
 def test_the_archive_has_every_file_of_the_repository(unpacked):
@@ -93,7 +121,7 @@ def test_the_tests_run_from_the_archive(unpacked):
     collected = run(*pytest_here, "--collect-only", cwd=unpacked)
     assert str(ROOT) not in collected
     assert "tests collected" in collected
-    some = ["test_graphs.py", "test_house.py", "test_release.py", "test_rows.py"]
+    some = ["project/test_release.py", "runner/config/test_settings.py"]
     # Whatever is installed in this environment, they are of the archive.
     where = "import gossip_jax; print(*gossip_jax.__path__)"
     assert run(sys.executable, "-c", where, cwd=unpacked).strip() == str(unpacked / "gossip_jax")

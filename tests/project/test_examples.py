@@ -29,7 +29,8 @@ MOST = {  # what a figure may be: a model that learnt nothing has 0.5, 3, or log
 
 def test_every_example_is_tested():
     names = {path.stem for path in (ROOT / "examples").glob("*.py")}
-    assert {name for name in names if not name.startswith("asynchronous_")} == set(MOST)  # tested apart
+    tested_elsewhere = {"asynchronous_ray", "asynchronous_threads", "own_task"}
+    assert names - tested_elsewhere == set(MOST)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,6 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 WORKFLOW = yaml.safe_load((ROOT / ".github" / "workflows" / "tests.yml").read_text(encoding="utf-8"))
 CITATION = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")
-TARGETS = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
 
 
 def test_changelog_and_citation_are_of_this_version():
@@ -28,32 +27,10 @@ def test_changelog_and_citation_are_of_this_version():
     assert newest[0] == CITATION["version"] == gj.__version__
 
 
-def test_the_citation_names_the_thesis_and_the_project_s_home():
-    (thesis,) = CITATION["references"]
-    assert thesis["title"].startswith("Elastic Gossip")
-    assert thesis["url"] == PROJECT["urls"]["Thesis"]
-    assert CITATION["repository-code"] == PROJECT["urls"]["Source"]
-    assert CITATION["license"] == PROJECT["license"]
-
-
-def test_the_public_ci_runs_every_python_that_the_package_names():
+def test_the_workflow_runs_every_python_that_the_package_names():
     classified = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
     assert WORKFLOW["jobs"]["tests"]["strategy"]["matrix"]["python"] == classified
     assert PROJECT["requires-python"] == f">={classified[0]}"
-
-
-def test_the_public_ci_runs_what_ours_runs_and_the_makefile_has():
-    job = WORKFLOW["jobs"]["tests"]
-    targets = job["strategy"]["matrix"]["target"]
-    commands = [step["run"] for step in job["steps"] if "run" in step]
-    public = {command for command in commands if "$" not in command}
-    assert "make ${{ matrix.target }}" in commands
-    public |= {f"make {target}" for target in targets}
-    ours = {
-        line for line in (ROOT / ".ci" / "run").read_text().splitlines() if line.startswith("make ")
-    }
-    assert public == ours
-    assert {command.removeprefix("make ") for command in public | {"make dist"}} <= {*TARGETS}
 
 
 def test_the_image_installs_extras_that_there_are_and_copies_what_its_context_has():

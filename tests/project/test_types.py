@@ -1,7 +1,4 @@
-"""A type checker has nothing to say about a user's file, and knows what the library returns.
-
-Pyright reads that file in `make lint`, and `users_mistakes.py`, where it must have something to say.
-"""
+"""A type checker has nothing to say about a user's file, and knows what the library returns."""
 
 import os
 import subprocess
@@ -29,6 +26,25 @@ def test_mypy_has_nothing_to_say_about_a_users_file(tmp_path):
         command, capture_output=True, text=True, timeout=600, cwd=tmp_path, env=environment
     )
     assert done.stdout.strip() == "Success: no issues found in 1 source file", done.stdout
+
+
+@pytest.mark.slow
+def test_pyright_accepts_a_users_file_and_finds_each_marked_mistake():
+    pytest.importorskip("pyright", reason="needs the extra dev")
+    files = [USERS, USERS.with_name("users_mistakes.py")]  # which reports unneeded ignore comments
+    done = subprocess.run(
+        [sys.executable, "-m", "pyright", *files], capture_output=True, text=True, cwd=ROOT
+    )
+    assert done.returncode == 0, done.stdout
+
+
+def test_the_library_imports_none_of_the_trainers_dependencies():
+    script = (
+        "import sys, jax, jaxtyping, numpy, optax; before = set(sys.modules); import gossip_jax; "
+        "print(*{name.split('.')[0] for name in set(sys.modules) - before} - sys.stdlib_module_names)"
+    )
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, cwd=ROOT)
+    assert {"gossip_jax"} <= set(done.stdout.split()) <= {"gossip_jax", "jax", "jaxlib", "jaxtyping"}
 
 
 def test_what_the_checkers_read_runs():

@@ -136,4 +136,6 @@ def _parse_arguments(
         if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
             kind = "true or false" if isinstance(one.default, bool) else "a number"
             raise ValueError(f"--task-args: {name} must be {kind}; got {text}")
+        if one and isinstance(one.default, float) and type(settings[name]) is int:
+            settings[name] = float(settings[name])
     return settings
