@@ -41,9 +41,9 @@ ENVIRONMENT = os.environ | {
 }
 HANGS = 1800  # seconds, after which a process is taken to
 SLOW = (
-    "import time; from gossip_jax.cli import train; from gossip_jax.runner.tasks import data\n"
-    "load = data.load\n"
-    "data.load = lambda *given: (time.sleep({seconds}), load(*given))[1]\n"
+    "import time; from gossip_jax.cli import train; from gossip_jax.runner.config import Config\n"
+    "load = Config.load\n"
+    "Config.load = lambda *given: (time.sleep({seconds}), load(*given))[1]\n"
     "train.main()"
 )
 

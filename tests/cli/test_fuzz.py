@@ -18,6 +18,7 @@ from gossip_jax.runner.config import DEFAULTS, Config
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
@@ -212,7 +213,7 @@ def test_300_damaged_records_are_refused(tmp_path):
             assert json.loads(content) == json.loads(whole), seed
 
 
-def black_images(builder: Any, split: str) -> data.Examples:
+def black_images(builder: Any, split: str, *_: Any) -> data.Examples:
     """As many examples as the description says, none of them read: test_data.py damages those."""
     features, number = builder.info.features, builder.info.splits[split].num_examples
     assert features["label"].num_classes
@@ -226,7 +227,7 @@ def test_60_damaged_descriptions_of_datasets_are_refused_or_sound(shared, monkey
     target.mkdir(parents=True)
     for file in source.iterdir():
         (target / file.name).symlink_to(file)
-    monkeypatch.setattr(data, "_read", black_images)
+    monkeypatch.setattr(prepared, "_read_split", black_images)
     monkeypatch.setattr(cache, "_place", None)  # it would take a second to write each
     refused = 0
     for seed in range(60 * TIMES):
@@ -234,7 +235,7 @@ def test_60_damaged_descriptions_of_datasets_are_refused_or_sound(shared, monkey
         name = ("dataset_info.json", "features.json")[seed % 2]
         (target / name).unlink()
         (target / name).write_bytes(mutated(rng, (source / name).read_bytes()))
-        if why := refusal(data.load, "mnist", tmp_path):
+        if why := refusal(datasets.load, "mnist", tmp_path):
             assert "mnist" in why, seed
             assert "--data-dir" in why, seed
             refused += 1

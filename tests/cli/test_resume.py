@@ -24,7 +24,7 @@ from gossip_jax.runner.storage import journal
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks.data import load
+from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.util.cli import flag

@@ -12,7 +12,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import traffic, wire
 from gossip_jax.cli import demo
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, program, run
 from tests.support import reference
 from tests.support.cases import BACKENDS, telling_peers
@@ -173,7 +173,7 @@ def test_what_is_infinite_or_nan_stays_so_in_the_wire_type():
 def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
     """Mean test accuracy over workers and 3 seeds: the demo's Elastic Gossip, on a larger model."""
     settings = dataclasses.replace(demo.SETTINGS, width=256, epochs=40, p=1 / 8, validate_every=40)
-    dataset = data.load("digits")
+    dataset = datasets.load("digits")
     programs = program.Programs(dataset)
 
     def accuracies(wire_dtype):

@@ -26,7 +26,7 @@ import gossip_jax as gj
 from gossip_jax.cli import launch, table, train
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import rows
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import program, run
 from gossip_jax.runner.util.files import only_one_process
 from gossip_jax.runner.util.interrupts import Interrupts
@@ -454,7 +454,7 @@ def said_by_command(command: Command, programs: Any) -> str:
 def document() -> str:
     """docs/errors.md, from what is said here and now."""
     parts = [HEAD, "\n## The library\n", *_table((c.what, c.code, said_by(c)) for c in CALLS)]
-    digits = data.load("digits")
+    digits = datasets.load("digits")
     programs = program.Programs(digits), with_a_sick_worker(program.Programs(digits))
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder), _eight_devices():
         for name in ("stopped", "finished"):

@@ -24,7 +24,7 @@ from gossip_jax.runner.config.groups import (
 )
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.schedules import communication_schedule
-from gossip_jax.runner.tasks import custom, registry
+from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.spec import Spec
@@ -126,7 +126,11 @@ class Config:
 
     def load(self) -> Dataset:
         """Loads the dataset. Raises ValueError or OSError if that fails."""
-        return self.task.load(self.data.data_dir, **self.select(self.task.reads))
+        settings = self.select(("data_dir", *self.task.reads))
+        for name in ("data_dir", "text_file"):
+            if settings.get(name) is not None:
+                settings[name] = paths.locate(settings[name], self.data.task_dir)
+        return self.task.load(settings.pop("data_dir"), **settings)
 
     @property
     def spec(self) -> Spec:

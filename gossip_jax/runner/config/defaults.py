@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.tasks.custom import TaskInfo
-from gossip_jax.runner.tasks.images.models import OF_FIXED_WIDTH
+from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.registry import TASKS
 
 if TYPE_CHECKING:
@@ -34,7 +34,9 @@ DEPENDS_ON = {
 """Settings that take effect only if another setting has this value."""
 
 _IDLE_WITH = {
-    "width": ("model", OF_FIXED_WIDTH),
+    "width": ("model", FIXED_WIDTH_MODELS),
+    "text_encoding": ("text_file", (None,)),
+    "text_field": ("text_file", (None,)),
     "fraction": ("compressor", ("quantise", "quantise_std", "sign", "identity")),
     **dict.fromkeys(
         ("chunk", "tile", "value_bits", "pack_indices"),
@@ -59,6 +61,11 @@ def filled(config: "Config") -> "Config":
     if config.data.task is not None:
         info = TaskInfo(task.metrics, tuple(sorted(task.defaults.items())))
         defaults |= {"task_dir": Path.cwd(), "task_info": info}
+    data = config.data
+    if "task_dir" in task.reads or any(
+        p and not p.is_absolute() for p in (data.text_file, data.data_dir)
+    ):
+        defaults["task_dir"] = Path.cwd()
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
     if (steps := config.training.steps) is None:
         return config
@@ -74,6 +81,7 @@ def unused(config: "Config") -> set[str]:
         used.add("p")
     names = {"p", *(option.name for option in dataclasses.fields(ProtocolOptions))} - used
     of_tasks = {name for other in TASKS.values() for name in (*other.options, *other.reads)}
+    of_tasks.add("image_size")  # only a user's images read it
     names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all tasks have those
     names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] != needed}
     if config.communication.routes == "pairs":  # the one value for peers other than a graph
@@ -90,6 +98,8 @@ def idle(config: "Config") -> set[str]:
     names = {name for name, (other, values) in _IDLE_WITH.items() if config[other] in values}
     if config.data.task is not None:
         names.add("dataset")
+    if not config.task.uses_data_dir:
+        names.add("data_dir")
     if config.training.steps is not None:
         names.add("epochs")
     return names

@@ -59,7 +59,8 @@ class DataConfig:
     """Keyword arguments of the function that --task names, such as rank=8 dropout=0.1."""
 
     task_dir: Path | None = field(default=None, metadata=PLACE_COMPILED | MAY_CHANGE)
-    """The directory in which --task is looked up. Default: the one in which the run was started."""
+    """The directory in which --task and relative paths of data are looked up. Default: the one in
+    which the run was started."""
 
     task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED | ADDED)
     """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
@@ -70,11 +71,25 @@ class DataConfig:
     """A task passed from Python; `task` is then only its name."""
 
     data_dir: Path | None = field(default=None, metadata=PLACE | MAY_CHANGE)
-    """The directory of prepared tensorflow-datasets, or of the IDX files of mnist or fashion_mnist.
-    Default: $TFDS_DATA_DIR, or ~/tensorflow_datasets."""
+    """The directory of prepared tensorflow-datasets, or of the IDX files of mnist or fashion_mnist
+    (also in MNIST/raw, as torchvision saves them). Default: $TFDS_DATA_DIR, or ~/tensorflow_datasets.
+    """
+
+    image_size: int | None = field(default=None, metadata=COMPILED | ADDED)
+    """Scale and crop your own images (a folder, or tensorflow-datasets) to a square of this side.
+    Default: the size that most of them have, if that is at most 128; otherwise at most 64."""
 
     text_file: Path | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
-    """With --dataset text: the text to train on. Default: the source of Python's standard library."""
+    """With --dataset text: the text to train on. A file or a folder, plain or JSON Lines, optionally
+    compressed (gzip, bzip2, xz, zstd, zip, tar). Default: the source of Python's standard library."""
+
+    text_encoding: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    """The encoding of --text-file, such as cp1250 or shift_jis; raw uses its bytes without any
+    conversion. Default: detected."""
+
+    text_field: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    """The field of each JSON record that holds the text, or several, as in prompt,completion. Default:
+    text, content or body, or else the only string."""
 
     text_bytes: int = field(default=200_000, metadata=RESULT | ADDED)
     """Bytes of text to train on, sampled from the whole text. A shorter text is used whole."""

@@ -24,6 +24,7 @@ LIMITS = {
     "features": 2**16,
     "layers": 1024,
     "context": 2**20,
+    "image_size": 4096,
 }
 """The largest value of each size, far above real use. The trainer also checks that a run fits in
 memory.

@@ -48,7 +48,7 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         metrics=tuple(described.metrics),
         defaults=dict(described.defaults),
         models=(),
-        reads=("text_file",),
+        reads=("text_file", "text_encoding", "text_field"),
         load=functools.partial(_load_data, source),
         make=lambda dataset, frozen=None: _learner(source.load(), frozen),
         labels=functools.partial(_labels, source),
@@ -56,8 +56,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
     )
 
 
-def _load_data(source: Source, data_dir: Path | None, text_file: Path | None) -> Dataset:
-    data, offered = source.load().data, {"data_dir": data_dir, "text_file": text_file}
+def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
+    data, offered = source.load().data, {"data_dir": data_dir, **text}
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(

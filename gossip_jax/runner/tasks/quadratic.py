@@ -1,4 +1,4 @@
-"""Least squares whose classes of examples pull apart, with an optimum that is known exactly."""
+"""A least-squares problem with heterogeneous classes of examples, and a known optimum."""
 
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,13 +11,13 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
-_NUM_CLASSES, _OF_A_CLASS, _DIMENSION = 16, 64, 10
+_NUM_CLASSES, _CLASS_SIZE, _DIMENSION = 16, 64, 10
 
 DISTANCE = Metric(name="distance", label="distance to the optimum", is_higher_better=False)
 
 
 class Equations(NamedTuple):
-    """Linear equations, each with the class that it is of."""
+    """Linear equations, each with its class."""
 
     inputs: Any  # float32 [n, d]
     target: Any  # float32 [n]
@@ -25,19 +25,19 @@ class Equations(NamedTuple):
 
 
 def optimum(examples: Equations) -> np.ndarray:
-    """The least squares solution of all these equations: float64 [d]."""
-    inputs, target = (np.asarray(of, np.float64) for of in (examples.inputs, examples.target))
+    """Returns the least-squares solution, float64 [d]."""
+    inputs, target = (np.asarray(one, np.float64) for one in (examples.inputs, examples.target))
     return np.linalg.lstsq(inputs, target, rcond=None)[0]
 
 
 def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
     """Learns the parameters θ that minimise `mean (x θ - y)² / 2` over the training examples.
 
-    A replica is scored by how far it is from the optimum of all workers' examples, whatever examples
-    it is scored on.
+    A replica's score is its distance to the optimum of the whole training set, so it does not depend
+    on the validation or test examples.
 
     Args:
-      dataset: of `Equations`.
+      dataset: holds `Equations`.
       train_examples: how many are trained on; None for all.
     """
     best = optimum(Equations(*(leaf[:train_examples] for leaf in dataset.train)))
@@ -56,22 +56,22 @@ def least_squares(dataset: Dataset, train_examples: int | None) -> Learner:
 
 
 def load(data_dir: Path | None) -> Dataset:
-    """Makes the equations, always the same: no file is read.
+    """Generates the equations from a fixed seed; `data_dir` is unused.
 
-    Each class has a solution of its own, and inputs that are longer in some directions than in others,
-    so that the optimum of all is not the mean of those of the classes.
+    Each class has its own solution and its own anisotropic inputs, so the global optimum is not the
+    mean of the classes' optima.
     """
     random = np.random.default_rng(0)
-    label = np.repeat(np.arange(_NUM_CLASSES, dtype=np.int32), _OF_A_CLASS)
+    label = np.repeat(np.arange(_NUM_CLASSES, dtype=np.int32), _CLASS_SIZE)
     solutions = 1 + random.normal(size=(_NUM_CLASSES, _DIMENSION))
     lengths = random.uniform(0.5, 1.5, size=(_NUM_CLASSES, _DIMENSION))
     inputs = lengths[label] * random.normal(size=(len(label), _DIMENSION))
     target = (inputs * solutions[label]).sum(axis=1)
-    # The first examples are of all classes, too.
+    # Shuffled, so that --train-examples takes examples of all classes.
     order = random.permutation(len(label))
     train = Equations(inputs.astype(np.float32), target.astype(np.float32), label)
     train = Equations(*(leaf[order] for leaf in train))
-    # The distance to the optimum is not of the examples: any will do.
+    # The score ignores its examples, so one is enough.
     any_examples = Equations(*(leaf[:1] for leaf in train))
     return Dataset(train, any_examples, num_validation=1, validation=any_examples)
 
@@ -83,6 +83,7 @@ TASK = TaskSpec(
     load=load,
     make=least_squares,
     options=("train_examples",),
+    uses_data_dir=False,
     labels=lambda examples: examples.label,
 )
-"""Least squares, whose classes have other solutions: by class, workers pull apart."""
+"""With `--shards by_label`, each worker's local optimum differs from the global one."""

@@ -1,18 +1,21 @@
-"""The tasks there are. A new one is a file that defines it, and its name here."""
+"""The built-in tasks. To add one, define it in a module and list it here."""
 
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
 from gossip_jax.runner.tasks.spec import TaskSpec
-from gossip_jax.runner.tasks.text import language as text
+from gossip_jax.runner.tasks.text import language
 
 TASKS: dict[str, TaskSpec] = {
-    task.name: task for task in (*classification.TASKS, quadratic.TASK, *text.TASKS)
+    task.name: task for task in (*classification.TASKS, quadratic.TASK, *language.TASKS)
 }
-"""What can be learnt, by name, in the order in which a command line lists them."""
+"""The built-in tasks by name, in the order in which `--help` lists them."""
 
 
 def find(dataset: str) -> TaskSpec:
-    """Returns the task that a value of `--dataset` names, or raises ValueError."""
-    if dataset not in TASKS:
-        raise ValueError(f"--dataset must be one of {', '.join(TASKS)}; got {dataset}")
-    return TASKS[dataset]
+    """Returns the task of a value of `--dataset`. Any name that is not built in is a user's images.
+
+    It touches no file, since reports call it on machines that do not have the data.
+    """
+    if not dataset.strip() or "\0" in dataset:
+        raise ValueError(f"--dataset must be {', '.join(TASKS)}, a path or a name; got {dataset!r}")
+    return TASKS.get(dataset) or classification.own_task(dataset, tuple(TASKS))

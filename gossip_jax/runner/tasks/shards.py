@@ -1,4 +1,4 @@
-"""Which worker learns from which examples: equal shards, of equal or of unequal classes."""
+"""Partitions the training set into equal shards, IID or non-IID."""
 
 from typing import Any, Literal, TypeVar
 
@@ -10,10 +10,10 @@ from gossip_jax import keys
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.tasks import data
 
-T = TypeVar("T")  # a pytree of arrays, whose first axis is of the examples
+T = TypeVar("T")  # a pytree of arrays, whose first axis indexes the examples
 
 Shards = Literal["iid", "dirichlet", "by_label"]
-"""How the examples are divided."""
+"""How the examples are partitioned."""
 
 
 def divide(
@@ -21,20 +21,19 @@ def divide(
 ) -> T:
     """Divides the training set into disjoint, equal shards, stacked: leaves [W, n / W, ...].
 
-    `iid` takes the examples in the order in which they come, which `data.hold_out` has drawn.
-    `by_label` sorts them by their class, the classes in a random order, and cuts. With `dirichlet`,
-    each worker in turn draws how much of each class it wants from a Dirichlet distribution, and takes
-    so many examples at random, without replacement. Where a class runs out, it fills up from those that
-    are left, in the proportions that it drew. The last workers get what is left, which is of fewer
-    classes: with 16 of them and α = 1, half of the last one's examples are of a single class, and a
-    third of anybody else's.
+    `iid` keeps the order of the examples, which is already random. `by_label` sorts them by class, with
+    the classes in random order. With `dirichlet`, each worker in turn draws class proportions from a
+    Dirichlet distribution, and samples its examples accordingly, without replacement. If a class runs
+    out, the worker renormalises its proportions over the remaining classes. The last workers therefore
+    see fewer classes: with 16 workers and α = 1, the largest class makes up half of the last shard, and
+    a third of the others.
 
     Args:
       train: the examples.
-      labels: their classes, int [n]; they may be missing where the shards are `iid`.
+      labels: their classes, int [n]; may be None for `iid`.
       num_workers: W.
-      shards: how to divide.
-      alpha: of the Dirichlet distribution: the smaller it is, the fewer classes a worker has.
+      shards: how to partition.
+      alpha: the Dirichlet concentration; the smaller it is, the fewer classes a worker has.
       key: the key of the run; the same key gives the same shards everywhere.
 
     Raises:
@@ -48,30 +47,30 @@ def divide(
     if shards == "iid":
         return equal
     assert labels is not None
-    data_of_key = jax.random.key_data(keys.derive(key, Purpose.SHARDS))
-    random = np.random.default_rng(np.asarray(data_of_key).tolist())
+    key_data = jax.random.key_data(keys.derive(key, Purpose.SHARDS))
+    random = np.random.default_rng(np.asarray(key_data).tolist())
     order = random.permutation(len(labels))
-    classes, of_class = np.unique(labels[order], return_inverse=True)
+    classes, class_index = np.unique(labels[order], return_inverse=True)
     if shards == "by_label":
         rank = random.permutation(len(classes))
-        taken = order[np.argsort(rank[of_class], kind="stable")]
+        taken = order[np.argsort(rank[class_index], kind="stable")]
     else:
-        taken = order[_by_proportions(of_class, len(classes), num_workers, alpha, random)]
-    return data.shard(jax.tree.map(lambda leaf: leaf[taken], train), num_workers)
+        taken = order[_dirichlet_order(class_index, len(classes), num_workers, alpha, random)]
+    return data.shard(data.take(train, taken), num_workers)
 
 
-def _by_proportions(
-    of_class: np.ndarray, num_classes: int, num_workers: int, alpha: float, random: Any
+def _dirichlet_order(
+    class_index: np.ndarray, num_classes: int, num_workers: int, alpha: float, random: Any
 ) -> np.ndarray:
-    """The order in which examples go to one worker after the other: int [n]."""
-    left = [list(np.flatnonzero(of_class == number)) for number in range(num_classes)]
-    size, taken = len(of_class) // num_workers, list[int]()
+    """Returns the indices of the first worker's examples, then the second's, and so on: int [n]."""
+    left = [list(np.flatnonzero(class_index == number)) for number in range(num_classes)]
+    size, taken = len(class_index) // num_workers, list[int]()
     for _ in range(num_workers):
         wanted, needed = random.dirichlet(np.full(num_classes, alpha)), size
         while needed:
             available = np.array([len(examples) for examples in left])
             proportions = np.where(available > 0, wanted, 0.0)
-            if not proportions.sum() > 0:  # it wanted only classes of which there are none
+            if not proportions.sum() > 0:  # all its classes have run out
                 proportions = available.astype(float)
             counts = random.multinomial(needed, proportions / proportions.sum())
             for examples, count in zip(left, np.minimum(counts, available), strict=True):
@@ -81,6 +80,6 @@ def _by_proportions(
 
 
 def label_counts(labels: np.ndarray) -> np.ndarray:
-    """How many examples of each class each worker has: from int [W, n] to int [W, classes]."""
+    """Counts each worker's examples by class: maps int [W, n] to int [W, classes]."""
     num_classes = int(labels.max()) + 1
-    return np.stack([np.bincount(of_worker, minlength=num_classes) for of_worker in labels])
+    return np.stack([np.bincount(row, minlength=num_classes) for row in labels])

@@ -37,6 +37,7 @@ class TaskSpec:
       make: `(dataset, **options) -> Learner`. It also gets `frozen=` if there are frozen parameters.
       options: the settings that `make` takes.
       reads: the settings that `load` takes.
+      uses_data_dir: whether `--data-dir` can have an effect.
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None.
@@ -49,6 +50,7 @@ class TaskSpec:
     make: Callable[..., Learner]
     options: tuple[str, ...] = ()
     reads: tuple[str, ...] = ()
+    uses_data_dir: bool = True
     labels: Callable[[Any], np.ndarray] | None = None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[[], Any] = lambda: None

@@ -34,7 +34,7 @@ class Task:
     - `frozen`: the frozen parameters;
     - `state`: the model's state, such as batch statistics, which is saved but never exchanged. If
       `loss` names it, `init` returns `(params, state)` and `loss` returns `(loss, new_state)`;
-    - `data_dir`, `text_file` (`data`): the values of these settings.
+    - `data_dir`, `text_file`, `text_encoding`, `text_field` (`data`): the values of these settings.
 
     Args:
       data: `() -> Dataset`, or the dataset itself.

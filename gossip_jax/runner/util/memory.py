@@ -8,9 +8,13 @@ import atexit
 import contextlib
 import ctypes
 import gc
+import os
+import resource
+from pathlib import Path
 
 _M_MMAP_THRESHOLD = -3  # of malloc.h
 _LARGE = 1 << 20  # bytes
+_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
 def spare_imported() -> None:
@@ -32,3 +36,15 @@ def trim() -> None:
     """Returns what is free within the heap, which is much after XLA has compiled a large program."""
     with contextlib.suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)
+
+
+def host_limit() -> int:
+    """Returns the bytes of memory that this process may use: physical, by cgroup and by rlimit."""
+    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
+    for path in _CGROUP_LIMITS:
+        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
+            limits.append(int(Path(path).read_text()))
+    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
+        if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            limits.append(limit)
+    return min(limits)

@@ -26,7 +26,7 @@ from gossip_jax.runner.config import (
     names_that_may_change,
     typed,
 )
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.spec import Spec, communication_period, moving_rate
 from tests.support.decentral_cases import drawn, pairs, run, values
@@ -34,7 +34,7 @@ from tests.support.decentral_cases import drawn, pairs, run, values
 
 @pytest.fixture(scope="module")
 def programs():
-    return Programs(data.load("digits"))
+    return Programs(datasets.load("digits"))
 
 
 def test_every_setting_is_of_the_result_or_of_the_place_and_of_one_of_them_only():

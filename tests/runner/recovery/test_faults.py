@@ -26,7 +26,7 @@ from gossip_jax.runner.recovery import nonfinite as faults
 from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks.data import load
+from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import loop, program, run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs

@@ -13,7 +13,7 @@ from gossip_jax.protocols._pushing import PushState
 from gossip_jax.rounds import initiated
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import make_graph
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
 from tests.support.decentral_cases import of_type
@@ -55,7 +55,7 @@ def test_a_graph_has_only_workers_of_its_own():
 
 @pytest.fixture(scope="module")
 def digits():
-    return data.load("digits")
+    return datasets.load("digits")
 
 
 @pytest.mark.parametrize(

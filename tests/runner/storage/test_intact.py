@@ -22,7 +22,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import Job
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 
 FLAGS = ["--width", "8", "--epochs", "3", "--p", "0.5", "--backend", "vmap"]
 FLAGS += ["--checkpoint-every", "1"]
@@ -288,7 +288,7 @@ def test_a_dataset_that_may_not_be_read_is_not_called_damaged(what, mnist, place
     path = test_records if what == "records" else place / what
     allow = forbid(path)
     with as_nobody(), pytest.raises(OSError, match=rf"{path}.*: {DENIED}; nothing was changed"):
-        data.load("mnist", place)
+        datasets.load("mnist", place)
     allow()
 
 
@@ -298,15 +298,15 @@ def test_an_io_error_of_a_dataset_is_not_called_damage(mnist, place):
     test_records.unlink()
     test_records.symlink_to("/proc/self/mem")
     with pytest.raises(OSError, match=rf"{test_records}: {BROKEN}; nothing was changed"):
-        data.load("mnist", place)
+        datasets.load("mnist", place)
 
 
 def test_a_dataset_in_another_format_is_called_that(mnist, place):
     info = mnist / "dataset_info.json"
-    info.write_text(info.read_text().replace('"array_record"', '"tfrecord"'))
+    info.write_text(info.read_text().replace('"array_record"', '"riegeli"'))
     for path in mnist.glob("mnist-*"):
-        path.rename(path.with_name(path.name.replace("array_record", "tfrecord")))
-    with pytest.raises(ValueError, match=r"is prepared as tfrecord") as error:
-        data.load("mnist", place)
+        path.rename(path.with_name(path.name.replace("array_record", "riegeli")))
+    with pytest.raises(ValueError, match=r"is prepared as riegeli") as error:
+        datasets.load("mnist", place)
     assert not re.search("damaged|delete", str(error.value), re.IGNORECASE)
     assert "--file_format=array_record" in str(error.value)

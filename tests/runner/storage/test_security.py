@@ -12,7 +12,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import rows
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
 
@@ -71,7 +71,7 @@ def test_no_record_table_or_dataset_is_unpickled(tmp_path):
     for name in ("dataset_info.json", "features.json", "mnist-train.array_record-00000-of-00001"):
         (prepared / name).write_bytes(bomb)
     with pytest.raises(ValueError, match="mnist"):
-        data.load("mnist", tmp_path)
+        datasets.load("mnist", tmp_path)
     assert not exploded.exists()
 
 

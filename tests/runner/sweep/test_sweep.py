@@ -25,7 +25,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import rows, sweep
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import Job
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
@@ -87,7 +87,7 @@ def outcome_of(job: Job, results: Path) -> str:
 
 @pytest.fixture(scope="module")
 def digits():
-    return data.load("digits")
+    return datasets.load("digits")
 
 
 @pytest.fixture(scope="module")
@@ -577,7 +577,7 @@ def test_data_that_are_missing_are_missed_before_the_first_run(tmp_path, monkeyp
     def load(config: Any) -> Any:
         if config.data.dataset == "mnist":
             raise ValueError("mnist is not prepared")
-        return data.load("digits")
+        return datasets.load("digits")
 
     monkeypatch.setattr(sweep.Config, "load", load)
     forbid_training(monkeypatch)

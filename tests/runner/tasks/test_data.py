@@ -1,20 +1,25 @@
 """Datasets are whole, divided without loss or overlap, and damage is noticed."""
 
 import shutil
+import subprocess
+import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import jax
 import numpy as np
 import pytest
 
 from gossip_jax import keys
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples
+from gossip_jax.runner.tasks.images import datasets
 
 
 @pytest.fixture(scope="module")
 def digits():
-    return data.load("digits")
+    return datasets.load("digits")
 
 
 def numbered(num_examples: int) -> Examples:
@@ -34,9 +39,9 @@ def test_digits_are_the_1797_images_of_scikit_learn(digits):
 
 
 def test_the_digits_test_set_is_the_same_every_time(digits):
-    np.testing.assert_array_equal(data.load("digits").test.image, digits.test.image)
+    np.testing.assert_array_equal(datasets.load("digits").test.image, digits.test.image)
     with jax.threefry_partitionable(False):
-        np.testing.assert_array_equal(data.load("digits").test.image, digits.test.image)
+        np.testing.assert_array_equal(datasets.load("digits").test.image, digits.test.image)
 
 
 def test_held_out_and_kept_examples_are_the_whole_set():
@@ -59,8 +64,8 @@ def test_shards_are_disjoint_equal_and_the_whole_set(num_workers):
 
 
 @pytest.mark.slow
-def test_mnist_is_read_whole_and_its_figures_are_the_thesis_s(shared):
-    mnist = data.load("mnist", shared / "data" / "tfds")
+def test_mnist_is_read_whole_and_has_the_statistics_of_the_thesis(shared):
+    mnist = datasets.load("mnist", shared / "data" / "tfds")
     assert mnist.train.image.shape == (60_000, 28, 28, 1)
     assert mnist.test.image.shape == (10_000, 28, 28, 1)
     # Of the original: 5,923 zeros and 6,742 ones among the training images (yann.lecun.com).
@@ -113,23 +118,62 @@ def test_a_damaged_dataset_is_named(damage, copy_of_mnist):
     data_dir = copy_of_mnist.parents[1]
     with pytest.raises(
         ValueError,
-        match=f"mnist in {data_dir} (is damaged|is not what its description says|cannot be read)",
+        match=f"mnist in {data_dir} cannot be read",
     ) as error:
-        data.load("mnist", data_dir)
+        datasets.load("mnist", data_dir)
     assert "--data-dir" in str(error.value)
 
 
 @pytest.mark.parametrize("name", ["mnist", "fashion_mnist", "cifar10"])
 def test_a_dataset_that_is_not_prepared_says_how_to_prepare_it(name, tmp_path):
     with pytest.raises(ValueError, match=f"{name} is not prepared in {tmp_path}") as error:
-        data.load(name, tmp_path)
+        datasets.load(name, tmp_path)
     assert f"tfds build {name}" in str(error.value)
     assert "pip install tensorflow" in str(error.value)
 
 
-def test_an_unknown_dataset_is_refused_with_those_that_there_are():
-    with pytest.raises(ValueError, match=r"imagenet.*digits, mnist, fashion_mnist, cifar10"):
-        data.load("imagenet")
+@pytest.mark.parametrize(
+    ("dataset", "message"),
+    [
+        ("imagenet", "built in .digits, mnist, .*tfds build imagenet"),
+        ("mnsit", "Did you mean mnist"),
+        ("nowhere/a.npz", "no such file or folder$"),
+    ],
+)
+def test_an_unknown_dataset_is_refused_when_it_is_loaded(dataset, message):
+    config = Config(dataset=dataset).checked()
+    with pytest.raises(ValueError, match=f"{dataset}.*{message}"):
+        config.load()
+
+
+@pytest.mark.parametrize(
+    ("dataset", "without_effect"),
+    [
+        *((name, ["data_dir", "image_size"]) for name in ("digits", "quadratic", "text", "a.npz")),
+        *((name, ["image_size"]) for name in ("mnist", "tiny_shakespeare")),
+        ("./photos", ["data_dir"]),
+        ("kmnist", []),
+    ],
+)
+def test_data_settings_that_a_dataset_ignores_are_reported(dataset, without_effect):
+    given = Config(dataset=dataset, data_dir="somewhere", image_size=8)
+    assert given.checked().without_effect(given) == without_effect
+
+
+@pytest.mark.slow
+def test_digits_are_the_same_through_the_public_loader(digits, monkeypatch):
+    monkeypatch.setattr(datasets, "importlib", Mock(**{"util.find_spec.return_value": None}))
+    np.testing.assert_equal(datasets.load("digits").train, digits.train)
+
+
+@pytest.mark.slow
+def test_training_on_digits_and_text_imports_no_optional_package():
+    program = (
+        "import sys, gossip_jax.cli.train, gossip_jax.cli.demo; from gossip_jax.runner import Config\n"
+        "Config().load(), Config(dataset='text').load()\n"
+        "assert not {'tensorflow_datasets', 'sklearn'} & sys.modules.keys()"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 @pytest.mark.parametrize("num_validation", [0, -1, 100, 101])

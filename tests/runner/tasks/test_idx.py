@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 from tensorflow_datasets.core.hashing import Hasher
 
-from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import idx
+from gossip_jax.runner.tasks.images import datasets, idx
 
 SIZES = {"train": 60, "test": 20}
 
@@ -56,7 +55,7 @@ def in_order_of_tfds(split: str, examples: Examples) -> Examples:
 
 @pytest.mark.parametrize("name", ["mnist", "fashion_mnist"])
 def test_the_files_hold_what_was_written_in_the_order_of_tensorflow_datasets(name, arrays, files):
-    images = data.load(name, files)
+    images = datasets.load(name, files)
     for split in SIZES:
         found, wanted = getattr(images, split), in_order_of_tfds(split, arrays[split])
         np.testing.assert_array_equal(found.image, wanted.image)
@@ -66,7 +65,7 @@ def test_the_files_hold_what_was_written_in_the_order_of_tensorflow_datasets(nam
 
 @pytest.mark.slow
 def test_mnist_is_the_same_from_either_source(shared, tmp_path):
-    prepared = data.load("mnist", shared / "data" / "tfds")
+    prepared = datasets.load("mnist", shared / "data" / "tfds")
     published = {}
     for split in SIZES:
         examples = getattr(prepared, split)
@@ -77,7 +76,7 @@ def test_mnist_is_the_same_from_either_source(shared, tmp_path):
     assert published["train"].label[:10].tolist() == [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
     assert published["test"].label[:10].tolist() == [7, 2, 1, 0, 4, 1, 4, 9, 5, 9]
     write(tmp_path, published, ".gz")
-    found = data.load("mnist", tmp_path)
+    found = datasets.load("mnist", tmp_path)
     for split in SIZES:
         np.testing.assert_array_equal(getattr(found, split).image, getattr(prepared, split).image)
         np.testing.assert_array_equal(getattr(found, split).label, getattr(prepared, split).label)
@@ -86,14 +85,14 @@ def test_mnist_is_the_same_from_either_source(shared, tmp_path):
 
 
 def test_gzipped_files_and_such_with_a_dot_are_the_same(arrays, files, tmp_path):
-    plain = data.load("mnist", files)
+    plain = datasets.load("mnist", files)
     for ending, rename in ((".gz", str), ("", lambda name: name.replace("-idx", ".idx"))):
         directory = tmp_path / f"as{ending}"
         directory.mkdir()
         write(directory, arrays, ending)
         for file in list(directory.iterdir()):
             file.rename(directory / rename(file.name))
-        again = data.load("mnist", directory)
+        again = datasets.load("mnist", directory)
         np.testing.assert_array_equal(again.train.image, plain.train.image)
         np.testing.assert_array_equal(again.test.label, plain.test.label)
 
@@ -103,13 +102,13 @@ def test_a_folder_that_is_called_as_a_file_is_not_taken_for_it(files):
     for file in list(files.iterdir()):
         file.rename(files / file.name.replace("-idx", ".idx"))
         file.mkdir()
-    assert len(data.load("mnist", files).train.label) == SIZES["train"]
+    assert len(datasets.load("mnist", files).train.label) == SIZES["train"]
 
 
 def test_what_a_browser_unpacked_and_still_calls_gz_is_read(files):
     for file in list(files.iterdir()):
         file.rename(f"{file}.gz")
-    assert len(data.load("mnist", files).train.label) == SIZES["train"]
+    assert len(datasets.load("mnist", files).train.label) == SIZES["train"]
 
 
 IMAGES, LABELS = idx.FILES["train"]
@@ -138,7 +137,7 @@ def test_a_file_that_is_wrong_is_named_with_what_is_wrong(name, content, says, f
     (files / name).write_bytes(content)
     wanted = f"the dataset mnist in {files} cannot be read: .*{says}"
     with pytest.raises(ValueError, match=wanted) as error:
-        data.load("mnist", files)
+        datasets.load("mnist", files)
     assert name in str(error.value)
 
 
@@ -146,28 +145,28 @@ def test_no_examples_at_all_are_refused(files):
     (files / IMAGES).write_bytes(header(0, 28, 28))
     (files / LABELS).write_bytes(header(0))
     with pytest.raises(ValueError, match="one at least"):
-        data.load("mnist", files)
+        datasets.load("mnist", files)
 
 
 @pytest.mark.parametrize("name", [name for names in idx.FILES.values() for name in names])
 def test_a_file_that_is_missing_is_named(name, files):
     (files / name).unlink()
     with pytest.raises(ValueError, match=f"{name} is missing"):
-        data.load("mnist", files)
+        datasets.load("mnist", files)
 
 
 def test_a_file_that_cannot_be_read_is_not_called_damaged(files):
     (files / LABELS).unlink()
     (files / LABELS).symlink_to("/proc/self/mem")
     with pytest.raises(OSError, match=r"Input/output error.*; nothing was changed"):
-        data.load("mnist", files)
+        datasets.load("mnist", files)
 
 
 def test_files_of_mnist_are_not_taken_where_another_dataset_is_asked_for(files):
     with pytest.raises(ValueError, match="cifar10 is not prepared"):
-        data.load("cifar10", files)
+        datasets.load("cifar10", files)
     with pytest.raises(ValueError, match="or as the IDX files"):
-        data.load("mnist", files / "elsewhere")
+        datasets.load("mnist", files / "elsewhere")
 
 
 @pytest.mark.slow
@@ -178,3 +177,30 @@ def test_the_command_trains_on_them(files, train_cli):
     )
     assert (code, message) == (0, "")
     assert json.loads(Path("run", "result.json").read_text())["result"]["updates"] == 6
+
+
+@pytest.mark.parametrize(
+    ("name", "folder"),
+    [
+        *(("mnist", folder) for folder in ("MNIST/raw", "mnist", "raw")),
+        *(("fashion_mnist", folder) for folder in ("FashionMNIST/raw", "fashion_mnist")),
+    ],
+)
+def test_files_are_found_in_the_usual_subfolders(name, folder, arrays, tmp_path):
+    (tmp_path / folder).mkdir(parents=True)
+    write(tmp_path / folder, arrays)
+    assert len(datasets.load(name, tmp_path).train.label) == SIZES["train"]
+
+
+def test_fashion_mnist_is_not_read_from_the_folder_of_mnist(arrays, tmp_path):
+    (tmp_path / "MNIST" / "raw").mkdir(parents=True)
+    write(tmp_path / "MNIST" / "raw", arrays)
+    with pytest.raises(ValueError, match="fashion_mnist is not prepared"):
+        datasets.load("fashion_mnist", tmp_path)
+
+
+def test_a_file_that_expands_past_the_limit_is_refused(files, monkeypatch):
+    monkeypatch.setattr(idx, "MAX_BYTES", 2**20)
+    (files / IMAGES).write_bytes(gzip.compress(bytes(2**21)))
+    with pytest.raises(ValueError, match=f"{IMAGES} holds more than 1 MiB"):
+        datasets.load("mnist", files)

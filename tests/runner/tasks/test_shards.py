@@ -14,11 +14,12 @@ import pytest
 
 from gossip_jax import keys
 from gossip_jax.runner.config import Config, completed
-from gossip_jax.runner.tasks import data, shards
+from gossip_jax.runner.tasks import shards
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.trainer import run
 
-DIGITS = data.load("digits")
+DIGITS = datasets.load("digits")
 KEY = keys.run_key(0)
 
 

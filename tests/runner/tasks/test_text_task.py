@@ -1,5 +1,6 @@
-"""The text task: windows are of the text, no prediction sees the future, and what is learnt is told."""
+"""The text task: its windows, its sources, causality, and the metrics that it reports."""
 
+import gzip
 import hashlib
 import json
 import math
@@ -12,19 +13,20 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import tensorflow_datasets
+import tensorflow_datasets as tfds
 
 from gossip_jax import keys
-from gossip_jax.cli import train
 from gossip_jax.runner import training
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.tasks.text import corpus
+from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.tasks.text import containers, corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
-from gossip_jax.runner.tasks.text.corpus import Corpus
 from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer import run
+from tests.support.prepared import write_tfds
 
-ALPHABET = Corpus("alphabet", b"abcdefghijklmnopqrstuvwxyz" * 2_000)
+LETTERS = b"abcdefghijklmnopqrstuvwxyz" * 2_000
+ALPHABET = corpus.from_bytes("alphabet", LETTERS)
 
 
 @pytest.fixture(autouse=True)
@@ -38,13 +40,13 @@ def promotion():
 def file(tmp_path) -> Path:
     """A text of which the next byte is always known."""
     path = tmp_path / "alphabet.txt"
-    path.write_bytes(ALPHABET.content)
+    path.write_bytes(LETTERS)
     return path
 
 
-def test_every_window_is_of_the_text_and_no_two_begin_alike():
+def test_windows_are_distinct_pieces_of_the_text():
     content = np.random.default_rng(0).integers(0, 256, 60_000, dtype=np.uint8).tobytes()
-    found = corpus.windows_of(Corpus("noise", content), 10**9, context=16)
+    found = windows.to_dataset(corpus.from_bytes("noise", content), 10**9, context=16)
     sets = (found.train, found.validation, found.test)
     begins = [content.index(window.tobytes()) for of in sets for window in of.text]
     assert len(begins) == len(set(begins))
@@ -53,48 +55,116 @@ def test_every_window_is_of_the_text_and_no_two_begin_alike():
     assert len(found.train.text) % 240 == 0
     assert len(found.train.text) > 0.8 * len(content) / 16
     parts = np.array([begin * 10 // 60_000 for begin in begins])
-    of = np.concatenate([windows.part for windows in sets])
+    of = np.concatenate([one.part for one in sets])
     assert (of == parts).mean() > 0.98  # blocks do not reach to the last byte
 
 
 def test_a_part_of_a_text_is_spread_over_all_of_it():
-    found = corpus.windows_of(ALPHABET, 26_000, context=16)
+    found = windows.to_dataset(ALPHABET, 26_000, context=16)
     assert set(found.train.part) == set(range(10))
     assert len(found.train.text) * 16 < 26_000
 
 
 def test_the_data_are_known_by_their_hash():
-    found = corpus.windows_of(ALPHABET, 10**9, context=16).about
-    expected = hashlib.sha256(ALPHABET.content).hexdigest()
+    found = windows.to_dataset(ALPHABET, 10**9, context=16).about
+    expected = hashlib.sha256(LETTERS).hexdigest()
     assert found == {"text": "alphabet", "bytes": 52_000, "sha256": expected}
 
 
 def test_the_standard_library_of_this_python_is_there():
     found = corpus.standard_library()
     assert f"Python {sys.version_info.major}.{sys.version_info.minor}" in found.name
-    assert Path(json.__file__).parents[1].joinpath("abc.py").read_bytes() in found.content
+    assert Path(json.__file__).parents[1].joinpath("abc.py").read_bytes() in whole(found)
 
 
-def test_shakespeare_is_read_where_it_is_prepared(monkeypatch, tmp_path):
-    splits = {"train": b"Enter ", "validation": b"a ", "test": b"ghost"}
+def whole(text: corpus.Corpus) -> bytes:
+    return text.pieces(np.array([0]), text.size).tobytes()
 
-    def builder(name, data_dir):
-        assert (name, data_dir) == ("tiny_shakespeare", tmp_path)
-        return SimpleNamespace(
-            info=SimpleNamespace(splits=splits), as_data_source=lambda split: [{"text": splits[split]}]
-        )
 
-    with pytest.raises(ValueError, match=r"tiny_shakespeare .*cannot be read.*tfds build"):
+def test_shakespeare_is_read_from_its_prepared_dataset(tmp_path):
+    with pytest.raises(ValueError, match=r"tiny_shakespeare is not prepared.*tfds build"):
         corpus.tiny_shakespeare(tmp_path)
-    monkeypatch.setattr(tensorflow_datasets, "builder", builder)
-    assert corpus.tiny_shakespeare(tmp_path).content == b"Enter a ghost"
+    splits = {"train": "Enter ", "validation": "a ", "test": "ghost"}
+    examples = {split: [{"text": line}] for split, line in splits.items()}
+    write_tfds(tmp_path, "tiny_shakespeare", {"text": tfds.features.Text()}, examples)
+    assert whole(corpus.tiny_shakespeare(tmp_path)) == b"Enter a ghost"
+
+
+NUMBERED = "".join(f"línea {number}\n" for number in range(30_000)).encode()
+
+
+def load(path, **settings):
+    return Config(dataset="text", text_file=path, text_bytes=20_000, context=16, **settings).load()
+
+
+def test_a_plain_text_gives_the_windows_of_version_0_2_0(tmp_path):
+    (tmp_path / "a.txt").write_bytes(NUMBERED)
+    found = load(tmp_path / "a.txt")
+    content = b"".join(map(bytes, (*found.train, *found.validation, *found.test)))
+    assert hashlib.sha256(content).hexdigest()[:16] == "ee01185b4376cc0a"
+
+
+@pytest.mark.parametrize("max_whole_bytes", [2**26, 1_000])
+def test_variants_give_the_dataset_of_the_plain_text_at_any_size(
+    max_whole_bytes, tmp_path, monkeypatch
+):
+    expected = windows.to_dataset(corpus.from_bytes("a", NUMBERED), 20_000, 16)
+    monkeypatch.setattr(corpus, "MAX_WHOLE_BYTES", max_whole_bytes)
+    monkeypatch.setattr(containers, "CHUNK_BYTES", 700)
+    variants = {
+        "plain.txt": NUMBERED,
+        "a.gz": gzip.compress(NUMBERED),
+        "crlf.txt": NUMBERED.replace(b"\n", b"\r\n"),
+        "bom.txt": b"\xef\xbb\xbf" + NUMBERED,
+        "latin1.txt": NUMBERED.decode().encode("latin-1"),
+    }
+    hashes = set()
+    for name, content in variants.items():
+        (tmp_path / name).write_bytes(content)
+        found = load(tmp_path / name)
+        for split in ("train", "validation", "test"):
+            np.testing.assert_equal(getattr(found, split), getattr(expected, split))
+        hashes.add(found.about["sha256"])
+    assert len(hashes) == 1
+    (tmp_path / "plain.txt").write_bytes(NUMBERED.replace(b"a", b"o"))
+    assert load(tmp_path / "plain.txt").about["sha256"] not in hashes
+
+
+def test_a_long_plain_file_is_never_streamed(tmp_path, monkeypatch):
+    with (tmp_path / "a.txt").open("wb") as stream:
+        stream.write(NUMBERED)
+        stream.truncate(2**27)
+    monkeypatch.delattr(reader, "read")
+    assert load(tmp_path / "a.txt").about["bytes"] == 2**27
+
+
+def test_more_text_than_fits_in_memory_is_refused():
+    huge = ALPHABET._replace(size=10**15)
+    with pytest.raises(ValueError, match="--text-bytes must be at most"):
+        windows.to_dataset(huge, 10**15, context=16)
+
+
+def test_a_run_of_version_0_2_0_keeps_the_bytes_of_its_file(tmp_path):
+    content = NUMBERED.replace(b"\n", b"\r\n")
+    (tmp_path / "a.txt").write_bytes(content)
+    settings = to_stored(Config(dataset="text", text_file=tmp_path / "a.txt").checked())
+    assert from_stored(settings).load().about["sha256"] == hashlib.sha256(NUMBERED).hexdigest()
+    del settings["text_encoding"], settings["text_field"]
+    assert from_stored(settings).load().about["sha256"] == hashlib.sha256(content).hexdigest()
+
+
+def test_a_relative_text_file_is_found_from_another_directory(file, monkeypatch):
+    monkeypatch.chdir(file.parent)
+    settings = to_stored(Config(dataset="text", text_file=file.name).checked())
+    monkeypatch.chdir(file.parent.parent)
+    assert from_stored(settings).checked().load().about["bytes"] == len(LETTERS)
 
 
 def test_a_text_that_is_too_short_is_refused():
     with pytest.raises(
         ValueError, match=r"alphabet has 52,000 bytes.*with --context 100, at least 64,001"
     ):
-        corpus.windows_of(ALPHABET, 10**9, context=100)
+        windows.to_dataset(ALPHABET, 10**9, context=100)
 
 
 def test_a_file_that_is_not_there_is_named(tmp_path):
@@ -104,7 +174,7 @@ def test_a_file_that_is_not_there_is_named(tmp_path):
         Config(text_file=Path("a.txt")).checked()
 
 
-def test_no_prediction_sees_what_comes_after():
+def test_the_transformer_is_causal():
     model = Transformer(layers=2, features=32, context=8)
     seen = jnp.arange(8, dtype=jnp.uint8)[None]
     variables, apply = jax.jit(model.init)(keys.run_key(0), seen), jax.jit(model.apply)
@@ -113,8 +183,8 @@ def test_no_prediction_sees_what_comes_after():
     assert np.abs(logits[0, 5:] - changed[0, 5:]).min(axis=0).max() > 1e-3
 
 
-def test_a_model_that_knows_nothing_needs_eight_bits_a_byte():
-    data = corpus.windows_of(ALPHABET, 10**9, context=16)
+def test_a_uniform_model_needs_eight_bits_per_byte():
+    data = windows.to_dataset(ALPHABET, 10**9, context=16)
     learner = text.language(data, context=16, layers=1, features=32)
     params, _ = jax.eval_shape(learner.init, keys.run_key(0))
     params = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), params)
@@ -131,7 +201,7 @@ METRICS = (text.LOSS, text.BITS)
 
 
 @pytest.mark.slow
-def test_a_run_learns_the_alphabet_writes_it_and_goes_on_with_the_same_text_only(train_cli, file):
+def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(train_cli, file):
     options = f"--dataset text --text-file {file} --context 16 --layers 1 --features 32 --epochs 3 "
     options += "--workers 2 --backend vmap --learning-rate 0.01 --clip 1 --schedule constant --out run"
     code, shown, said = train_cli(*options.split())
@@ -143,13 +213,13 @@ def test_a_run_learns_the_alphabet_writes_it_and_goes_on_with_the_same_text_only
     assert record["result"]["aggregate_bits_per_byte"] < 0.5
     assert record["settings"]["optimizer"] == "adamw"
     assert record["settings"]["text_file"] == str(file)
-    digest = hashlib.sha256(ALPHABET.content).hexdigest()
+    digest = hashlib.sha256(LETTERS).hexdigest()
     assert record["provenance"][0]["data"]["sha256"] == digest
-    file.write_bytes(ALPHABET.content.upper())
+    file.write_bytes(LETTERS.upper())
     code, _, said = train_cli("--resume", "run", "--epochs", "4")
     assert code == 2
     assert "is of a run on other data" in said
-    file.write_bytes(ALPHABET.content)
+    file.write_bytes(LETTERS)
     renamed = file.rename(file.with_name("renamed.txt")).name
     assert train_cli("--resume", "run", "--epochs", "4", "--text-file", renamed)[0] == 0
 
@@ -164,13 +234,13 @@ def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
 
 
 def test_processes_that_read_another_text_are_told(monkeypatch):
-    setup = SimpleNamespace(about={"sha256": "a"})
+    setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False)
     training.require_same_data(cast(run.Setup, setup))
-    monkeypatch.setattr(train, "from_first", lambda text, what: text.replace('"a"', '"b"'))
+    monkeypatch.setattr(training, "from_first", lambda text, what: text.replace('"a"', '"b"'))
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
         training.require_same_data(cast(run.Setup, setup))
 
 
-def test_what_is_no_text_is_shown_as_question_marks():
+def test_unprintable_bytes_are_shown_as_question_marks():
     assert corpus.as_text(b"a\tb\n\x1b[31m\x00") == "a\tb\n?[31m?"
     assert corpus.as_text(b"\xff") == "\N{REPLACEMENT CHARACTER}"

@@ -10,8 +10,7 @@ import pytest
 from gossip_jax import metrics
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.images import classification
+from gossip_jax.runner.tasks.images import classification, datasets
 from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.run import Progress, Setup
@@ -30,13 +29,13 @@ class Normed(nn.Module):
 @pytest.fixture(scope="module")
 def programs() -> Programs:
     """Of this module alone: those of other tests have another model."""
-    return Programs(data.load("digits"))
+    return Programs(datasets.load("digits"))
 
 
 def set_up(programs: Programs, monkeypatch, **settings: Any) -> Setup:
     monkeypatch.setattr(classification, "make_model", lambda *_: Normed())
     config = Config(epochs=1, backend="vmap", **settings)
-    return run.set_up(config, data.load("digits"), programs)
+    return run.set_up(config, datasets.load("digits"), programs)
 
 
 def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]) -> Progress:

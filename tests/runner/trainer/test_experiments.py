@@ -23,6 +23,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import advice, evaluation, loop, run
@@ -36,7 +37,7 @@ pytestmark = pytest.mark.usefixtures("compiled_once")
 
 @pytest.fixture(scope="module")
 def digits():
-    return data.load("digits")
+    return datasets.load("digits")
 
 
 def finish(config: Config, dataset) -> tuple[Result, list[EpochMetrics]]:
@@ -51,7 +52,7 @@ def workers(result: Result) -> list[float]:
 
 @functools.cache
 def finish_once(config: Config) -> tuple[Result, list[EpochMetrics]]:
-    setup = run.set_up(config, data.load("digits"))
+    setup = run.set_up(config, datasets.load("digits"))
     start = progress = run.start(setup)
     metrics = []
     for progress, epoch in loop.epochs_of_one(setup, start):  # noqa: B007

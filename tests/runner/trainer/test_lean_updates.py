@@ -14,6 +14,7 @@ from experiments.bench import steps
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import loop, run
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.workers import Backend
@@ -78,7 +79,7 @@ def test_the_checker_sees_a_copy(dataset):
 
 @pytest.mark.slow
 def test_memory_does_not_grow_over_a_run():
-    setup = run.set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), data.load("digits"))
+    setup = run.set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), datasets.load("digits"))
     sizes = []
     for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
         jax.block_until_ready(progress.state)
@@ -105,7 +106,7 @@ def named() -> Iterator[None]:
     ],
 )
 def test_a_trace_names_updates_and_exchanges(settings, exchange, tmp_path):
-    setup = run.set_up(Config(width=16, **settings).checked(), data.load("digits"))
+    setup = run.set_up(Config(width=16, **settings).checked(), datasets.load("digits"))
     profile(setup, tmp_path)
     (path,) = tmp_path.rglob("perfetto_trace.json.gz")
     events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
@@ -118,7 +119,7 @@ def test_a_trace_names_updates_and_exchanges(settings, exchange, tmp_path):
 @pytest.mark.usefixtures("named")
 @pytest.mark.slow
 def test_operations_carry_the_names_of_what_they_are_for():
-    setup = run.set_up(Config(width=16, backend="pmap", p=0.125), data.load("digits"))
+    setup = run.set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
     state = run.start(setup).state
     rounds = gj.training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
     arguments: Any = (state, setup.shards, rounds, setup.key, setup.traced, None)

@@ -16,7 +16,7 @@ from experiments.bench import commands
 from gossip_jax.runner.storage import saving
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saving import Saving
-from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.util import cache, stopwatch
 from gossip_jax.runner.util.stopwatch import Stopwatch
@@ -108,22 +108,22 @@ def test_a_dataset_is_decoded_once_and_anew_where_its_files_changed(
     kept, monkeypatch, tmp_path, shared
 ):
     shutil.copytree(shared / "data" / "tfds" / "mnist", tmp_path / "tfds" / "mnist")
-    decode, calls = data._decode, []
+    decode, calls = prepared._decode, []
 
-    def counting(name: str, where: Path):
+    def counting(name: str, where: Path, *_):
         calls.append(where)
         return {name: array[:100] if array.ndim else array for name, array in few.items()}
 
-    few = decode("mnist", tmp_path / "tfds")
-    monkeypatch.setattr(data, "_decode", counting)
+    few = decode("mnist", tmp_path / "tfds", tmp_path / "tfds" / "mnist" / "3.0.1", None)
+    monkeypatch.setattr(prepared, "_decode", counting)
     for _ in range(2):
-        images = data.load("mnist", tmp_path / "tfds")
+        images = datasets.load("mnist", tmp_path / "tfds")
         assert images.num_classes == 10
         np.testing.assert_array_equal(images.train.image, few["train_image"][:100])
     assert len(calls) == 1
     file = max((tmp_path / "tfds").rglob("*"), key=lambda path: path.stat().st_size)
     os.utime(file, ns=(1, 1))
-    data.load("mnist", tmp_path / "tfds")
+    datasets.load("mnist", tmp_path / "tfds")
     assert len(calls) == 2
 
 

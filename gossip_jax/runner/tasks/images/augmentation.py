@@ -1,4 +1,4 @@
-"""CIFAR-10's training augmentation, on the device."""
+"""The standard CIFAR-10 augmentation, computed on the device."""
 
 import jax
 import jax.numpy as jnp
@@ -6,15 +6,15 @@ from jax import Array, lax
 
 
 def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:
-    """Shifts each image at random, and mirrors half of them.
+    """Applies a random crop and a random horizontal flip to each image.
 
-    An image is padded with black pixels on every side, cropped at a random offset to the size it had,
+    An image is padded with black pixels on every side, cropped at a random offset to its original size,
     and flipped left to right with probability 1/2. Each image has its own offset and flip.
 
     Args:
       key: a random key; the same key gives the same crops and flips.
       images: raw pixels [B, height, width, channels], so that 0 is black; of any dtype.
-      padding: the furthest an image is shifted, in pixels.
+      padding: the largest shift, in pixels.
 
     Returns:
       Images of the shape and dtype of `images`.
@@ -34,7 +34,7 @@ def draw(key: Array, num_images: int, padding: int) -> tuple[Array, Array]:
 
     Args:
       key: a random key.
-      num_images: B, how many images to draw for.
+      num_images: the batch size, B.
       padding: how many pixels were added on each side.
 
     Returns:

@@ -1,6 +1,9 @@
-"""The thesis's tasks: to name the class of each image."""
+"""Image classification, the task of the thesis."""
 
 import functools
+import re
+from collections.abc import Callable
+from pathlib import PurePath
 from typing import Any
 
 import flax.linen as nn
@@ -10,8 +13,8 @@ import optax
 from jax import Array
 
 from gossip_jax.metrics import num_correct
-from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples, Images
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.augmentation import random_crop_and_flip
 from gossip_jax.runner.tasks.images.models import MODELS, make_model
 from gossip_jax.runner.tasks.metric import Metric
@@ -29,15 +32,15 @@ ACCURACY = Metric(
 
 
 def classification(model: nn.Module, dataset: Images, augment: bool = False) -> Learner:
-    """The functions of a model that learns the classes of a dataset.
+    """Returns the initialisation, cross-entropy loss and accuracy of a classifier.
 
     Args:
-      model: from images [B, height, width, channels], float32, and `train` to logits [B, classes].
-      dataset: what to learn.
-      augment: crop and flip the images that are trained on.
+      model: maps float32 images [B, height, width, channels] and `train` to logits [B, classes].
+      dataset: gives the shape and the normalisation of the images.
+      augment: whether to crop and flip training images at random.
 
     Raises:
-      ValueError: the dataset has other classes than it says, of which the loss would be NaN.
+      ValueError: a label is out of range, which would make the loss NaN.
     """
     for examples in (dataset.train, dataset.test):
         low, high = examples.label.min(), examples.label.max()
@@ -45,10 +48,10 @@ def classification(model: nn.Module, dataset: Images, augment: bool = False) -> 
             raise ValueError(
                 f"classes must be from 0 to {dataset.num_classes - 1}; got {low} to {high}"
             )
-    # What the functions below need of the dataset, so that they do not keep all of it in memory.
+    # Copied out, so that the closures below do not keep the dataset in memory.
     white, shape = dataset.white, dataset.train.image.shape[1:]
-    # Of the shape of a batch, which channels alone would be promoted to.
-    mean, std = (jnp.asarray(of).reshape(1, 1, 1, -1) for of in (dataset.mean, dataset.std))
+    # Of rank 4, so that no implicit rank promotion is needed.
+    mean, std = (jnp.asarray(one).reshape(1, 1, 1, -1) for one in (dataset.mean, dataset.std))
 
     def normalise(image: Array) -> Array:
         return (image.astype(jnp.float32) / white - mean) / std
@@ -74,7 +77,7 @@ def classification(model: nn.Module, dataset: Images, augment: bool = False) -> 
         return losses.mean(), model_state
 
     def score(params: Any, model_state: Any, examples: Examples) -> dict[str, Array]:
-        def logits(image: Array) -> Any:  # of flax's apply: an Array, as nothing is mutable
+        def logits(image: Array) -> Any:  # an Array, since no collection is mutable
             return model.apply({"params": params, **model_state}, normalise(image), train=False)
 
         return {ACCURACY.name: num_correct(logits, examples.image, examples.label)}
@@ -82,20 +85,45 @@ def classification(model: nn.Module, dataset: Images, augment: bool = False) -> 
     return Learner(init, loss, score)
 
 
-def _task(name: str) -> TaskSpec:
-    def make(dataset: Images, model: str, width: int, augment: bool) -> Learner:
-        return classification(make_model(model, dataset.num_classes, width), dataset, augment)
+def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
+    """Returns the task of a user's dataset, without touching its files.
 
+    Args:
+      dataset: an .npz file, a folder of images, or the name of a prepared dataset.
+      built_in: the names to suggest if it is not found.
+    """
+    load = functools.partial(datasets.load_own, dataset, built_in=built_in)
+    # The name becomes part of the names of folders.
+    name = re.sub(r"[^\w.-]+", "_", PurePath(dataset).name).strip("._")[:50] or "images"
+    reads = ("task_dir",) if dataset.lower().endswith(".npz") else ("task_dir", "image_size")
+    return _task(name, load, datasets.may_be_prepared(dataset), reads)
+
+
+def _make(dataset: Images, model: str, width: int, augment: bool) -> Learner:
+    if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
+        setting = "--augment" if augment else f"--model {model}"
+        raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
+    return classification(make_model(model, dataset.num_classes, width), dataset, augment)
+
+
+def _task(
+    name: str, load: Callable[..., Images], uses_data_dir: bool, reads: tuple[str, ...] = ()
+) -> TaskSpec:
     return TaskSpec(
         name=name,
         metrics=(ACCURACY,),
         models=MODELS,
-        load=functools.partial(data.load, name),
-        make=make,
+        load=load,
+        make=_make,
         options=("model", "width", "augment"),
+        reads=reads,
+        uses_data_dir=uses_data_dir,
         labels=lambda examples: examples.label,
     )
 
 
-TASKS = tuple(map(_task, data.NAMES))
-"""One for each dataset."""
+TASKS = tuple(
+    _task(name, functools.partial(datasets.load, name), uses_data_dir=name != "digits")
+    for name in datasets.NAMES
+)
+"""A task for each built-in image dataset."""

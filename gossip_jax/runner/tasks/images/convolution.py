@@ -1,4 +1,4 @@
-"""Convolution whose gradients are fast on CPU, also within a loop."""
+"""A convolution whose gradients are fast on CPU, also inside `lax.scan`."""
 
 import functools
 from collections.abc import Sequence
@@ -13,18 +13,18 @@ _LAYOUT = ("NHWC", "HWIO", "NHWC")
 def convolve(
     x: Array, kernel: Array, strides: Sequence[int], padding: Sequence[tuple[int, int]], **_: Any
 ) -> Array:
-    """As `jax.lax.conv_general_dilated` for `flax.linen.Conv`, without dilation and groups.
+    """Replaces `jax.lax.conv_general_dilated` in `flax.linen.Conv`, without dilation and groups.
 
-    JAX makes both gradients convolutions that take the axes of their arguments in other orders. Within
-    a loop, XLA computes such ones by nested loops on CPU (its ConvCanonicalization looks at what is
-    outside of all loops only): an update of ResNet-18 takes 40 times as long there. On CPU, these
-    gradients transpose the arguments instead.
+    JAX computes both gradients as convolutions with permuted dimension numbers. Inside a loop, XLA's
+    CPU backend runs those as naive nested loops, because its ConvCanonicalization pass skips loop
+    bodies; a step of ResNet-18 then takes 40 times as long. On CPU, this function transposes the
+    operands instead.
 
     Args:
       x: images [B, height, width, channels].
       kernel: [height, width, channels, features].
-      strides: of height and width.
-      padding: before and after each.
+      strides: for height and width.
+      padding: (before, after), for height and width.
     """
     if jax.default_backend() == "cpu":
         return _convolve(x, kernel, tuple(strides), tuple(padding))
@@ -40,9 +40,9 @@ def _forward(x: Array, kernel: Array, strides: Any, padding: Any) -> tuple[Array
     return _convolve(x, kernel, strides, padding), (x, kernel)
 
 
-def _backward(strides: Any, padding: Any, kept: Any, out: Array) -> tuple[Array, Array]:
-    x, kernel = kept
-    # Of height and width: the sizes of image, kernel and dilated output, and the padding before.
+def _backward(strides: Any, padding: Any, residuals: Any, out: Array) -> tuple[Array, Array]:
+    x, kernel = residuals
+    # For each spatial axis: the sizes of image, kernel and dilated output, and the leading padding.
     sizes = [
         (x.shape[axis], kernel.shape[axis - 1], (out.shape[axis] - 1) * stride + 1, before)
         for axis, stride, (before, _) in zip((1, 2), strides, padding, strict=True)
@@ -53,13 +53,13 @@ def _backward(strides: Any, padding: Any, kept: Any, out: Array) -> tuple[Array,
     pad_images = [
         (before, size - 1 - image - before + dilated) for image, size, dilated, before in sizes
     ]
-    # A kernel turned by half a circle, its channels and features exchanged, leads back to the image.
-    turned = lax.rev(kernel, (0, 1)).swapaxes(2, 3)
-    to_image = lax.conv_general_dilated(
-        out, turned, (1, 1), pad_output, lhs_dilation=strides, dimension_numbers=_LAYOUT
+    # The image's gradient: convolve with the kernel, flipped and with its in and out channels swapped.
+    flipped = lax.rev(kernel, (0, 1)).swapaxes(2, 3)
+    image_gradient = lax.conv_general_dilated(
+        out, flipped, (1, 1), pad_output, lhs_dilation=strides, dimension_numbers=_LAYOUT
     )
-    # The images, as a batch of channels, convolved with the output's gradient: a sum over examples.
-    to_kernel = lax.conv_general_dilated(
+    # The kernel's gradient: swap the batch and channel axes, so that examples are summed over.
+    kernel_gradient = lax.conv_general_dilated(
         x.transpose(3, 1, 2, 0),
         out.transpose(1, 2, 0, 3),
         (1, 1),
@@ -67,7 +67,7 @@ def _backward(strides: Any, padding: Any, kept: Any, out: Array) -> tuple[Array,
         rhs_dilation=strides,
         dimension_numbers=_LAYOUT,
     )
-    return to_image, to_kernel.transpose(1, 2, 0, 3)
+    return image_gradient, kernel_gradient.transpose(1, 2, 0, 3)
 
 
 _convolve.defvjp(_forward, _backward)

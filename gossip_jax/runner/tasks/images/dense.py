@@ -1,19 +1,19 @@
-"""The product of a dense layer, with gradients that are faster on CPU."""
+"""The matrix product of a dense layer, with a faster gradient on CPU."""
 
 from typing import Any
 
 import jax
 from jax import Array, lax
 
-_LARGE = 2**19  # entries of a kernel: smaller ones stay in a core's cache
+_LARGE = 2**19  # kernel entries; a smaller kernel stays in the CPU's cache
 
 
 def multiply(x: Array, kernel: Array, *_: Any, **__: Any) -> Array:
-    """As `jax.lax.dot_general` for `flax.linen.Dense`, at the default precision.
+    """Replaces `jax.lax.dot_general` in `flax.linen.Dense`, at the default precision.
 
     On CPU, a product of few rows with a large matrix is faster if that matrix is the left factor. JAX
-    has the kernel on the right in the gradient of the inputs; here it is on the left. The product
-    itself is left as it is: its faster forms round otherwise, and recorded runs would not repeat.
+    puts the kernel on the right in the gradient of the inputs; this puts it on the left. The forward
+    product is unchanged, because its faster forms round differently and recorded runs would not repeat.
 
     Args:
       x: inputs [B, channels].
@@ -33,11 +33,11 @@ def _forward(x: Array, kernel: Array) -> tuple[Array, Any]:
     return x @ kernel, (x, kernel)
 
 
-def _backward(kept: Any, out: Array) -> tuple[Array, Array]:
-    x, kernel = kept
-    # Without the barrier XLA swaps the factors back, to spare the transpose.
-    to_inputs = lax.optimization_barrier(_contract(kernel, out, axis=1)).T
-    return to_inputs, _contract(x, out, axis=0)
+def _backward(residuals: Any, cotangent: Array) -> tuple[Array, Array]:
+    x, kernel = residuals
+    # Without the barrier XLA swaps the factors back, to avoid the transpose.
+    input_gradient = lax.optimization_barrier(_contract(kernel, cotangent, axis=1)).T
+    return input_gradient, _contract(x, cotangent, axis=0)
 
 
 def _contract(left: Array, right: Array, axis: int) -> Array:

@@ -1,7 +1,7 @@
-"""MNIST and its like from IDX files, the format that it was published in: four files, gzipped or not.
+"""Reads MNIST and Fashion-MNIST from the four IDX files in which they were published, gzipped or not.
 
-A file has a header, big-endian: two zeros, the type of its numbers (8: bytes), how many dimensions
-there are, and the size of each as uint32. The numbers follow.
+An IDX file has a big-endian header: two zero bytes, the element type (8 for uint8), the number of
+dimensions, and the size of each as uint32. The elements follow.
 """
 
 import gzip
@@ -10,6 +10,7 @@ import math
 import os
 import struct
 import zlib
+from itertools import chain
 from pathlib import Path
 
 import numpy as np
@@ -18,30 +19,45 @@ FILES = {
     "train": ("train-images-idx3-ubyte", "train-labels-idx1-ubyte"),
     "test": ("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"),
 }
-"""By split: the names of images and labels. They may end with .gz, and have a dot before "idx"."""
+"""The image and label file of each split. A name may also end in .gz, or have a dot before "idx"."""
+
+FOLDERS = {
+    "mnist": ("MNIST", "mnist"),
+    "fashion_mnist": ("FashionMNIST", "fashion_mnist", "fashion-mnist", "fashion"),
+}
+"""The usual names of each dataset's folder; the first is torchvision's."""
+
+MAX_BYTES = 2**29
+"""The largest file, after decompression. MNIST's training images have 47 MB."""
 
 _PIXELS = (28, 28)
 _NUM_CLASSES = 10
 
 
-def are_in(directory: Path) -> bool:
-    """Whether a directory has any of the files."""
-    return any(_found(directory, name) for names in FILES.values() for name in names)
+def find(name: str, data_dir: Path) -> Path | None:
+    """Returns the directory that has a dataset's files: DIR/FOLDER/raw, DIR/FOLDER, DIR/raw or DIR."""
+    if name not in FOLDERS:
+        return None
+    # The datasets' files have the same names, so a folder that names the dataset comes first.
+    folders = [*(data_dir / folder for folder in FOLDERS[name]), data_dir]
+    places = [place for folder in folders for place in (folder / "raw", folder)]
+    counts = [sum(bool(_find_file(place, file)) for file in chain(*FILES.values())) for place in places]
+    return places[counts.index(max(counts))] if any(counts) else None
 
 
 def read(directory: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
-    """Reads the images and labels of a split, in the order that tensorflow-datasets gives them.
+    """Reads the images and labels of a split, in the order of tensorflow-datasets.
 
-    A run is then the same from either source, and can be begun with one and go on with the other.
+    A run therefore gives the same result from either source, and can be resumed with the other.
 
     Returns:
       uint8 [n, 28, 28, 1] and int32 [n].
 
     Raises:
-      ValueError: a file is missing, damaged, or does not fit the other; it names it.
+      ValueError: a file is missing or damaged, or does not match the other.
       OSError: a file cannot be read.
     """
-    files = [_found(directory, name) for name in FILES[split]]
+    files = [_find_file(directory, name) for name in FILES[split]]
     for file, name in zip(files, FILES[split], strict=True):
         if file is None:
             raise ValueError(f"{name} is missing, as is {name}.gz")
@@ -55,7 +71,7 @@ def read(directory: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
     if not 0 < len(image) == len(label):
         raise ValueError(
             f"{image_file.name} has {len(image)} images, and {label_file.name} {len(label)} labels: "
-            f"there must be as many, and one at least"
+            f"the counts must be equal, and one at least"
         )
     if label.max() >= _NUM_CLASSES:
         raise ValueError(f"{label_file.name} has labels up to {label.max()} instead of 9")
@@ -63,20 +79,20 @@ def read(directory: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
     return image[order][..., None], label[order].astype(np.int32)
 
 
-def _found(directory: Path, name: str) -> Path | None:
-    """A file, by any of its names; None where there is none."""
-    names = (f"{of}{ending}" for of in (name, name.replace("-idx", ".idx")) for ending in ("", ".gz"))
-    return next((directory / of for of in names if os.path.isfile(directory / of)), None)
+def _find_file(directory: Path, name: str) -> Path | None:
+    """Returns the file under any of its names, or None."""
+    names = (stem + ending for stem in (name, name.replace("-idx", ".idx")) for ending in ("", ".gz"))
+    return next((directory / one for one in names if os.path.isfile(directory / one)), None)
 
 
 def _read_array(file: Path, num_dimensions: int) -> np.ndarray:
-    """The bytes of a file, in so many dimensions."""
+    """Reads a uint8 array of this rank."""
     content = _content(file)
     wanted = bytes([0, 0, 8, num_dimensions])
     if content[:4] != wanted:
         raise ValueError(
             f"{file.name} begins with {content[:4].hex() or 'nothing'} instead of {wanted.hex()}: it "
-            f"is no IDX file of bytes in {num_dimensions} dimension{'s' * (num_dimensions > 1)}"
+            f"is not an IDX file of bytes in {num_dimensions} dimension{'s' * (num_dimensions > 1)}"
         )
     header = 4 * (1 + num_dimensions)
     if len(content) < header:
@@ -91,20 +107,22 @@ def _read_array(file: Path, num_dimensions: int) -> np.ndarray:
 
 
 def _content(file: Path) -> bytes:
-    """What is in a file, unpacked where it is gzipped, whatever its name says."""
-    content = file.read_bytes()
-    if not content.startswith(b"\x1f\x8b"):
-        return content
-    try:
-        return gzip.decompress(content)
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-        raise ValueError(f"{file.name} is damaged: {error}") from error
+    """Reads a file, and decompresses it if it is gzipped, whatever its name."""
+    with file.open("rb") as stream:
+        source = gzip.GzipFile(fileobj=stream) if stream.peek(2).startswith(b"\x1f\x8b") else stream
+        try:
+            content = source.read(MAX_BYTES + 1)
+        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+            raise ValueError(f"{file.name} is damaged: {error}") from error
+    if len(content) > MAX_BYTES:
+        raise ValueError(f"{file.name} holds more than {MAX_BYTES >> 20} MiB, which is the limit")
+    return content
 
 
 def _order(split: str, num_examples: int) -> list[int]:
-    """Where the examples of tensorflow-datasets are in the files: it sorts by a hash of that.
+    """Returns the indices in the order of tensorflow-datasets, which sorts examples by a hash.
 
-    tensorflow_datasets/core/hashing.py: MD5 of the split's name, and the index in digits.
+    The hash is the MD5 of the split's name and the decimal index (tensorflow_datasets/core/hashing.py).
     """
     salt = hashlib.md5(split.encode(), usedforsecurity=False)
 

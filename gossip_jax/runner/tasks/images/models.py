@@ -1,7 +1,7 @@
-"""Models of images, in flax: the thesis's, and two that need no statistics of a batch.
+"""Image classifiers: the thesis's MLP and ResNet-18, and two models without batch statistics.
 
-With unequal data each worker's batches have statistics of their own, which no mean of replicas mends:
-decentralised training is compared on models without them.
+With non-IID data, batch statistics differ between workers, and averaging replicas does not correct
+that. Decentralised methods are therefore usually compared on models without them.
 """
 
 from collections.abc import Callable
@@ -31,7 +31,7 @@ class MLP(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """From images [B, ...], float32, to logits [B, num_classes]."""
+        """Maps float32 images [B, ...] to logits [B, num_classes]."""
         x = images.reshape(images.shape[0], -1)
         x = nn.Dropout(0.2, deterministic=not train)(x)
         for _ in range(3):
@@ -44,8 +44,8 @@ class PreActResNet18(nn.Module):
     """ResNet-18 for small images, where norm and ReLU come before each convolution of a block.
 
     Weights start He-normal (fan-in, not truncated), the last layer's biases uniform(±1/√fan_in). The
-    running statistics, in the collection `batch_stats`, are those of each worker; a batch trained on
-    enters them with a weight of 0.1. With CIFAR-10's images it has 11,171,146 parameters.
+    running statistics, in the collection `batch_stats`, are local to each worker and have a momentum
+    of 0.9. With CIFAR-10's images it has 11,171,146 parameters.
 
     References:
       He et al. (2016), Identity Mappings in Deep Residual Networks, https://arxiv.org/abs/1603.05027.
@@ -55,7 +55,7 @@ class PreActResNet18(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
         x = _conv(images, 64, size=3)
         for features, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
             x = PreActBlock(features, stride)(x, train)
@@ -67,8 +67,8 @@ class PreActResNet18(nn.Module):
 class ResNet20(nn.Module):
     """ResNet-20 for small images, with EvoNorm-S0 before each convolution of a block.
 
-    Quasi-global momentum's authors have it after each first one, and after each second one a batch norm
-    that keeps no running statistics, but needs the batch's. With CIFAR-10's images it has 272,970
+    The authors of quasi-global momentum instead put EvoNorm after a block's first convolution, and a
+    batch norm without running statistics after its second. With CIFAR-10's images it has 272,970
     parameters.
 
     References:
@@ -79,18 +79,18 @@ class ResNet20(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
         x = _conv(images, 16, size=3)
         for features, stride in ((16, 1), (32, 2), (64, 2)):
-            for of_block in (stride, 1, 1):
-                x = PreActBlock(features, of_block, _evonorm)(x, train)
+            for block_stride in (stride, 1, 1):
+                x = PreActBlock(features, block_stride, _evonorm)(x, train)
         return _dense(_evonorm(x, train).mean(axis=(1, 2)), self.num_classes)
 
 
 class VGG11(nn.Module):
     """VGG-11 for small images, without any norm, and with one dense layer at the end.
 
-    With CIFAR-10's images it has 9,225,610 parameters. Smaller ones are padded where they are pooled.
+    With CIFAR-10's images it has 9,225,610 parameters. Smaller images are padded before pooling.
 
     References:
       Simonyan and Zisserman (2014), https://arxiv.org/abs/1409.1556.
@@ -100,7 +100,7 @@ class VGG11(nn.Module):
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
-        """From images [B, height, width, channels], float32, to logits [B, num_classes]."""
+        """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
         x = images
         for stage in ((64,), (128,), (256, 256), (512, 512), (512, 512)):
             for features in stage:
@@ -110,9 +110,10 @@ class VGG11(nn.Module):
 
 
 class EvoNormS0(nn.Module):
-    """Norm and activation in one, of each image by itself: x · sigmoid(v x) / std(x) · γ + β.
+    """Normalisation and activation in one, per image: x · sigmoid(v x) / std(x) · γ + β.
 
-    The deviation is that of a group of channels, of which there are 32, or as many as channels.
+    The standard deviation is taken over each of 32 groups of channels (fewer if there are fewer
+    channels).
 
     References:
       Liu et al. (2020), Evolving Normalization-Activation Layers, https://arxiv.org/abs/2004.02967.
@@ -120,19 +121,19 @@ class EvoNormS0(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        """From [B, h, w, channels], float32, to the same."""
+        """Maps float32 [B, h, w, channels] to the same shape."""
         channels = x.shape[-1]
         v, scale = (self.param(name, nn.initializers.ones, (channels,)) for name in ("v", "scale"))
         bias = self.param("bias", nn.initializers.zeros, (channels,))
         groups = x.reshape(*x.shape[:-1], min(_GROUPS, channels), -1)
         deviation = jnp.sqrt(groups.var(axis=(1, 2, 4), keepdims=True) + 1e-5)
-        v, scale, bias = (of.reshape(1, 1, 1, channels) for of in (v, scale, bias))
+        v, scale, bias = (one.reshape(1, 1, 1, channels) for one in (v, scale, bias))
         normed = (groups / deviation).reshape(x.shape)
         return normed * nn.sigmoid(v * x) * scale + bias
 
 
 def _normed_relu(x: Array, train: bool) -> Array:
-    # Unlike PyTorch's, the batch's variance enters the running one without a factor of n / (n - 1).
+    # Unlike in PyTorch, the running variance is not corrected by n / (n - 1).
     return nn.relu(nn.BatchNorm(use_running_average=not train, momentum=0.9, epsilon=1e-5)(x))
 
 
@@ -141,10 +142,10 @@ def _evonorm(x: Array, train: bool) -> Array:
 
 
 class PreActBlock(nn.Module):
-    """Two 3 x 3 convolutions, with norm and ReLU, or what takes their place, before each.
+    """Two 3 x 3 convolutions, each preceded by `normed` (by default, batch norm and ReLU).
 
-    They are added to a shortcut: the input as it came or, where the block changes the shape, a 1 x 1
-    convolution of what the first norm and ReLU give.
+    The shortcut is the input or, if the block changes the shape, a 1 x 1 convolution of the first
+    `normed` output.
     """
 
     features: int
@@ -153,7 +154,7 @@ class PreActBlock(nn.Module):
 
     @nn.compact
     def __call__(self, x: Array, train: bool) -> Array:
-        """From [B, h, w, channels], float32, to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
+        """Maps float32 [B, h, w, channels] to [B, ⌈h / stride⌉, ⌈w / stride⌉, features]."""
         out = self.normed(x, train)
         if self.stride != 1 or x.shape[-1] != self.features:
             x = _conv(out, self.features, size=1, stride=self.stride)
@@ -163,7 +164,7 @@ class PreActBlock(nn.Module):
 
 
 def _conv(x: Array, features: int, size: int, stride: int = 1, use_bias: bool = False) -> Array:
-    # Padding alike on all sides, as in PyTorch: at stride 2, "SAME" would pad one side only.
+    # Symmetric padding, as in PyTorch: at stride 2, "SAME" would pad one side only.
     return nn.Conv(
         features,
         kernel_size=(size, size),
@@ -185,10 +186,10 @@ def _dense(x: Array, features: int) -> Array:
 
 
 _IMAGE_MODELS = {"resnet18": PreActResNet18, "resnet20": ResNet20, "vgg11": VGG11}
-OF_FIXED_WIDTH = tuple(_IMAGE_MODELS)
-MODELS = ("mlp", *OF_FIXED_WIDTH)
+FIXED_WIDTH_MODELS = tuple(_IMAGE_MODELS)
+MODELS = ("mlp", *FIXED_WIDTH_MODELS)
 
 
 def make_model(name: str, num_classes: int, width: int) -> nn.Module:
-    """Makes the model of that name, one of `MODELS`; the width is the MLP's."""
+    """Returns one of `MODELS`. Only the MLP uses `width`."""
     return _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width)

@@ -17,7 +17,7 @@ from typing import IO, Any, NamedTuple
 
 import zstandard
 
-from gossip_jax.runner.tasks import listing
+from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util.files import brief
 
 CHUNK_BYTES = 2**20
@@ -80,7 +80,7 @@ def members(path: Path) -> Iterator[Member]:
       OSError: a file cannot be read.
     """
     is_folder = path.is_dir()
-    for file in listing.files(path) if is_folder else [path]:
+    for file in paths.files(path) if is_folder else [path]:
         with file.open("rb") as stream:
             budget = _Budget(str(file), file.stat().st_size)
             seekable = stream if file.is_file() else None
@@ -113,8 +113,8 @@ def _unpack(
             if _OFFICE_MEMBERS & inner.keys():
                 yield member._replace(chunks=iter([head]))  # the caller finds that it is binary
                 return
-            visible = [name for name in inner if not listing.is_hidden(PurePosixPath(name))]
-            for name in sorted(visible, key=lambda name: [*map(listing.natural_key, name.split("/"))]):
+            visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
+            for name in sorted(visible, key=lambda name: [*map(paths.natural_key, name.split("/"))]):
                 full_name = f"{member.name}/{name}"
                 expanded = _guarded(_opened(inner[name]), full_name, budget)
                 yield from _unpack(Member(full_name, expanded, False), budget, depth + 1)

@@ -1,148 +1,171 @@
-"""Texts to learn from: where their bytes come from, and how they are cut into windows."""
+"""The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
 import hashlib
-import logging
 import platform
-import shlex
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.util.files import brief, reason
+from gossip_jax.runner.tasks import progress, tfds
+from gossip_jax.runner.tasks.text import reader
 
-NUM_PARTS = 10
-"""A text is divided into so many parts of equal length, which are the classes of its windows."""
+RAW = "raw"
+"""The value of `--text-encoding` that uses a file's bytes as they are, as version 0.2.0 did."""
 
-_BLOCK = 32  # windows that follow each other, and are used together
-_MULTIPLE = 240  # of training windows: so 1 to 6, 8, 10, 12, 15 or 16 workers can share them
-_MOST_SCORED = 256  # windows of the validation and of the test set
+MAX_WHOLE_BYTES = 2**26
+"""A text up to this size is read, converted and hashed whole. Of a longer one only pieces are kept."""
 
-
-class Windows(NamedTuple):
-    """Pieces of a text, each with the part that it is of."""
-
-    text: Any  # uint8 [n, context + 1]: the byte after each but the last is to be predicted
-    part: Any  # int32 [n]
+MAX_PIPED_BYTES = 2**30
+"""The limit for a pipe, which cannot be read twice and so is held in memory."""
 
 
 class Corpus(NamedTuple):
-    """A text, and what it is."""
+    """A text that can be read in pieces."""
 
     name: str
-    content: bytes
+    size: int  # in bytes
+    pieces: Callable[[np.ndarray, int], np.ndarray]
+    """(ascending offsets int [n], length) -> uint8 [n, length]"""
+    sha256: str | None  # None for a long text
+
+
+def from_bytes(name: str, content: bytes) -> Corpus:
+    """Returns a text that is in memory."""
+
+    def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
+        return np.lib.stride_tricks.sliding_window_view(np.frombuffer(content, np.uint8), length)[
+            offsets
+        ]
+
+    return Corpus(name, len(content), pieces, hashlib.sha256(content).hexdigest())
+
+
+def from_path(path: Path, encoding: str | None = None, field: str | None = None) -> Corpus:
+    """Returns a user's text, in any form that `reader.read` takes.
+
+    A long plain file is read only where it is used. Any other long text is streamed twice: to measure
+    it, and to collect the pieces.
+
+    Raises:
+      ValueError: it is no text, or is damaged, ambiguous or past a limit.
+      OSError: it cannot be read.
+    """
+    with reader.errors_named():
+        size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
+        if encoding == RAW:
+            return _raw(path, is_pipe)
+        may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
+        if may_seek and reader.is_plain(path):
+            return Corpus(path.name, size, _seeking(path), None)
+    if is_pipe:
+        return from_bytes(path.name, _piped(path, reader.read(path, encoding, field)))
+    kept, size = list[bytes](), 0
+    for chunk in _with_progress(reader.read(path, encoding, field), "measuring the text"):
+        size += len(chunk)
+        kept.append(chunk)
+        if size > MAX_WHOLE_BYTES:
+            kept.clear()
+    if size <= MAX_WHOLE_BYTES:
+        return from_bytes(path.name, b"".join(kept))
+    return Corpus(path.name, size, _streaming(lambda: reader.read(path, encoding, field)), None)
 
 
 def standard_library() -> Corpus:
-    """The source of the modules of the running Python's standard library, in the order of their names.
+    """Returns the source of the top-level modules of Python's standard library, sorted by name.
 
     Raises:
-      ValueError: it is not there, as where Python came without its source.
+      ValueError: this Python was installed without its source.
       OSError: a file cannot be read.
     """
     where = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(where.glob("*.py"))
     if not files:
-        raise ValueError(f"there is no source of the standard library in {where}: name a --text-file")
+        raise ValueError(f"the source of the standard library is not in {where}; give a --text-file")
     name = f"the standard library of Python {platform.python_version()}, {len(files)} files"
-    return Corpus(name, b"".join(map(_read, files)))
-
-
-def of_file(path: Path) -> Corpus:
-    """The text of a file.
-
-    Raises:
-      OSError: it cannot be read.
-    """
-    return Corpus(path.name, _read(path))
+    with reader.errors_named():
+        return from_bytes(name, b"".join(map(Path.read_bytes, files)))
 
 
 def tiny_shakespeare(data_dir: Path | None) -> Corpus:
-    """40,000 lines of Shakespeare's plays, as tensorflow-datasets prepares them.
+    """Returns 40,000 lines of Shakespeare's plays, as prepared by tensorflow-datasets.
 
     Raises:
-      ValueError: they are not prepared there, or cannot be read.
+      ValueError: the dataset is not prepared, or is damaged.
+      OSError: a file cannot be read.
     """
     name = "tiny_shakespeare"
-    where = data_dir or data.usual_place(name)
-    remedy = (
-        f"Point --data-dir at a directory that holds it, or prepare it there: pip install tensorflow; "
-        f"tfds build {name} --file_format=array_record --data_dir={shlex.quote(str(where))}"
-    )
-    # tensorflow-datasets logs, through absl, what it would rather have installed.
-    logging.getLogger("absl").setLevel(logging.CRITICAL)
-    import tensorflow_datasets as tfds
-
-    try:
-        builder: Any = tfds.builder(name, data_dir=where)
-        if not builder.info.splits:
-            raise ValueError("it is not prepared")
-        splits = [builder.as_data_source(split=split) for split in ("train", "validation", "test")]
-        return Corpus(name, b"".join(bytes(split[0]["text"]) for split in splits))
-    except Exception as error:
+    where = data_dir or tfds.default_dir(name)
+    if (folder := tfds.find(name, where)) is None:
         raise ValueError(
-            f"the dataset {name} in {where} cannot be read: {brief(error)}. {remedy}"
-        ) from error
-
-
-def windows_of(corpus: Corpus, num_bytes: int, context: int) -> Dataset:
-    """Cuts windows from a text, in blocks that are spread evenly over it.
-
-    Of twenty blocks, one validates and one tests. The training windows come in an order drawn once.
-
-    Args:
-      corpus: the text.
-      num_bytes: how many of its bytes to use; of a shorter text, all.
-      context: bytes that each prediction may see.
-
-    Raises:
-      ValueError: the text is too short.
-    """
-    content = np.frombuffer(corpus.content, np.uint8)
-    num_blocks = (len(content) - 1) // (context * _BLOCK)
-    wanted = min(num_blocks, num_bytes // (context * _BLOCK))
-    if wanted < 20:
-        raise ValueError(
-            f"{corpus.name} has {len(content):,} bytes, of which --text-bytes {num_bytes:,} may be "
-            f"used: with --context {context}, at least {20 * context * _BLOCK + 1:,} are needed"
+            f"the dataset {name} is not prepared in {where}. Point --data-dir at a directory that "
+            f"holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
         )
-    blocks = np.linspace(0, num_blocks - 1, wanted).astype(int)
-    numbers = blocks[:, None] * _BLOCK + np.arange(_BLOCK)  # of windows: [blocks, _BLOCK]
-    turn = np.arange(wanted) % 20
-    train = np.random.default_rng(0).permutation(numbers[(turn != 5) & (turn != 15)].ravel())
-    train = train[: len(train) // _MULTIPLE * _MULTIPLE]
-
-    def cut(numbers: np.ndarray) -> Windows:
-        text = content[numbers[:, None] * context + np.arange(context + 1)]
-        part = numbers * NUM_PARTS // (num_blocks * _BLOCK)
-        return Windows(text, part.astype(np.int32))
-
-    validation, test = (_spread(numbers[turn == own].ravel()) for own in (5, 15))
-    about = {
-        "text": corpus.name,
-        "bytes": len(corpus.content),
-        "sha256": hashlib.sha256(corpus.content).hexdigest(),
-    }
-    return Dataset(cut(train), cut(test), len(validation), validation=cut(validation), about=about)
+    with tfds.opened(name, where, folder) as builder:
+        splits = (tfds.examples(builder, split) for split in ("train", "validation", "test"))
+        return from_bytes(name, b"".join(bytes(one["text"]) for split in splits for one in split))
 
 
-def _spread(numbers: np.ndarray) -> np.ndarray:
-    """At most `_MOST_SCORED` of them."""
-    return numbers[np.linspace(0, len(numbers) - 1, min(len(numbers), _MOST_SCORED)).astype(int)]
+def _raw(path: Path, is_pipe: bool) -> Corpus:
+    with path.open("rb") as stream:
+        if is_pipe:
+            return from_bytes(path.name, _piped(path, iter(lambda: stream.read(2**20), b"")))
+        digest = hashlib.file_digest(stream, "sha256").hexdigest()  # stored runs hold this hash
+        return Corpus(path.name, stream.tell(), _seeking(path), digest)
 
 
-def _read(path: Path) -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        raise OSError(f"the text cannot be read: {reason(error)}") from error
+def _piped(path: Path, chunks: Iterable[bytes]) -> bytes:
+    content = bytearray()
+    for chunk in chunks:
+        content += chunk
+        if len(content) > MAX_PIPED_BYTES:
+            raise ValueError(
+                f"{path} gives more than {MAX_PIPED_BYTES >> 20} MiB, which is the limit for a pipe; "
+                f"save the text to a file"
+            )
+    return bytes(content)
 
 
-def as_text(written: Sequence[int]) -> str:
-    """Bytes as a terminal can show them: what is no text is a question mark."""
-    text = bytes(written).decode("utf-8", errors="replace")
+def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
+    def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
+        result = np.empty((len(offsets), length), np.uint8)
+        with reader.errors_named(), path.open("rb") as stream:
+            for offset, row in zip(offsets.tolist(), result, strict=True):
+                stream.seek(offset)
+                if stream.readinto(row.data) < length:
+                    raise ValueError(f"{path} changed while it was read")
+        return result
+
+    return pieces
+
+
+def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int], np.ndarray]:
+    def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
+        result = np.empty((len(offsets), length), np.uint8)
+        chunks, buffer, start = _with_progress(read(), "sampling the text"), b"", 0
+        for offset, row in zip(offsets.tolist(), result, strict=True):
+            while start + len(buffer) < offset + length:
+                if not (chunk := next(chunks, b"")):
+                    raise ValueError("the text changed while it was read")
+                dropped = min(offset - start, len(buffer))
+                buffer, start = buffer[dropped:] + chunk, start + dropped
+            row[:] = np.frombuffer(buffer, np.uint8, length, offset - start)
+        return result
+
+    return pieces
+
+
+def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
+    report, size = progress.Reporter(), 0
+    for chunk in chunks:
+        size += len(chunk)
+        report("%s: %d MB read", action, size // 10**6)
+        yield chunk
+
+
+def as_text(generated: Sequence[int]) -> str:
+    """Decodes generated bytes for a terminal; unprintable characters become question marks."""
+    text = bytes(generated).decode("utf-8", errors="replace")
     return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in text)

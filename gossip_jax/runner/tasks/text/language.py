@@ -1,4 +1,4 @@
-"""Language: to predict the next byte of a text."""
+"""Byte-level language modelling: predict the next byte of a text."""
 
 import dataclasses
 import math
@@ -14,9 +14,9 @@ from jax import Array
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
-from gossip_jax.runner.tasks.text import corpus
-from gossip_jax.runner.tasks.text.corpus import Windows
+from gossip_jax.runner.tasks.text import corpus, windows
 from gossip_jax.runner.tasks.text.transformer import Transformer
+from gossip_jax.runner.tasks.text.windows import Windows
 
 LOSS = Metric(
     name="loss",
@@ -28,64 +28,75 @@ LOSS = Metric(
 )
 BITS = dataclasses.replace(LOSS, name="bits_per_byte", label="bits per byte")
 
-_SCORED_AT_ONCE = 32  # windows: bounds the memory
-_WRITTEN = 300  # bytes of a sample
+_EVAL_BATCH_SIZE = 32
+_SAMPLE_BYTES = 300
 _TEMPERATURE = 0.8
 
 
 def language(dataset: Dataset, context: int, layers: int, features: int) -> Learner:
-    """The functions of a transformer that learns a text.
+    """Returns the initialisation, loss, metrics and sampler of a transformer.
 
     Args:
-      dataset: of `Windows`.
-      context: bytes that a prediction may see.
-      layers: of the transformer.
-      features: of the transformer.
+      dataset: unused, since the vocabulary is always the 256 bytes.
+      context: the context length, in bytes.
+      layers: the number of blocks.
+      features: the embedding size.
     """
     model = Transformer(layers, features, context)
 
     def init(key: Array) -> tuple[Any, Any]:
         return model.init(key, jnp.zeros((1, context), jnp.uint8))["params"], {}
 
-    def losses(params: Any, windows: Windows) -> Array:
-        """Of each window, the mean over its bytes: float32 [B]."""
-        logits: Any = model.apply({"params": params}, windows.text[:, :-1])
-        following = windows.text[:, 1:].astype(jnp.int32)
-        return optax.softmax_cross_entropy_with_integer_labels(logits, following).mean(axis=1)
+    def losses(params: Any, batch: Windows) -> Array:
+        """The mean loss of each window, float32 [B]."""
+        logits: Any = model.apply({"params": params}, batch.text[:, :-1])
+        targets = batch.text[:, 1:].astype(jnp.int32)
+        return optax.softmax_cross_entropy_with_integer_labels(logits, targets).mean(axis=1)
 
     def loss(params: Any, model_state: Any, batch: Windows, key: Array) -> tuple[Array, Any]:
         return losses(params, batch).mean(), model_state
 
     def score(params: Any, model_state: Any, examples: Windows) -> dict[str, Array]:
-        def of_one(window: Windows) -> Array:
+        def window_loss(window: Windows) -> Array:
             return losses(params, jax.tree.map(lambda leaf: leaf[None], window))[0]
 
-        # A batch is divided among the workers, but each scores all windows: so many at once.
-        total = jax.lax.map(of_one, examples, batch_size=_SCORED_AT_ONCE).sum()
+        # Every worker scores all windows, so they are batched to bound the memory.
+        total = jax.lax.map(window_loss, examples, batch_size=_EVAL_BATCH_SIZE).sum()
         return {LOSS.name: total, BITS.name: total / math.log(2)}
 
-    def write(params: Any, model_state: Any, key: Array) -> Array:
-        def step(seen: Array, key: Array) -> tuple[Array, Array]:
-            logits: Any = model.apply({"params": params}, seen[None])
+    def sample(params: Any, model_state: Any, key: Array) -> Array:
+        def step(window: Array, key: Array) -> tuple[Array, Array]:
+            logits: Any = model.apply({"params": params}, window[None])
             byte = jax.random.categorical(key, logits[0, -1] / _TEMPERATURE).astype(jnp.uint8)
-            return jnp.append(seen[1:], byte), byte
+            return jnp.append(window[1:], byte), byte
 
-        before = jnp.full(context, ord("\n"), jnp.uint8)
-        return jax.lax.scan(step, before, jax.random.split(key, _WRITTEN))[1]
+        prompt = jnp.full(context, ord("\n"), jnp.uint8)
+        return jax.lax.scan(step, prompt, jax.random.split(key, _SAMPLE_BYTES))[1]
 
-    return Learner(init, loss, score, jax.jit(write))
+    return Learner(init, loss, score, jax.jit(sample))
 
 
-def _load(data_dir: Path | None, text_file: Path | None, text_bytes: int, context: int) -> Dataset:
-    text = corpus.standard_library() if text_file is None else corpus.of_file(text_file)
-    return corpus.windows_of(text, text_bytes, context)
+def _load_text(
+    data_dir: Path | None,
+    text_file: Path | None,
+    text_encoding: str | None,
+    text_field: str | None,
+    text_bytes: int,
+    context: int,
+) -> Dataset:
+    if text_file is None:
+        return windows.to_dataset(corpus.standard_library(), text_bytes, context)
+    text = corpus.from_path(text_file, text_encoding, text_field)
+    return windows.to_dataset(text, text_bytes, context)
 
 
 def _load_shakespeare(data_dir: Path | None, text_bytes: int, context: int) -> Dataset:
-    return corpus.windows_of(corpus.tiny_shakespeare(data_dir), text_bytes, context)
+    return windows.to_dataset(corpus.tiny_shakespeare(data_dir), text_bytes, context)
 
 
-def _task(name: str, load: Callable[..., Dataset], reads: tuple[str, ...]) -> TaskSpec:
+def _task(
+    name: str, load: Callable[..., Dataset], reads: tuple[str, ...], uses_data_dir: bool
+) -> TaskSpec:
     return TaskSpec(
         name=name,
         metrics=(LOSS, BITS),
@@ -93,7 +104,8 @@ def _task(name: str, load: Callable[..., Dataset], reads: tuple[str, ...]) -> Ta
         load=load,
         make=language,
         options=("context", "layers", "features"),
-        reads=reads,
+        reads=(*reads, "text_bytes", "context"),
+        uses_data_dir=uses_data_dir,
         labels=lambda examples: examples.part,
         defaults={
             "optimizer": "adamw",
@@ -106,7 +118,7 @@ def _task(name: str, load: Callable[..., Dataset], reads: tuple[str, ...]) -> Ta
 
 
 TASKS = (
-    _task("text", _load, ("text_file", "text_bytes", "context")),
-    _task("tiny_shakespeare", _load_shakespeare, ("text_bytes", "context")),
+    _task("text", _load_text, ("text_file", "text_encoding", "text_field"), uses_data_dir=False),
+    _task("tiny_shakespeare", _load_shakespeare, (), uses_data_dir=True),
 )
-"""The standard library's source or a file; and Shakespeare."""
+"""A user's text (by default, the source of Python's standard library), and Shakespeare."""

@@ -1,20 +1,21 @@
-"""A small transformer that predicts the next byte, in flax."""
+"""A small decoder-only transformer over bytes."""
 
 import flax.linen as nn
 import jax.numpy as jnp
 from jax import Array
 
 NUM_BYTES = 256
-_OF_A_HEAD = 32  # features
+_HEAD_SIZE = 32
 
 
 class Transformer(nn.Module):
-    """Blocks of causal attention and a perceptron, each added to its input after a norm of it.
+    """A pre-norm transformer with causal attention and learned position embeddings.
 
     Attributes:
-      layers: blocks.
-      features: of a byte within; the perceptrons have four times as many. A head has 32 of them.
-      context: the most bytes that it can see; each place has an embedding of its own.
+      layers: the number of blocks.
+      features: the embedding size. Each attention head has 32 features, each MLP four times as many
+        as the embedding.
+      context: the longest input, in bytes.
     """
 
     layers: int
@@ -23,11 +24,12 @@ class Transformer(nn.Module):
 
     @nn.compact
     def __call__(self, text: Array) -> Array:
-        """From bytes, uint8 [B, T], to logits of the byte after each, float32 [B, T, 256]."""
-        num_places = text.shape[1]
-        places = self.param("places", nn.initializers.normal(0.02), (self.context, self.features))
+        """Maps bytes, uint8 [B, T], to logits of the next byte, float32 [B, T, 256]."""
+        length = text.shape[1]
+        # Checkpoints store this parameter under the name "places".
+        positions = self.param("places", nn.initializers.normal(0.02), (self.context, self.features))
         embed = nn.Embed(NUM_BYTES, self.features, embedding_init=nn.initializers.normal(0.02))
-        x = embed(text.astype(jnp.int32)) + places[None, :num_places]
+        x = embed(text.astype(jnp.int32)) + positions[None, :length]
         mask = nn.make_causal_mask(text, dtype=jnp.bool_)
         for _ in range(self.layers):
             x = Block(self.features)(x, mask)
@@ -35,15 +37,15 @@ class Transformer(nn.Module):
 
 
 class Block(nn.Module):
-    """Attention over what came before, and a perceptron."""
+    """Self-attention and an MLP, each with a layer norm before it and a residual connection."""
 
     features: int
 
     @nn.compact
     def __call__(self, x: Array, mask: Array) -> Array:
-        """From [B, T, features] to the same shape, where a place sees those that the mask shows it."""
+        """Maps [B, T, features] to the same shape; `mask` says which positions attend to which."""
         attention = nn.MultiHeadDotProductAttention(
-            num_heads=self.features // _OF_A_HEAD, use_bias=False
+            num_heads=self.features // _HEAD_SIZE, use_bias=False
         )
         x = x + attention(nn.LayerNorm()(x), mask=mask)
         hidden = nn.gelu(nn.Dense(4 * self.features)(nn.LayerNorm()(x)))

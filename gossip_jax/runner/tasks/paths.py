@@ -1,9 +1,10 @@
-"""Lists the files of a user's data folder, in the same order on every machine."""
+"""Finds and lists a user's data files, in the same order on every machine."""
 
+import hashlib
 import os
 import re
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePath
 
 _SYSTEM_FILES = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini"}
@@ -44,3 +45,20 @@ def files(folder: Path, parents: frozenset[Path] = frozenset()) -> Iterator[Path
             yield from files(path, parents | {real})
         elif path.is_file():
             yield path
+
+
+def locate(path: Path, start_dir: Path | None) -> Path:
+    """Resolves a relative path against the directory in which the run was started, if it is there."""
+    path = Path(os.path.expanduser(path))
+    if start_dir is None or os.path.realpath(start_dir) == os.getcwd():
+        return path
+    return start_dir / path if os.path.lexists(start_dir / path) else path
+
+
+def fingerprint(files: Iterable[Path]) -> str:
+    """Hashes the names, sizes and modification times of files, as a key of what was made from them."""
+    digest = hashlib.sha256()
+    for file in files:
+        stat = file.stat()
+        digest.update(b"%s\0%d %d\0" % (bytes(file.absolute()), stat.st_size, stat.st_mtime_ns))
+    return digest.hexdigest()

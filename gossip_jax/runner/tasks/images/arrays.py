@@ -1,0 +1,239 @@
+"""Turns a user's inputs and labels into a classification dataset.
+
+Equivalent forms give identical datasets: pixels as bytes or as floats, with the channels first, last or
+missing; labels as numbers, strings or one-hot rows.
+"""
+
+import hashlib
+import logging
+import math
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+
+from gossip_jax.runner.tasks import data, paths
+from gossip_jax.runner.tasks.data import Examples, Images
+from gossip_jax.runner.util import memory
+
+MAX_BYTES = 2**35
+"""The size of a dataset in memory. It is also limited to a quarter of the machine's memory."""
+
+MAX_CLASSES = 100_000
+
+_TEST_SHARE = 5  # without a test set, one example in five is held out
+_BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
+
+_log = logging.getLogger(__name__)
+
+
+def check_size(num_bytes: int, remedy: str) -> None:
+    """Raises ValueError if a dataset of this size is past the limit. Call it before allocating."""
+    limit = min(MAX_BYTES, memory.host_limit() / 4)  # splitting and sharding make copies
+    if num_bytes > limit:
+        raise ValueError(
+            f"it needs {num_bytes / 2**30:,.1f} GiB, and the limit is {limit / 2**30:,.1f} GiB (a "
+            f"quarter of the memory, at most {MAX_BYTES >> 30} GiB); {remedy}"
+        )
+
+
+def to_dataset(name: str, splits: Mapping[str, Examples]) -> Images:
+    """Returns a dataset that is normalised by the statistics of its training set.
+
+    Args:
+      name: the dataset's name, for `about`.
+      splits: "train", and optionally "validation" and "test". A validation set replaces a missing test
+        set; if both are missing, a fixed fifth of the training set is held out.
+
+    Raises:
+      ValueError: the arrays are no classification dataset; the message says why.
+    """
+    labels, classes = _class_indices({split: one.label for split, one in splits.items()})
+    inputs, white = _as_images({split: one.image for split, one in splits.items()})
+    for split in splits:
+        if len(inputs[split]) != len(labels[split]):
+            raise ValueError(
+                f"the {split} set has {len(inputs[split])} inputs and {len(labels[split])} labels"
+            )
+    sets = {split: Examples(inputs[split], labels[split]) for split in splits}
+    train, test, validation = (sets.get(split) for split in ("train", "test", "validation"))
+    assert train is not None
+    if test is None:
+        test, validation = validation, None
+    if test is None or validation is not None:
+        train = data.take(train, np.random.default_rng(0).permutation(len(train.label)))
+    if test is None:
+        held_out = max(len(train.label) // _TEST_SHARE, 1)
+        train, test = data.take(train, slice(held_out, None)), data.take(train, slice(held_out))
+    if len(train.label) < 2:
+        raise ValueError("it has too few examples to train and validate on")
+    if (unseen := np.setdiff1d(test.label, train.label)).size:
+        _log.warning("warning: %s has no training example of the class %r", name, classes[unseen[0]])
+    mean, std = _statistics(train.image, white)
+    digest = hashlib.sha256()
+    for array in (*train, *test, *(validation or ())):
+        digest.update(repr(array.shape).encode())
+        for block in _blocks(array):
+            digest.update(np.ascontiguousarray(block))
+    about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
+    about |= {"classes": len(classes), "sha256": digest.hexdigest()}
+    return Images(
+        train,
+        test,
+        validation=validation,
+        about=about,
+        num_classes=len(classes),
+        white=white,
+        mean=mean,
+        std=std,
+        classes=tuple(classes),
+    )
+
+
+def _class_indices(labels: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray], list[str | int]]:
+    """Numbers the classes from 0, in the natural order of their labels."""
+    columns = {split: _label_column(split, np.asarray(array)) for split, array in labels.items()}
+    if len({column.dtype.kind for column in columns.values()}) > 1:
+        raise ValueError("its labels are strings in one set and numbers in another")
+    values = np.unique(np.concatenate(list(columns.values())))
+    if not 2 <= len(values) <= MAX_CLASSES:
+        raise ValueError(f"it must have 2 to {MAX_CLASSES:,} classes; got {len(values):,}")
+    classes = values.tolist()
+    if values.dtype.kind == "U":
+        classes.sort(key=paths.natural_key)
+    index_of = {value: index for index, value in enumerate(classes)}
+    rank = np.array([index_of[value] for value in values.tolist()], np.int32)
+    return {split: rank[np.searchsorted(values, column)] for split, column in columns.items()}, classes
+
+
+def _label_column(split: str, labels: np.ndarray) -> np.ndarray:
+    """Returns int64 or string labels [n]."""
+    what = f"the labels of the {split} set"
+    if labels.size == 0 or labels.ndim == 0:
+        raise ValueError(f"the {split} set is empty")
+    if labels.dtype.kind not in "biufSU":
+        raise ValueError(f"{what} must be integers, strings or one-hot rows; got {labels.dtype}")
+    if labels.dtype.kind == "f" and not np.isfinite(labels).all():
+        raise ValueError(f"{what} hold NaN or infinity")
+    is_string = labels.dtype.kind in "SU"
+    rows = labels.reshape(len(labels), -1)
+    if (
+        rows.shape[1] > 1
+        and not is_string
+        and ((rows == 1).sum(1) == 1).all()
+        and rows.sum() == len(rows)
+    ):
+        return rows.argmax(axis=1).astype(np.int64)
+    if 1 not in rows.shape:
+        raise ValueError(
+            f"{what} have the shape {labels.shape}, but are not one-hot; each example needs one class"
+        )
+    column = labels.ravel()
+    if is_string:
+        return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
+    if (
+        column.dtype.kind == "f"
+        and (bad := column[(column % 1 != 0) | (abs(column) > np.float64(2**53))]).size
+    ):
+        raise ValueError(f"{what} must be classes; got {bad[0]:g}. For regression, write a --task")
+    return column.astype(np.int64)
+
+
+def _as_images(inputs: Mapping[str, np.ndarray]) -> tuple[dict[str, np.ndarray], int]:
+    """Returns uint8 or float32 [n, height, width, channels], and the value that is scaled to 1."""
+    for split, array in inputs.items():
+        if array.dtype.kind not in "biuf":
+            raise ValueError(f"the inputs of the {split} set must be real numbers; got {array.dtype}")
+        if array.size == 0 or array.ndim == 0:
+            raise ValueError(f"the {split} set is empty")
+    arrays = {split: _channels_last(array) for split, array in inputs.items()}
+    shape = arrays["train"].shape[1:]
+    for split, array in arrays.items():
+        if array.shape[1:] != shape:
+            raise ValueError(
+                f"an input has the shape {inputs['train'].shape[1:]} in the train set, but "
+                f"{inputs[split].shape[1:]} in the {split} set"
+            )
+    # One scale for all sets, unless some were saved as bytes and others as floats.
+    floats = [array for array in arrays.values() if array.dtype.kind in "bf"]
+    scale = 255 if all(map(_in_unit_range, floats)) else 1
+    pixels = {split: _as_bytes(array, scale) for split, array in arrays.items()}
+    if all(array is not None for array in pixels.values()):
+        arrays, white = {split: array for split, array in pixels.items() if array is not None}, 255
+    else:
+        arrays, white = {split: _as_floats(split, array) for split, array in arrays.items()}, 1
+    if len(shape) == 1:
+        shape = _unflattened(arrays["train"])
+    return {split: array.reshape(-1, *shape) for split, array in arrays.items()}, white
+
+
+def _channels_last(array: np.ndarray) -> np.ndarray:
+    """Returns [n, height, width, channels], or [n, features] if the inputs are no images."""
+    if array.ndim == 3:
+        return array[..., None]
+    if array.ndim != 4:
+        return array.reshape(len(array), -1)
+    _, first, middle, last = array.shape
+    is_channels_first = last > 4 and (first <= 4 or first < middle == last)
+    return array.transpose(0, 2, 3, 1) if is_channels_first else array
+
+
+def _in_unit_range(array: np.ndarray) -> bool:
+    return bool(array.min() >= 0 and array.max() <= 1)
+
+
+def _as_bytes(array: np.ndarray, float_scale: int) -> np.ndarray | None:
+    """Returns the bytes that these numbers were made from, or None if they are no such numbers."""
+    if array.dtype == np.uint8:
+        return array
+    if not (array.min() >= 0 and array.max() <= 255):
+        return None
+    scale = float_scale if array.dtype.kind in "bf" else 1
+    tolerance = 0.13 if array.dtype == np.float16 and scale > 1 else 1e-4  # the rounding of k / 255
+    result = np.empty(array.shape, np.uint8)
+    for block, out in zip(_blocks(array), _blocks(result), strict=True):
+        scaled = block.astype(np.float32) * scale
+        rounded = np.rint(scaled)
+        if np.abs(scaled - rounded).max() > tolerance:
+            return None
+        out[...] = rounded
+    # Small numbers round to zero, whatever they are.
+    return result if result.any() or not array.any() else None
+
+
+def _as_floats(split: str, array: np.ndarray) -> np.ndarray:
+    with np.errstate(over="ignore"):
+        array = array.astype(np.float32, copy=False)
+    if not np.isfinite([array.min(), array.max()]).all():
+        example = np.argmin(np.isfinite(array).reshape(len(array), -1).all(axis=1))
+        raise ValueError(f"example {example} of the {split} set holds NaN or infinity (in float32)")
+    return array
+
+
+def _unflattened(train: np.ndarray) -> tuple[int, int, int]:
+    """The shape of flat inputs. Features become channels, so that each is normalised by itself."""
+    size, side = train.shape[1], math.isqrt(train.shape[1])
+    are_pixels = size >= 64 and (_in_unit_range(train) or len(np.unique(next(_blocks(train)))) <= 256)
+    if not are_pixels:
+        return 1, 1, size
+    return (side, side, 1) if side**2 == size else (1, size, 1)
+
+
+def _statistics(images: np.ndarray, white: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    """The mean and standard deviation of each channel. A constant channel gets a deviation of 1."""
+    channels = images.shape[-1]
+    origin = images[0, 0, 0].astype(np.float64)[:, None]  # avoids cancellation if the mean is large
+    total, squares = np.zeros(channels), np.zeros(channels)
+    for block in _blocks(images):
+        values = np.array(block.reshape(-1, channels).T, np.float64, order="C")
+        values -= origin
+        total += values.sum(axis=1)
+        squares += np.square(values, out=values).sum(axis=1)
+    count = images.size // channels
+    mean = (origin[:, 0] + total / count) / white
+    std = np.sqrt(np.maximum(squares / count - (total / count) ** 2, 0)) / white
+    return tuple(mean.tolist()), tuple(np.where(std > 0, std, 1).tolist())
+
+
+def _blocks(array: np.ndarray) -> Iterator[np.ndarray]:
+    rows = max(_BLOCK * len(array) // array.size, 1)
+    return (array[start : start + rows] for start in range(0, len(array), rows))

@@ -1,0 +1,65 @@
+"""Brings images of mixed sizes and colour modes into one uint8 array."""
+
+import collections
+import logging
+import statistics
+from collections.abc import Sequence
+
+import numpy as np
+from PIL import Image, ImageOps
+
+MAX_KEPT_SIDE = 128
+"""Larger images are scaled down by default, because the built-in models are made for small ones."""
+
+DEFAULT_SIDE = 64
+
+Size = tuple[int, int]  # width, height
+
+_log = logging.getLogger(__name__)
+
+
+def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
+    """Returns the size to train on: `image_size`, that of most images if it is small, or a square."""
+    if image_size is not None:
+        return image_size, image_size
+    ((size, count),) = collections.Counter(sizes).most_common(1)
+    if 2 * count <= len(sizes) or max(size) > MAX_KEPT_SIDE:
+        side = min(statistics.median_low(map(min, sizes)), DEFAULT_SIDE)
+        size = side, side
+    if any(other != size for other in sizes):
+        _log.warning(
+            "images are scaled and cropped to %d × %d pixels; --image-size changes that", *size
+        )
+    return size
+
+
+def is_grey(image: Image.Image) -> bool:
+    """Whether an image's mode has no colours."""
+    return image.mode in ("1", "L", "LA", "F") or image.mode.startswith("I")
+
+
+def to_array(image: Image.Image, size: Size, channels: int) -> np.ndarray:
+    """Returns uint8 [height, width, channels]: scaled, cropped around the centre, on white."""
+    if image.mode == "F" or image.mode.startswith("I"):  # Pillow would clip these at 255
+        values = np.nan_to_num(np.asarray(image, np.float32))
+        peak = values.max()
+        white = (
+            65_535
+            if "16" in image.mode or peak > 255
+            else 1
+            if image.mode == "F" and peak <= 1
+            else 255
+        )
+        image = Image.fromarray(np.rint(values * (255 / white)).clip(0, 255).astype(np.uint8))
+    if image.has_transparency_data:
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    image = image.convert("L" if channels == 1 else "RGB")
+    if image.size != size:
+        image = ImageOps.fit(image, size, Image.Resampling.BILINEAR)
+    return np.asarray(image).reshape(size[1], size[0], channels)
+
+
+def without_equal_channels(images: np.ndarray) -> np.ndarray:
+    """Returns one channel if all images are grey, although some were saved in colour."""
+    is_coloured = images.shape[-1] == 1 or any((image != image[..., :1]).any() for image in images)
+    return images if is_coloured else images[..., :1].copy()
