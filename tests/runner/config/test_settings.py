@@ -52,7 +52,7 @@ def test_what_is_done_with_sick_workers_is_of_the_result():
 def test_a_run_that_goes_on_may_be_longer_and_elsewhere_but_is_otherwise_the_same():
     """A text may have moved; that it is the same is known by its checksum."""
     may_change = set(names_of("result")) & set(names_that_may_change())
-    assert may_change == {"epochs", "steps", "on_nan", "text_file"}
+    assert may_change == {"epochs", "steps", "on_nan", "text_file", "text_encoding", "text_field"}
 
 
 def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(programs, monkeypatch):
