@@ -3,12 +3,14 @@
 from gossip_jax import (
     absence,
     compression,
+    draws,  # noqa: F401 - the old name of `schedules`
     graphs,
     health,
     keys,
     limits,
     metrics,
     protocols,
+    schedules,
     spec,
     traffic,
     training,
@@ -16,7 +18,6 @@ from gossip_jax import (
 from gossip_jax.axis import worker_index
 from gossip_jax.decentralise import DecentralisedState, decentralise
 from gossip_jax.delayed import delayed
-from gossip_jax.draws import Draw, at_random, every, in_turn, independently, pairing, uniform_peers
 from gossip_jax.graphs import Graph
 from gossip_jax.mixing import mixing_matrix
 from gossip_jax.protocols.all_reduce import all_reduce
@@ -40,12 +41,19 @@ from gossip_jax.protocols.slowmo import slowmo
 from gossip_jax.protocols.sparse_loco import sparse_loco
 from gossip_jax.protocols.streaming_diloco import streaming_diloco
 from gossip_jax.rounds import Round, in_contact, initiated
+from gossip_jax.schedules import CommunicationSchedule, pairing, uniform_peers
 from gossip_jax.stacked import stacked
 from gossip_jax.workers import IdleDevicesWarning, Mapped, Placement, place
 
 __version__ = "0.2.0"
 
+# Short names of the schedules. They are defined here so that type checkers and `import *` see them.
+Draw = CommunicationSchedule
+every, in_turn = schedules.static, schedules.round_robin
+at_random, independently = schedules.random_turn, schedules.bernoulli
+
 __all__ = [
+    "CommunicationSchedule",
     "DecentralisedState",
     "Draw",
     "ElasticAveragingState",
@@ -90,6 +98,7 @@ __all__ = [
     "protocols",
     "push_sum",
     "quasi_global_momentum",
+    "schedules",
     "slowmo",
     "sparse_loco",
     "spec",

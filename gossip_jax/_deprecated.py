@@ -12,6 +12,11 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 OLD_NAMES: dict[str, dict[str, str]] = {
+    "gossip_jax.absence": {
+        "among": "restrict_to",
+        "sitting_out": "skip_inactive",
+        "without": "mask_workers",
+    },
     "gossip_jax.axis": {
         "across": "device_axis_name",
         "in_all_parts": "on_all_shards",
@@ -22,8 +27,46 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "moving_rate": "gossip_jax._legacy:moving_rate",
         "probability": "gossip_jax._legacy:probability",
     },
+    "gossip_jax.draws": {
+        "Draw": "gossip_jax.schedules:CommunicationSchedule",
+        "at_random": "gossip_jax.schedules:random_turn",
+        "every": "gossip_jax.schedules:static",
+        "in_turn": "gossip_jax.schedules:round_robin",
+        "independently": "gossip_jax.schedules:bernoulli",
+        "pairing": "gossip_jax.schedules:pairing",
+        "uniform_peers": "gossip_jax.schedules:uniform_peers",
+    },
+    "gossip_jax.draws.peers": {
+        "pairing": "gossip_jax.schedules:pairing",
+        "uniform_peers": "gossip_jax.schedules:uniform_peers",
+    },
+    "gossip_jax.draws.routes": {
+        "at_random": "gossip_jax.schedules:random_turn",
+        "every": "gossip_jax.schedules:static",
+        "in_turn": "gossip_jax.schedules:round_robin",
+        "independently": "gossip_jax.schedules:bernoulli",
+    },
     "gossip_jax.exchange": {
         "axis_size": "gossip_jax._legacy:axis_size",
+    },
+    "gossip_jax.graphs._graph:Graph": {
+        "among": "subgraph",
+        "carries": "first_route_mask",
+        "is_of_matchings": "has_only_matchings",
+    },
+    "gossip_jax.graphs.base": {
+        "base": "base_k",
+    },
+    "gossip_jax.graphs.measures": {
+        "is_mixed_at_once": "supports_all_routes",
+    },
+    "gossip_jax.graphs.routing": {
+        "Ways": "HopPlan",
+        "ways": "plan_hops",
+    },
+    "gossip_jax.health": {
+        "Watched": "gossip_jax._legacy:Watched",
+        "watching": "track_nonfinite",
     },
     "gossip_jax.matchings": {
         "exchanges": "gossip_jax._legacy:exchanges",
@@ -32,13 +75,26 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "used": "gossip_jax._legacy:used",
     },
     "gossip_jax.rounds": {
+        "also_stacked": "over_stacked_rounds",
         "is_known_silent": "gossip_jax._legacy:is_known_silent",
         "is_known_to_talk": "gossip_jax._legacy:is_known_to_talk",
         "known_to_talk": "gossip_jax._legacy:known_to_talk",
+        "silence": "silent_round",
+    },
+    "gossip_jax.rounds:Round": {
+        "away": "inactive",
     },
     "gossip_jax.traffic": {
+        "at": "select_rounds",
+        "counted_collective": "all_reduce",
+        "counted_gathering": "all_gather",
         "counted_pairwise": "gossip_jax._legacy:counted_pairwise",
+        "counted_routes": "point_to_point",
+        "due": "is_sync_step",
+        "expected_collective": "expected_all_reduce",
         "expected_pairwise": "gossip_jax._legacy:expected_pairwise",
+        "expected_routes": "expected_point_to_point",
+        "silence": "Traffic.zero",
     },
     "gossip_jax.wire": {
         "bits": "gossip_jax._legacy:bits",

@@ -1,16 +1,23 @@
-"""Functions of version 0.1.0 that have no exact replacement. `_deprecated` serves them."""
+"""Names of earlier versions that have no exact replacement. `_deprecated` serves them."""
 
 import itertools
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
 from gossip_jax import axis, checks, traffic
-from gossip_jax.draws import Draw
 from gossip_jax.graphs.complete import matchings
 from gossip_jax.rounds import Round, in_contact
+from gossip_jax.schedules import CommunicationSchedule
+
+
+class Watched(NamedTuple):
+    """`health.Tracked`, with the old name of its second field."""
+
+    state: Any
+    sick_from: Array
 
 
 def counted_pairwise(rounds: Round, params: Any, wire_dtype: Any = None) -> traffic.Traffic:
@@ -24,7 +31,7 @@ def counted_pairwise(rounds: Round, params: Any, wire_dtype: Any = None) -> traf
 
 
 def expected_pairwise(
-    draw: Draw, params: Any, num_updates: int, wire_dtype: Any = None
+    draw: CommunicationSchedule, params: Any, num_updates: int, wire_dtype: Any = None
 ) -> traffic.Traffic:
     """The expectation of `counted_pairwise` over steps 1 to `num_updates`."""
     return _pairwise(draw.contact_probability() * (num_updates // draw.period), params, wire_dtype)

@@ -1,4 +1,4 @@
-"""What type checkers are told where JAX's own types say too little."""
+"""Type annotations for cases in which JAX's own are too weak."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar
@@ -7,26 +7,26 @@ import jax
 from jax.typing import ArrayLike
 
 Values = ArrayLike | Sequence[Any]
-"""What `jax.numpy.asarray` takes: an array, a number, or lists of them, at any depth."""
+"""The input of `jax.numpy.asarray`: an array, a number, or nested sequences of them."""
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 
 
 class Jitted(Protocol, Generic[P, R]):
-    """A jitted function, with the signature that it has."""
+    """A jitted function that keeps its signature."""
 
     def __call__(self, *arguments: P.args, **keywords: P.kwargs) -> R:
         """Calls the compiled function."""
         ...
 
     def lower(self, *arguments: P.args, **keywords: P.kwargs) -> jax.stages.Lowered:
-        """Its program for arguments like these, as that of every jitted function."""
+        """Lowers it for arguments like these."""
         ...
 
 
 def jitted(*static: str) -> Callable[[Callable[P, R]], Jitted[P, R]]:
-    """`jax.jit` as a decorator, whose result type checkers know: of `jax.jit` they know nothing.
+    """`jax.jit` as a decorator that keeps the function's signature for type checkers.
 
     Args:
       static: the names of static arguments.

@@ -1,6 +1,7 @@
-"""Workers that sit out updates, neither training nor talking: who, and what an update then is.
+"""Worker dropout: workers that skip steps, neither training nor communicating.
 
-Like a round, it is a value that all workers share, bool [W]: nobody has to be told.
+Like a round, the set of inactive workers is a value that all workers share (bool [W]), so no message is
+needed to agree on it.
 """
 
 from collections.abc import Sequence
@@ -13,37 +14,41 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Bool, Key
 
-from gossip_jax import axis, checks, exchange, keys
+from gossip_jax import _deprecated, axis, checks, exchange, keys, limits
+from gossip_jax._mesh import as_constant
 from gossip_jax._typing import Values, jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update
 
+__getattr__ = _deprecated.module_getattr(__name__)
+
 
 def draw_absences(
     key: Key[Array, ""], first_step: ArrayLike, num_updates: int, num_workers: int, rate: ArrayLike
 ) -> Bool[Array, "T W"]:
-    """Who sits out which of consecutive updates: each worker, at each, independently.
+    """Draws which workers are inactive, independently for each worker and each of T steps.
 
     Args:
       key: the run's key.
-      first_step: the update to start with, counted from 1.
+      first_step: the first of the steps, counted from 1.
       num_updates: T.
       num_workers: W.
-      rate: the probability, in [0, 1].
+      rate: the probability of being inactive, in [0, 1].
 
     Returns:
       bool [T, W].
 
     Raises:
-      ValueError: the rate is out of range.
+      ValueError: the rate or W is out of range.
     """
     rate = checks.in_range("draw_absences", "rate", rate, "[0, 1]")
-    return _drawn(key, first_step, num_updates, num_workers, rate)
+    num_workers = limits.checked_workers("draw_absences", num_workers)
+    return _draw(as_constant(key), first_step, num_updates, num_workers, rate)
 
 
 @jitted("num_updates", "num_workers")
-def _drawn(
+def _draw(
     key: Key[Array, ""], first_step: ArrayLike, num_updates: int, num_workers: int, rate: ArrayLike
 ) -> Bool[Array, "T W"]:
     key = keys.pinned(keys.derive(key, Purpose.ABSENCE))
@@ -52,93 +57,91 @@ def _drawn(
     def coins(step: Array) -> Array:
         return jax.random.uniform(jax.random.fold_in(key, step), (num_workers,), jnp.float32)
 
-    with jax.threefry_partitionable(True):  # the same on all workers, whatever JAX is told
+    with jax.threefry_partitionable(True):  # the same on all workers whatever the user's setting is
         return jax.vmap(coins)(steps) < rate
 
 
-def without(rounds: Round, absent: Values) -> Round:
-    """The rounds without the contacts of workers that sit out, whoever of the two initiated.
+def mask_workers(rounds: Round, absent: Values) -> Round:
+    """Removes all contacts of inactive workers from rounds, whichever side initiated them.
 
-    Protocols in which all workers meet every so many updates take no notice: they wait for everybody.
+    Protocols in which all workers synchronise periodically ignore this: they wait for every worker.
 
     Args:
       rounds: a round, or stacked rounds, of W workers.
-      absent: bool [W], or [..., W] for each of the rounds: true for who sits out.
+      absent: bool [W], or [..., W] for stacked rounds: true for each inactive worker.
 
     Raises:
-      ValueError: `absent` is of another type or shape.
+      ValueError: `absent` has another dtype or shape.
     """
-    absent = jnp.asarray(absent)
+    absent = jnp.asarray(as_constant(absent))
     if absent.dtype != bool or absent.shape[-1:] != (rounds.num_workers,):
         raise ValueError(
-            f"without: absent must be bool [..., {rounds.num_workers}], true for each worker that sits "
-            f"out; got {absent.dtype} {list(absent.shape)}"
+            f"mask_workers: absent must be bool [..., {rounds.num_workers}], true for each worker that "
+            f"is inactive; got {absent.dtype} {list(absent.shape)}"
         )
     absent = jnp.broadcast_to(absent, (*rounds.step.shape, rounds.num_workers))
     if rounds.peer is None:
-        away = absent if rounds.away is None else rounds.away | absent
-        return rounds.replace(away=away)
-    of_peer = jnp.take_along_axis(absent, jnp.maximum(rounds.peer, 0), axis=-1)
-    return rounds.replace(peer=jnp.where(absent | of_peer, -1, rounds.peer))
+        return rounds.replace(inactive=absent if rounds.inactive is None else rounds.inactive | absent)
+    peer_is_absent = jnp.take_along_axis(absent, jnp.maximum(rounds.peer, 0), axis=-1)
+    return rounds.replace(peer=jnp.where(absent | peer_is_absent, -1, rounds.peer))
 
 
-def among(rounds: Round, workers: Sequence[int]) -> Round:
-    """The rounds of some of the workers, numbered anew: all others are gone, and contacts with them.
+def restrict_to(rounds: Round, workers: Sequence[int]) -> Round:
+    """Restricts rounds to some of the workers, which are renumbered from 0.
 
-    They are what `without` leaves of the rounds where all others sit out, in a program that no longer
-    has these.
+    The contacts are those that `mask_workers` leaves if all other workers are inactive. The result is
+    for a program that no longer has the other workers.
 
     Args:
       rounds: a round, or stacked rounds, of W workers.
-      workers: those that are left, in ascending order.
+      workers: the remaining workers, in ascending order.
     """
-    graph = rounds.graph.among(workers)
+    graph = rounds.graph.subgraph(workers)
     if rounds.peer is None:
-        away = None if rounds.away is None else rounds.away[..., list(workers)]
-        return rounds.replace(graph=graph, away=away)
-    number = np.full(rounds.num_workers + 1, -1, np.int32)  # the last is nobody's
-    number[list(workers)] = range(len(workers))
-    peer = jnp.asarray(number)[rounds.peer[..., list(workers)]]
+        inactive = None if rounds.inactive is None else rounds.inactive[..., list(workers)]
+        return rounds.replace(graph=graph, inactive=inactive)
+    renumbered = np.full(rounds.num_workers + 1, -1, np.int32)  # the last entry maps -1 to -1
+    renumbered[list(workers)] = range(len(workers))
+    peer = jnp.asarray(renumbered)[rounds.peer[..., list(workers)]]
     return rounds.replace(graph=graph, peer=peer)
 
 
-def sitting_out(
+def skip_inactive(
     update: Update,
     absent: Values,
     first_step: ArrayLike,
     axis_name: str = "workers",
 ) -> Update:
-    """An update that leaves a worker that sits out as it is, to the bit; its loss then counts 0.
+    """Wraps a training step so that an inactive worker's state is unchanged, and its loss is 0.
 
-    Where it is known that nobody talks, as `train_epoch` knows of silent rounds, the worker computes
-    nothing: one that is slow catches up. Else what it has computed is thrown away.
+    In a round that is statically silent, as `train_epoch` marks them, an inactive worker computes
+    nothing, so a straggler can catch up. In other rounds its result is discarded.
 
-    Pass it the run's rounds, after `without` was applied. It is not for protocols in which all workers
-    talk at once: those wait for everybody.
+    Call it with rounds that went through `mask_workers`. It is not for protocols in which all workers
+    synchronise, because those wait for every worker.
 
     Args:
-      update: one worker's, `(state, batch, round, key) -> (state, loss)`.
-      absent: bool [T, W], the same on every worker. Later updates are made by all.
-      first_step: the update that `absent` starts with.
+      update: one worker's step, `(state, batch, round, key) -> (state, loss)`.
+      absent: bool [T, W], equal on all workers. After these T steps, all workers are active.
+      first_step: the step of the first row of `absent`.
       axis_name: the worker axis.
     """
-    # With a last row, of nobody, which JAX takes for all that are beyond it.
-    absences = jnp.pad(jnp.asarray(absent), ((0, 1), (0, 0)))
+    # JAX clamps indices, so an extra row without inactive workers serves all later steps.
+    absences = jnp.pad(jnp.asarray(as_constant(absent)), ((0, 1), (0, 0)))
 
-    def update_or_not(state: Any, batch: Any, round: Round, key: Array) -> tuple[Any, Array]:
-        is_absent = absences[round.step - first_step, axis.worker_index(axis_name)]
-        if round.num_routes == range(1):
+    def update_if_active(state: Any, batch: Any, round: Round, key: Array) -> tuple[Any, Array]:
+        table = jnp.asarray(as_constant(absences))
+        is_absent = table[round.step - first_step, axis.worker_index(axis_name)]
+        if round.is_silent:
             _, loss = jax.eval_shape(update, state, batch, round, key)
-            nothing = exchange.varying(jnp.zeros(loss.shape, loss.dtype), axis_name)
-            return lax.cond(
-                is_absent, lambda: (state, nothing), lambda: update(state, batch, round, key)
-            )
-        moved, loss = update(state, batch, round, key)
-        # Selected, not skipped: all workers go through the conditionals around an exchange.
+            zero = exchange.varying(jnp.zeros(loss.shape, loss.dtype), axis_name)
+            return lax.cond(is_absent, lambda: (state, zero), lambda: update(state, batch, round, key))
+        new, loss = update(state, batch, round, key)
+        # A select, not a conditional: every worker must reach the collectives of an exchange.
         return jax.tree.map(
             lambda before, after: jnp.where(is_absent, before, after),
             (state, jnp.zeros_like(loss)),
-            (moved, loss),
+            (new, loss),
         )
 
-    return update_or_not
+    return update_if_active

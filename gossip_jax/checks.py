@@ -1,4 +1,4 @@
-"""Checks of hyper-parameters at the border, in plain Python: what was given, what is allowed."""
+"""Validation of hyperparameters. Errors name the argument, its value and what is allowed."""
 
 import math
 import numbers
@@ -15,7 +15,7 @@ __getattr__ = _deprecated.module_getattr(__name__)
 
 
 def at_least_one(owner: str, name: str, value: Any) -> int:
-    """`value` as an int; ValueError where it is not a whole number of 1 or more, of 31 bits."""
+    """Returns `value` as an int; ValueError unless it is a whole number from 1 to 2^31 - 1."""
     if isinstance(value, Tracer):
         raise ValueError(
             f"{owner}: {name} must be known when the program is compiled, as a Python number; got "
@@ -36,9 +36,9 @@ _WIRE_TYPES = ("bfloat16", "float16", "float32")
 
 
 def wire_dtype(owner: str, value: Any) -> np.dtype | None:
-    """`value` as a type that replicas can be sent in; ValueError where it is none. None stays None.
+    """Returns `value` as a dtype that replicas can be sent in, or None; ValueError otherwise.
 
-    Types of 8 bits and fewer are none of them: a replica would need a scale to go with it.
+    Dtypes of 8 bits or fewer are refused, because they would need a scale factor.
     """
     if value is None:
         return None
@@ -54,9 +54,9 @@ def wire_dtype(owner: str, value: Any) -> np.dtype | None:
 
 
 def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
-    """`value` as a float; ValueError where it is not in an interval, such as "[0, 1)".
+    """Returns `value` as a float; ValueError unless it is in an interval such as "[0, 1)".
 
-    A traced value is taken as it is: `optax.inject_hyperparams` and jitted sweeps hand them over.
+    A traced value, as `optax.inject_hyperparams` and jitted sweeps pass, is returned unchecked.
     """
     if isinstance(value, Tracer):
         return value

@@ -1,4 +1,4 @@
-"""Whether a worker's state is finite, and since when it is not."""
+"""Detecting workers whose state is non-finite, and the step at which it became so."""
 
 from typing import Any, NamedTuple
 
@@ -7,21 +7,24 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Bool, Int32
 
+from gossip_jax import _deprecated
 from gossip_jax._mesh import on_own_mesh
 from gossip_jax._typing import jitted
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update
 
+__getattr__ = _deprecated.module_getattr(__name__)
 
-class Watched(NamedTuple):
-    """A worker's state, and when it turned NaN or infinite."""
 
-    state: Any
-    sick_from: Int32[Array, ""]  # the update, counted from 1, that made it so; 0: it is finite
+class Tracked(NamedTuple):
+    """The state that `track_nonfinite` works on."""
+
+    state: Any  # one worker's state
+    first_nonfinite_step: Int32[Array, ""]  # counted from 1; 0 while the state is finite
 
 
 def is_finite(state: Any) -> Bool[Array, ""]:
-    """Whether no value of one worker's state is NaN or infinite: bool scalar."""
+    """Whether one worker's state has no NaN or infinite value."""
     finite = [
         jnp.isfinite(leaf).all()
         for leaf in jax.tree.leaves(state)
@@ -33,16 +36,17 @@ def is_finite(state: Any) -> Bool[Array, ""]:
 @on_own_mesh
 @jitted()
 def finite_workers(states: Any) -> Bool[Array, " W"]:
-    """Of all workers' states, leaves [W, ...], which are finite: bool [W]."""
+    """Whether each worker's state is finite, given stacked states with leaves [W, ...]."""
     return jax.vmap(is_finite)(states)
 
 
-def watching(update: Update) -> Update:
-    """The same update of a `Watched` worker. It reads the whole state once more."""
+def track_nonfinite(update: Update) -> Update:
+    """Wraps a training step so that it works on a `Tracked` state. It reads the state once more."""
 
-    def watch(watched: Watched, batch: Any, round: Round, key: Array) -> tuple[Watched, Array]:
-        state, loss = update(watched.state, batch, round, key)
-        is_first = (watched.sick_from == 0) & ~is_finite(state)
-        return Watched(state, jnp.where(is_first, round.step, watched.sick_from)), loss
+    def tracking(tracked: Tracked, batch: Any, round: Round, key: Array) -> tuple[Tracked, Array]:
+        state, first = tracked
+        state, loss = update(state, batch, round, key)
+        is_first = (first == 0) & ~is_finite(state)
+        return type(tracked)(state, jnp.where(is_first, round.step, first)), loss
 
-    return watch
+    return tracking

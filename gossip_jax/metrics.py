@@ -1,4 +1,4 @@
-"""What is measured of a run: accuracy, of a worker and of the mean replica, and disagreement."""
+"""Metrics of a run: accuracy, the mean replica, and the consensus distance."""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,23 +20,23 @@ def num_correct(
     labels: Int[Array | np.ndarray, " n"],
     batch_size: int = 500,
 ) -> Int32[Array, ""]:
-    """How many examples a classifier gets right. Every example counts, whatever the batch size.
+    """Counts the examples that a classifier gets right. The batch size need not divide their number.
 
-    Where a score is NaN, the example is not right: a replica that diverged gets none.
+    An example with a NaN score counts as wrong, so a diverged replica gets none right.
 
     Args:
-      logits: from inputs [B, ...] to class scores [B, classes].
+      logits: maps inputs [B, ...] to class scores [B, classes].
       inputs: [n, ...].
       labels: integers [n].
-      batch_size: B, examples scored at once; it bounds the memory, not the result.
+      batch_size: B, the examples scored at once. It bounds memory and does not affect the result.
 
     Returns:
-      int32 scalar, out of n.
+      An int32 scalar, at most n.
 
     Raises:
       ValueError: there is not one label for each input.
     """
-    x, classes = jnp.asarray(inputs), jnp.asarray(labels)  # NumPy's cannot be indexed in a scan
+    x, classes = jnp.asarray(inputs), jnp.asarray(labels)  # a scan cannot index NumPy arrays
     if classes.shape != x.shape[:1]:
         raise ValueError(
             f"num_correct: labels must be integers {list(x.shape[:1])}, one for each input; got "
@@ -57,13 +57,14 @@ def num_correct(
 
 
 def mean_replica(params: Any) -> Any:
-    """The mean over workers of stacked parameters: leaves [W, ...] become [...].
+    """Averages stacked parameters over workers: leaves [W, ...] become [...].
 
-    It is taken in the leaf's own type, and in float32 at least. What is not of floating point, such as
-    counts and keys, is worker 0's. What is no array, such as a function in a module, stays as it is.
+    The mean is computed in float32 or wider, and returned in the leaf's dtype. Leaves that are not
+    floating point, such as counters and keys, are taken from worker 0. Leaves that are not arrays, such
+    as a function in a module, are unchanged.
 
     Raises:
-      ValueError: the arrays have not all the same number of rows, as those of a single replica.
+      ValueError: the arrays' leading axes differ, as they do in a single replica.
     """
     leaves, structure = jax.tree.flatten(params)
     means = iter(_means(_stacked("mean_replica", leaves)))
@@ -77,17 +78,17 @@ def _means(leaves: list[Array]) -> list[Array]:
 
 
 def consensus_distance(params: Any) -> Float[Array, ""]:
-    """How far the replicas are apart: `sqrt(mean_i ‖θ_i - θ̄‖²)`, θ̄ the mean replica.
+    """The root mean square distance of the replicas from their mean θ̄: `sqrt(mean_i ‖θ_i - θ̄‖²)`.
 
     Args:
-      params: stacked parameters, leaves [W, ...]. An optimizer's state would count, too; leaves that
-        are not of floating point do not.
+      params: stacked parameters, with leaves [W, ...]. All floating-point leaves count, so leave out
+        the optimizer's state.
 
     Returns:
-      A scalar of the parameters' type, and of float32 at least.
+      A scalar in the parameters' dtype, but at least float32.
 
     Raises:
-      ValueError: the arrays have not all the same number of rows, as those of a single replica.
+      ValueError: the arrays' leading axes differ, as they do in a single replica.
     """
     leaves = _stacked("consensus_distance", jax.tree.leaves(params))
     return _distance([leaf for leaf in leaves if _is_floating(leaf)])
@@ -103,14 +104,14 @@ def _distance(leaves: list[Array]) -> Array:
 
 
 def _mean_square_distance(leaf: Array) -> Array:
-    # A product takes the mean of few long rows ten times as fast as XLA's reduction does on CPU.
+    # On CPU, a product sums a few long rows ten times faster than XLA's reduction.
     num_workers = len(leaf)
     total = jnp.einsum("w,w...->...", jnp.ones(num_workers, leaf.dtype), leaf, precision="highest")
     return jnp.sum(jnp.square(leaf - total[None] / num_workers)) / num_workers
 
 
 def _stacked(owner: str, leaves: list[Any]) -> list[Any]:
-    """The arrays among the leaves; ValueError unless each has a row for every worker."""
+    """The arrays among the leaves; ValueError unless all have the same leading axis."""
     arrays = [leaf for leaf in leaves if _is_array(leaf)]
     num_rows = {leaf.shape[:1] for leaf in arrays}
     if len(num_rows) > 1 or () in num_rows:
@@ -130,16 +131,16 @@ def _is_floating(leaf: Array) -> bool:
 
 
 def _real(leaf: Array) -> Array:
-    """A complex number as two real ones."""
+    """Splits complex numbers into their real and imaginary parts."""
     return jnp.stack([leaf.real, leaf.imag], axis=1) if jnp.iscomplexobj(leaf) else leaf
 
 
 def _first(leaf: Array) -> Array:
-    """Worker 0's. On a mesh of explicit axes, JAX takes no row of an array that is divided by rows."""
-    divided = jax.typeof(leaf).sharding
-    if not divided.mesh.empty:
-        whole = jax.P(None, *divided.spec[1:])
-        leaf = jax.sharding.reshard(leaf, jax.NamedSharding(divided.mesh, whole))
+    """Worker 0's row. On Explicit mesh axes, JAX cannot index an axis that is sharded."""
+    sharding = jax.typeof(leaf).sharding
+    if not sharding.mesh.empty:
+        whole = jax.P(None, *sharding.spec[1:])
+        leaf = jax.sharding.reshard(leaf, jax.NamedSharding(sharding.mesh, whole))
     return leaf[0]
 
 

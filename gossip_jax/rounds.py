@@ -1,4 +1,4 @@
-"""A round: who talks to whom at one update, and what follows from it."""
+"""A round: which workers communicate at one step."""
 
 import dataclasses
 import functools
@@ -20,32 +20,32 @@ from gossip_jax.graphs.complete import complete
 __getattr__ = _deprecated.module_getattr(__name__)
 
 
+@_deprecated.with_old_members
 @jax.tree_util.register_pytree_with_keys_class
 @dataclasses.dataclass(frozen=True, eq=False, init=False)
 class Round:
-    """Who talks to whom at one update: the same value on every worker.
+    """Which workers communicate at one step. It is the same value on every worker.
 
     A protocol takes its round as `optimizer.update(..., round=round)`. Because the round is an
-    argument, no message is needed to agree on peers and a run can be replayed from its rounds.
-    Under `jax.vmap` pass it with `in_axes=None`, so that a silent round costs nothing.
+    argument, workers need no messages to agree on peers, and a run can be replayed from its rounds.
+    Under `jax.vmap`, pass it with `in_axes=None`, so that a silent round costs nothing.
 
-    A round is of one of two kinds. Of *peers*: `Round(peer)` says who initiated contact with whom, and
-    the routes in use follow from that. Of *routes*: `Round.of_routes(graph, routes)` says which routes
-    of a graph are in use.
+    There are two kinds. A *peer round*, `Round(peer)`, says who initiated contact with whom, which
+    determines the routes in use. A *route round*, `Round.of_routes(graph, routes)`, says directly which
+    routes of a graph are in use.
 
     Args:
-      peer: integers [W]; `peer[i]` is the worker with whom worker i initiated contact, -1 for
-        nobody. Stacked rounds, as `jax.lax.scan` takes them, have leading axes: [..., W].
-      step: the update that the round belongs to, counted from 1: an integer, or [...] for
-        stacked rounds. Protocols with a period go by it: pass the right one at every update.
-      graph: the graph whose routes serve the contacts, `graphs.complete(W)` by default. Static.
+      peer: integers [W]. `peer[i]` is the worker that worker i contacts, or -1 for none. Stacked
+        rounds, as `jax.lax.scan` takes them, have leading axes: [..., W].
+      step: the round's step, counted from 1: an integer, or [...] for stacked rounds. Protocols with a
+        period depend on it, so pass the right one at every step.
+      graph: the graph whose routes carry the contacts. Static. Default: `graphs.complete(W)`.
 
     Raises:
       TypeError: `peer` or `step` does not hold integers.
-      ValueError: `peer` has no axis, names a worker that does not exist or the worker itself, or one
-        that the graph has no route from; the graph is directed, or of another W; or `step` does not
-        have the leading shape of `peer`. Values are checked only where they are known, that is outside
-        jit.
+      ValueError: `peer` is a scalar, or names a worker that does not exist, the worker itself, or one
+        that the graph has no route from; the graph is directed, or has another W; or `step` does not
+        have the leading shape of `peer`. Values are checked only outside jit.
 
     Examples:
       >>> round = Round(peer=[1, -1, 0, -1])
@@ -56,16 +56,16 @@ class Round:
              [0, 0, 0, 0]], dtype=int32)
     """
 
-    peer: Int32[Array, "... W"]  # None in a round of routes
+    peer: Int32[Array, "... W"]  # None in a route round
     step: Int32[Array, "..."]
     graph: Graph
     num_routes: range = dataclasses.field(init=False, repr=False)
-    """How many routes may be in use, as far as is known when one compiles: static. range(1) is a
-    silent round, range(E, E + 1) one with all routes of its graph in use. What may differ between
-    stacked rounds is known for all of them together."""
-    routes: Bool[Array, "... E"] = dataclasses.field(init=False)  # None in one of peers
-    away: Bool[Array, "... W"] | None = dataclasses.field(init=False)  # None for nobody
-    """In a round of routes, the workers that neither send nor receive."""
+    """The numbers of routes that may be in use, as far as is known at compile time. Static. range(1)
+    means a silent round, and range(E, E + 1) one that uses all routes. For stacked rounds it covers
+    all of them."""
+    routes: Bool[Array, "... E"] = dataclasses.field(init=False)  # None in a peer round
+    inactive: Bool[Array, "... W"] | None = dataclasses.field(init=False)
+    """In a route round, the workers that neither send nor receive. None if all are active."""
 
     def __init__(
         self,
@@ -88,25 +88,27 @@ class Round:
             )
         if not isinstance(peer, Tracer):
             _check_peers(np.asarray(peer), graph)
-        self._set(peer=peer, step=_step_of("peer", peer, step), graph=graph, routes=None, away=None)
-        # Each worker initiates one contact at most, which takes a route each way unless it is a swap.
-        most = graph.num_workers * (1 if graph.is_of_matchings else 2)
+        self._set(
+            peer=peer, step=_checked_step("peer", peer, step), graph=graph, routes=None, inactive=None
+        )
+        # Each worker initiates at most one contact, which takes a route each way unless it is a swap.
+        most = graph.num_workers * (1 if graph.has_only_matchings else 2)
         self._set(num_routes=range(min(most, graph.num_routes) + 1))
 
     @classmethod
     def of_routes(
         cls, graph: Graph, routes: Values, step: Values = 1, num_routes: range | None = None
     ) -> "Round":
-        """A round that says which routes of a graph are in use.
+        """Creates a route round.
 
         Args:
-          graph: the graph; static.
-          routes: bool [E], or [..., E] for stacked rounds.
-          step: the update that the round belongs to, counted from 1: an integer, or [...].
-          num_routes: how many routes may be in use, where more than that is known; see the field.
+          graph: the graph. Static.
+          routes: which routes are in use: bool [E], or [..., E] for stacked rounds.
+          step: the round's step, counted from 1: an integer, or [...].
+          num_routes: the numbers of routes that may be in use; see the field. Default: any number.
 
         Raises:
-          TypeError: `routes` does not hold booleans, or `step` no integers.
+          TypeError: `routes` does not hold booleans, or `step` does not hold integers.
           ValueError: a shape is wrong.
         """
         routes = jnp.asarray(routes)
@@ -119,8 +121,8 @@ class Round:
             )
         round = object.__new__(cls)
         known = range(graph.num_routes + 1) if num_routes is None else num_routes
-        round._set(peer=None, step=_step_of("routes", routes, step), graph=graph)
-        round._set(num_routes=known, routes=routes, away=None)
+        round._set(peer=None, step=_checked_step("routes", routes, step), graph=graph)
+        round._set(num_routes=known, routes=routes, inactive=None)
         return round
 
     def _set(self, **fields: Any) -> None:
@@ -129,7 +131,7 @@ class Round:
 
     @property
     def num_workers(self) -> int:
-        """W, the number of workers that the round is about."""
+        """W, the number of workers."""
         return self.graph.num_workers
 
     @property
@@ -138,40 +140,42 @@ class Round:
         return self.num_routes == range(1)
 
     def replace(self, **fields: Any) -> "Round":
-        """The same round but for some fields, which are taken as they are: `num_routes` must stay true.
+        """Returns a copy with some fields replaced, unchecked: `num_routes` must remain true.
 
         Raises:
           TypeError: there is no such field.
         """
         round = object.__new__(type(self))
         own = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        old_names = _deprecated.OLD_NAMES[f"{__name__}:Round"]
+        fields = {old_names.get(name, name): value for name, value in fields.items()}
         if unknown := fields.keys() - own.keys():
             raise TypeError(f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(own)}")
         round._set(**own | fields)
         return round
 
     def tree_flatten_with_keys(self):
-        """For JAX: the leaves with their names, and what is static."""
+        """For JAX: the named leaves, and the static fields."""
         children = [(jax.tree_util.GetAttrKey(name), getattr(self, name)) for name in _LEAVES]
         return children, (self.graph, self.num_routes)
 
     @classmethod
     def tree_unflatten(cls, static, children):
-        """For JAX: not through __init__, since it rebuilds pytrees around what is no array, too."""
+        """For JAX. It bypasses `__init__`, because JAX also builds pytrees of non-arrays."""
         round = object.__new__(cls)
         round._set(graph=static[0], num_routes=static[1], **dict(zip(_LEAVES, children, strict=True)))
         return round
 
 
-_LEAVES = ("peer", "step", "routes", "away")
+_LEAVES = ("peer", "step", "routes", "inactive")
 
 
-def silence(num_workers: int, step: Values) -> Round:
-    """A round without contact, known to be silent when the program is compiled: it then costs nothing.
+def silent_round(num_workers: int, step: Values) -> Round:
+    """A round that is known at compile time to have no contact, and so costs nothing.
 
     Args:
       num_workers: W.
-      step: the update it belongs to, or [...], for stacked rounds.
+      step: the round's step, or [...] for stacked rounds.
     """
     graph = complete(num_workers)
     routes = jnp.zeros((*np.shape(step), graph.num_routes), bool)
@@ -179,19 +183,19 @@ def silence(num_workers: int, step: Values) -> Round:
 
 
 def all_routes(graph: Graph, step: Values) -> Round:
-    """A round in which all routes of a graph are in use, which is known when the program is compiled.
+    """A round that is known at compile time to use all routes of a graph.
 
     Args:
       graph: the graph.
-      step: the update it belongs to, or [...], for stacked rounds.
+      step: the round's step, or [...] for stacked rounds.
     """
     every = graph.num_routes
     routes = jnp.ones((*np.shape(step), every), bool)
     return Round.of_routes(graph, routes, step, range(every, every + 1))
 
 
-def also_stacked(function: Callable[[Round], Array]) -> Callable[[Round], Array]:
-    """The function of a round, for stacked rounds too: [...] becomes [..., ...]."""
+def over_stacked_rounds(function: Callable[[Round], Array]) -> Callable[[Round], Array]:
+    """Decorator that maps a function of one round over the leading axes of stacked rounds."""
 
     @jitted()
     @functools.wraps(function)
@@ -201,29 +205,29 @@ def also_stacked(function: Callable[[Round], Array]) -> Callable[[Round], Array]
     return of_rounds
 
 
-@also_stacked
+@over_stacked_rounds
 def routes_in_use(round: Round) -> Bool[Array, "... E"]:
     """Which routes of its graph a round uses: bool [..., E].
 
-    Where the routes are matchings, a contact of one pair has its whole matching in use.
+    If the routes are matchings, the contact of one pair puts its whole matching in use.
 
     Args:
       round: a round, or stacked rounds.
     """
     if round.peer is None:
         return round.routes
-    sources, carries = round.graph.sources, round.graph.carries
+    sources, is_first = round.graph.sources, round.graph.first_route_mask
     workers = np.broadcast_to(np.arange(round.num_workers, dtype=np.int32), sources.shape)
     picked = jnp.broadcast_to(round.peer, sources.shape) == sources
     was_picked = round.peer[sources] == workers
-    return ((picked | was_picked) & carries).any(axis=1)
+    return ((picked | was_picked) & is_first).any(axis=1)
 
 
-@also_stacked
+@over_stacked_rounds
 def initiated(round: Round) -> Bool[Array, "... W W"]:
-    """Who picked whom: `S[i, k]` is true where worker i initiated contact with worker k.
+    """The matrix S of initiated contacts: `S[i, k]` is true if worker i contacted worker k.
 
-    In a round of routes, a worker's picks are those from whom it receives.
+    In a route round, a worker counts as contacting the workers that it receives from.
 
     Args:
       round: a round, or stacked rounds.
@@ -240,30 +244,31 @@ def initiated(round: Round) -> Bool[Array, "... W W"]:
 
 
 def received(round: Round) -> Bool[Array, "E W"]:
-    """On which routes each worker receives from another one in a round of routes: bool [E, W]."""
+    """For a route round, whether each worker receives from another on each route: bool [E, W]."""
     graph = round.graph
-    there = jnp.broadcast_to(round.routes[:, None], graph.sources.shape) & graph.receives
-    if round.away is None:
-        return there
-    return there & ~(jnp.broadcast_to(round.away, there.shape) | round.away[graph.sources])
+    in_use = jnp.broadcast_to(round.routes[:, None], graph.sources.shape) & graph.receives
+    if round.inactive is None:
+        return in_use
+    return in_use & ~(jnp.broadcast_to(round.inactive, in_use.shape) | round.inactive[graph.sources])
 
 
 @jitted()
 def in_contact(round: Round) -> Bool[Array, "... W W"]:
-    """Who exchanges with whom, whoever of the two initiated: `S | S^T`.
+    """Which workers exchange with each other, whichever side initiated: `S | S^T`.
 
     Args:
       round: a round, or stacked rounds.
 
     Returns:
-      bool [..., W, W], symmetric, false on the diagonal. A pair that picked each other is one pair.
+      bool [..., W, W], symmetric, false on the diagonal. Two workers that picked each other are one
+      pair.
     """
     picked = initiated(round)
     return picked | picked.swapaxes(-1, -2)
 
 
 def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
-    """`value` as int32; TypeError where it does not hold integers, ValueError where they do not fit."""
+    """Converts to int32. Raises TypeError for non-integers, and ValueError on overflow."""
     if not isinstance(value, jax.Array):
         value = np.asarray(value)
     if not jnp.issubdtype(value.dtype, jnp.integer):
@@ -275,8 +280,8 @@ def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
     return jnp.asarray(value, jnp.int32)
 
 
-def _step_of(name: str, values: Array, step: Values) -> Array:
-    """The step of each round, of the leading shape of its values."""
+def _checked_step(name: str, values: Array, step: Values) -> Array:
+    """The step of each round, broadcast to the leading shape of `values`."""
     step, shape = as_int32("step", step), values.shape[:-1]
     if step.ndim == 0:
         step = jnp.broadcast_to(step, shape)

@@ -1,16 +1,19 @@
-"""What a run sends: expected by formula, or counted from the rounds drawn, without running it.
+"""Communication volume: counted from a run's rounds without running it, or expected by formula.
 
-`gossip_jax.protocols.SPECS[name].count(rounds, params, **options)` is right for every protocol. What is
-here counts replicas over routes, as `dpsgd` sends them, or collectives.
+`gossip_jax.protocols.SPECS[name].count(rounds, params, **options)` gives the right count for any
+protocol. This module has its building blocks: point-to-point messages, as `dpsgd` sends, and
+collectives.
 
-A protocol whose rounds use routes of a graph sends a replica for each worker that receives on a route
-in use: in a swap one in each direction, and where a route is a whole matching, all of that. What two
-workers on one device tell each other is not sent. A collective protocol (All-reduce SGD, EASGD) is
-counted as a ring all-reduce, which sends `2 (W - 1) / W` times the parameters from every worker; no
-all-reduce sends less.
+Point-to-point: one replica is sent to each worker that receives on a route in use. In a swap that is
+one in each direction, and if a route is a whole matching, all its pairs count. Messages between two
+workers on one device are not counted.
+
+All-reduce (All-reduce SGD, EASGD) is counted as a ring all-reduce, in which every worker sends
+`2 (W - 1) / W` times the parameters. No all-reduce sends less.
 """
 
 import dataclasses
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -19,125 +22,137 @@ import numpy as np
 from jaxtyping import Bool, Float64
 
 from gossip_jax import _deprecated
-from gossip_jax.draws import Draw
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.rounds import Round, in_contact, routes_in_use
+from gossip_jax.schedules import CommunicationSchedule
 
 __getattr__ = _deprecated.module_getattr(__name__)
+
+_BATCH_ENTRIES = 2**25  # in the [rounds, W, W] and [rounds, E, W] arrays that are built at once
 
 
 @dataclasses.dataclass(frozen=True)
 class Traffic:
-    """What was, or will be, sent. Traffic of consecutive parts of a run can be added."""
+    """The exchanges and bytes of a run. The traffic of consecutive parts of a run can be added."""
 
-    exchanges: float  # between two workers (pairwise), or among all (collective)
+    exchanges: float  # between two workers (point-to-point), or among all (collective)
     bytes_sent: Float64[np.ndarray, " W"]  # by each worker
+
+    @staticmethod
+    def zero(num_workers: int) -> "Traffic":
+        """The traffic of workers that do not communicate."""
+        return Traffic(0, np.zeros(num_workers))
 
     @property
     def busiest(self) -> float:
-        """The bytes that the worker sends which sends most."""
+        """The most bytes that any one worker sends."""
         return float(self.bytes_sent.max())
 
     def __add__(self, other: "Traffic") -> "Traffic":
         return Traffic(self.exchanges + other.exchanges, self.bytes_sent + other.bytes_sent)
 
 
-def silence(num_workers: int) -> Traffic:
-    """The traffic of a protocol that does not communicate."""
-    return Traffic(0, np.zeros(num_workers))
-
-
-def counted_routes(
+def point_to_point(
     rounds: Round, params: Any, wire_dtype: Any = None, num_devices: int | None = None
 ) -> Traffic:
-    """The traffic of stacked rounds (or one), in which replicas go over the routes in use.
+    """Counts the traffic of sending replicas over the routes in use.
 
-    A route in use is counted whole, also where a worker on it is away: its permutation sends all the
-    same.
+    A route in use counts in full even if a worker on it is inactive, because its permutation still
+    runs.
 
     Args:
-      rounds: the rounds drawn.
+      rounds: a round, or stacked rounds.
       params: one worker's parameters, or their shapes and dtypes.
-      wire_dtype: the type that they are sent in; their own, where None.
-      num_devices: on how many devices the workers are, W / num_devices on each; where None, on
-        one each.
+      wire_dtype: the dtype that they are sent in. Default: their own.
+      num_devices: the number of devices, each with W / num_devices workers. Default: W.
     """
-    in_use = np.asarray(routes_in_use(rounds))
-    times = in_use.sum(axis=tuple(range(in_use.ndim - 1)), dtype=np.int64)
-    exchanges = np.asarray(in_contact(rounds)).sum().item() / 2
-    return _of_routes(rounds.graph, times, exchanges, params, wire_dtype, num_devices)
+    times, contacts = np.zeros(rounds.graph.num_routes, np.int64), 0
+    for batch in _batches(rounds):
+        in_use = np.asarray(routes_in_use(batch))
+        times += in_use.sum(axis=tuple(range(in_use.ndim - 1)), dtype=np.int64)
+        contacts += int(np.count_nonzero(in_contact(batch)))
+    return _over_routes(rounds.graph, times, contacts / 2, params, wire_dtype, num_devices)
 
 
-def expected_routes(
-    draw: Draw,
+def _batches(rounds: Round) -> Iterator[Round]:
+    """Splits stacked rounds, so that counting those of many workers takes bounded memory."""
+    graph, shape = rounds.graph, np.shape(rounds.step)
+    size = max(_BATCH_ENTRIES // (graph.num_workers * max(graph.num_workers, graph.num_routes)), 1)
+    if np.size(rounds.step) <= size:
+        yield rounds
+        return
+    batch_of_round = np.arange(np.size(rounds.step)).reshape(shape) // size
+    yield from (select_rounds(rounds, batch_of_round == i) for i in range(batch_of_round.max() + 1))
+
+
+def expected_point_to_point(
+    draw: CommunicationSchedule,
     params: Any,
     num_updates: int,
     wire_dtype: Any = None,
     num_devices: int | None = None,
 ) -> Traffic:
-    """The expected traffic of `counted_routes` over updates 1 to `num_updates`.
+    """The expectation of `point_to_point` for the schedule `draw` over steps 1 to `num_updates`.
 
-    Where turns of a graph follow each other, each route counts as often as any other, which is so after
-    whole periods.
+    In a round-robin schedule all routes count equally often, which is exact after whole cycles.
     """
     times = draw.route_probability() * (num_updates // draw.period)
     exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
-    return _of_routes(draw.graph, times, exchanges, params, wire_dtype, num_devices)
+    return _over_routes(draw.graph, times, exchanges, params, wire_dtype, num_devices)
 
 
-def counted_collective(rounds: Round, params: Any, period: int = 1) -> Traffic:
-    """The traffic of a collective protocol over stacked rounds, of which it uses the steps.
+def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
+    """Counts the traffic of an all-reduce at every τ-th step.
 
     Args:
-      rounds: the rounds, `step` [...].
+      rounds: stacked rounds, of which only the steps are used.
       params: one worker's parameters, or their shapes and dtypes.
-      period: τ; the protocol communicates at the updates that it divides.
-    """
-    exchanges = due(rounds, period).sum().item()
-    return _collective(rounds.num_workers, exchanges, params)
-
-
-def counted_gathering(rounds: Round, message: Any, period: int = 1) -> Traffic:
-    """The traffic where each worker's message goes to all others, at the updates that τ divides.
-
-    Args:
-      rounds: the rounds, `step` [...].
-      message: what one worker sends, or its shapes and dtypes.
       period: τ.
     """
-    times, others = due(rounds, period).sum().item(), rounds.num_workers - 1
+    return _ring_all_reduce(rounds.num_workers, is_sync_step(rounds, period).sum().item(), params)
+
+
+def expected_all_reduce(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
+    """The traffic of `all_reduce` over steps 1 to `num_updates`. It is deterministic."""
+    return _ring_all_reduce(num_workers, num_updates // period, params)
+
+
+def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
+    """Counts the traffic of sending each worker's message to all others at every τ-th step.
+
+    Args:
+      rounds: stacked rounds, of which only the steps are used.
+      message: one worker's message, or its shapes and dtypes.
+      period: τ.
+    """
+    times, others = is_sync_step(rounds, period).sum().item(), rounds.num_workers - 1
     each = float(times * others * num_bytes(message))
     return Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
 
 
-def due(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
-    """The rounds at updates that τ divides: bool [...]."""
+def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
+    """Whether the step of each round is a multiple of the period."""
     return np.asarray(rounds.step) % period == 0
 
 
-def at(rounds: Round, which: Bool[np.ndarray, "..."]) -> Round:
-    """Those of stacked rounds, bool [...], as stacked rounds [n]."""
+def select_rounds(rounds: Round, which: Bool[np.ndarray, "..."]) -> Round:
+    """Selects from stacked rounds by a boolean mask. The result has one leading axis."""
     return jax.tree.map(lambda leaf: np.asarray(leaf)[which], rounds)
 
 
-def expected_collective(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
-    """The traffic of a collective protocol over updates 1 to `num_updates`: no chance is in it."""
-    return _collective(num_workers, num_updates // period, params)
-
-
 def as_sent(params: Any, wire_dtype: Any = None) -> Any:
-    """The shapes of a replica, in the type in which it is sent; in their own, where that is None."""
+    """The shapes of a replica, with the dtype that it is sent in. Default: its own dtypes."""
     return jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct(leaf.shape, jnp.dtype(wire_dtype or leaf.dtype)), params
     )
 
 
 def num_bytes(params: Any, wire_dtype: Any = None) -> int:
-    """The size of one replica in bytes, as it is sent."""
+    """The size in bytes of one replica on the wire."""
     return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(as_sent(params, wire_dtype)))
 
 
-def _of_routes(
+def _over_routes(
     graph: Graph,
     times: np.ndarray,
     exchanges: float,
@@ -145,7 +160,7 @@ def _of_routes(
     wire_dtype: Any,
     num_devices: int | None,
 ) -> Traffic:
-    """From how often each route is used, [E]."""
+    """The traffic if route e is used `times[e]` times."""
     device = np.arange(graph.num_workers) * (num_devices or graph.num_workers) // graph.num_workers
     is_sent = device[graph.sources] != device  # [E, W], by receiver
     sent = [np.bincount(s, i, graph.num_workers) for s, i in zip(graph.sources, is_sent, strict=True)]
@@ -153,8 +168,8 @@ def _of_routes(
     return Traffic(exchanges, replicas * float(num_bytes(params, wire_dtype)))
 
 
-def _collective(num_workers: int, exchanges: int, params: Any) -> Traffic:
+def _ring_all_reduce(num_workers: int, exchanges: int, params: Any) -> Traffic:
     if num_workers == 1:
-        return silence(1)
+        return Traffic.zero(1)
     each = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
     return Traffic(exchanges, np.full(num_workers, each))

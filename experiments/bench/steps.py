@@ -204,10 +204,10 @@ def usual_rounds(draw: gj.Draw, updates: int) -> gj.Round:
     """Rounds with as many exchanges as are to be expected, or nearly so: the fewer the updates, the
     more would one draw differ from another.
     """
-    expected = traffic.expected_routes(draw, {}, updates).exchanges
+    expected = traffic.expected_point_to_point(draw, {}, updates).exchanges
 
     def distance(rounds: gj.Round) -> float:
-        return abs(traffic.counted_routes(rounds, {}).exchanges - expected)
+        return abs(traffic.point_to_point(rounds, {}).exchanges - expected)
 
     drawn = (training.draw_rounds(draw, keys.run_key(seed), _FIRST, updates) for seed in range(_DRAWN))
     return min(drawn, key=distance)

@@ -1,7 +1,8 @@
-"""Laws of rounds: how it is decided who talks to whom at an update."""
+"""The old name of `gossip_jax.schedules`."""
 
-from gossip_jax.draws._draw import Draw
-from gossip_jax.draws.peers import pairing, uniform_peers
-from gossip_jax.draws.routes import at_random, every, in_turn, independently
+from gossip_jax import _deprecated
+from gossip_jax.draws import peers as peers
+from gossip_jax.draws import routes as routes
 
-__all__ = ["Draw", "at_random", "every", "in_turn", "independently", "pairing", "uniform_peers"]
+__getattr__ = _deprecated.module_getattr(__name__)
+__all__ = list(_deprecated.OLD_NAMES[__name__])  # pyright: ignore[reportUnsupportedDunderAll]

@@ -1,7 +1,7 @@
-"""Who can send to whom: graphs, a file for each family, and what is measured of them."""
+"""Communication graphs (topologies), one file for each family, and their properties."""
 
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.graphs.base import base
+from gossip_jax.graphs.base import base_k
 from gossip_jax.graphs.complete import complete
 from gossip_jax.graphs.edges import chain, from_edges, star
 from gossip_jax.graphs.exponential import exponential
@@ -10,9 +10,12 @@ from gossip_jax.graphs.matcha import matcha
 from gossip_jax.graphs.measures import messages_per_worker, rounds_to_consensus, spectral_gap
 from gossip_jax.graphs.ring import ring, torus
 
+base = base_k  # the name on the command line; it also hides the submodule of this name
+
 __all__ = [
     "Graph",
     "base",
+    "base_k",
     "chain",
     "complete",
     "exponential",

@@ -1,4 +1,4 @@
-"""A graph: over which routes workers can send, and what weight each gives to what it receives."""
+"""A communication graph (topology): its routes, and the mixing weights on them."""
 
 import functools
 import zlib
@@ -7,34 +7,40 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import Bool, Float64, Int, Int32
 
+from gossip_jax import _deprecated, limits
 from gossip_jax._typing import Values
 
 
+@_deprecated.with_old_members
 class Graph:
-    """Who can send to whom: W workers, and E routes, each a permutation of them. Static and hashable.
+    """A communication graph of W workers, stored as E permutations of them. Static and hashable.
 
-    A route is what one call of `jax.lax.ppermute` does: every worker receives from its source on
-    that route. Who is its own source neither sends nor receives. A program holds one branch for each
-    route of its graph and nothing else, so E is what a graph costs to compile.
+    A *route* is one permutation, and one call of `jax.lax.ppermute`: every worker receives from its
+    *source* on that route. A worker that is its own source neither sends nor receives. A compiled
+    program has one branch for each route, so compile time grows with E.
 
-    Graphs of the usual families come from functions beside this one: `complete`, `ring`, `chain`,
-    `star`, `torus`, `hypercube`, `exponential`, `base` and `from_edges`.
+    A *turn* is a group of routes that are used together when a schedule cycles through the graph: one
+    phase of a time-varying topology.
+
+    For the usual topologies, use `complete`, `ring`, `chain`, `star`, `torus`, `hypercube`,
+    `exponential`, `base_k` or `from_edges`.
 
     Args:
-      name: what the graph is called, such as "ring(8)".
-      sources: integers [E, W]; `sources[e, i]` is the worker from which worker i receives on route e.
+      name: the graph's name, such as "ring(8)".
+      sources: integers [E, W]. `sources[e, i]` is the worker that worker i receives from on route e.
         Each row is a permutation of the workers.
-      weights: floats [E, W]: the weight that worker i gives to what it receives on route e, where all
-        routes are in use at once. It gives its own the rest, which is 1 minus their sum.
-      turns: integers [E], not falling, from 0 on without a gap: the routes that are in use together
-        where they follow each other. By default each route has a turn of its own.
-      turn_weights: floats [E, W]: the weights where only the routes of one turn are in use. By default
-        1 / (1 + the routes of the turn), or `weights` where there is a single turn.
-      receives: booleans [E, W]: who takes what arrives on a route. By default all that have another
-        worker for a source.
+      weights: floats [E, W]: the weight that worker i gives to its source on route e if all routes are
+        used at once. Its weight for itself is 1 minus their sum.
+      turns: integers [E]: the turn of each route, ascending from 0 without gaps. Default: each route is
+        a turn of its own.
+      turn_weights: floats [E, W]: the weights if only one turn is in use. Default: 1 / (1 + the number
+        of routes in the turn), or `weights` if there is a single turn.
+      receives: booleans [E, W]: which workers accept what arrives on each route. Default: all whose
+        source is another worker.
 
     Raises:
-      ValueError: a row of `sources` is no permutation, or an argument is of a wrong shape.
+      ValueError: a row of `sources` is not a permutation, an argument has the wrong shape, or the graph
+        is larger than `limits.MAX_WORKERS` or `limits.MAX_GRAPH_ENTRIES`.
     """
 
     name: str
@@ -53,9 +59,11 @@ class Graph:
         turn_weights: Values | None = None,
         receives: Values | None = None,
     ):
-        """Checks the routes, and keeps them read-only."""
+        """Validates the arrays, and stores read-only copies."""
         self.name = name
-        # Routes and turns in 32 bits, as rounds are, so that the two meet under jax_enable_x64, too.
+        if len(shape := np.shape(sources)) == 2:
+            check_size(name, *shape)
+        # int32, like rounds, so that the two can be compared under jax_enable_x64.
         self.sources = read_only(np.array(sources, np.int32))
         if self.sources.ndim != 2 or self.sources.shape[1] == 0:
             raise ValueError(
@@ -81,16 +89,17 @@ class Graph:
         self.receives = read_only(taken)
         self.weights = self._checked("weights", weights)
         if turn_weights is None:
-            equal = 1 / (1 + np.bincount(self.turns)[self.turns, None])  # by the routes of the turn
-            turn_weights = weights if self.num_turns == 1 else equal + np.zeros(self.sources.shape)
+            equal = 1 / (1 + np.bincount(self.turns)[self.turns, None])  # by the turn's size
+            turn_weights = weights if self.num_turns == 1 else np.broadcast_to(equal, shape)
         self.turn_weights = self._checked("turn_weights", turn_weights)
-        # The same in every process, as a graph may come from another one: Python's own is not.
-        content = b"".join([name.encode(), *(array.tobytes() for array in self._arrays)])
-        self._hash = zlib.crc32(content)
+        # Unlike Python's hash, this is equal in all processes. A graph may be pickled by another one.
+        self._hash = zlib.crc32(name.encode())
+        for array in self._arrays:
+            self._hash = zlib.crc32(array.tobytes(), self._hash)
 
     def _checked(self, name: str, weights: Values) -> Float64[np.ndarray, "E W"]:
-        """The weights, 0 where nothing is received."""
-        array = np.array(weights, np.float64)
+        """Validates weights, and sets them to 0 on routes on which a worker receives nothing."""
+        array = np.asarray(weights, np.float64)
         if array.shape != self.sources.shape or not np.isfinite(array).all():
             raise ValueError(
                 f"Graph: {name} must be finite, of shape [E, W] = {self.sources.shape}; got {array}"
@@ -103,22 +112,22 @@ class Graph:
 
     @property
     def num_workers(self) -> int:
-        """W."""
+        """W, the number of workers."""
         return self.sources.shape[1]
 
     @property
     def num_routes(self) -> int:
-        """E."""
+        """E, the number of routes."""
         return self.sources.shape[0]
 
     @property
     def num_turns(self) -> int:
-        """In how many turns all routes are used, one turn after the other."""
+        """The number of turns in one cycle through all routes."""
         return int(self.turns.max(initial=-1)) + 1
 
     @functools.cached_property
-    def carries(self) -> Bool[np.ndarray, "E W"]:
-        """Which worker receives from another one on this route first, of those that do: bool [E, W]."""
+    def first_route_mask(self) -> Bool[np.ndarray, "E W"]:
+        """Whether route e is the first on which worker i receives from that source: bool [E, W]."""
         carried = np.zeros((self.num_workers, self.num_workers), bool)
         found = np.zeros(self.sources.shape, bool)
         workers = np.arange(self.num_workers)
@@ -129,44 +138,45 @@ class Graph:
 
     @functools.cached_property
     def inverse(self) -> Int[np.ndarray, " E"] | None:
-        """Int [E]: the route that sends the other way; None where some route has none.
+        """For each route, the route in the opposite direction: int [E]. None if any route has none.
 
-        A graph with it is undirected, route by route: who can send to a worker can hear from it. A
-        matching is its own inverse. Where several routes are alike, each has another one.
+        A graph with inverses is undirected. A matching is its own inverse. Equal routes get distinct
+        inverses.
         """
-        alike: dict[tuple[bytes, bytes], list[int]] = {}
+        equal: dict[tuple[bytes, bytes], list[int]] = {}
         for route, pair in enumerate(zip(self.sources, self.receives, strict=True)):
-            alike.setdefault((pair[0].tobytes(), pair[1].tobytes()), []).append(route)
+            equal.setdefault((pair[0].tobytes(), pair[1].tobytes()), []).append(route)
         found = np.zeros(self.num_routes, np.int64)
-        for (row, taken), routes in alike.items():
+        for (row, taken), routes in equal.items():
             back = np.argsort(np.frombuffer(row, np.int32)).astype(np.int32)
-            others = alike.get((back.tobytes(), np.frombuffer(taken, bool)[back].tobytes()), [])
+            others = equal.get((back.tobytes(), np.frombuffer(taken, bool)[back].tobytes()), [])
             if len(others) != len(routes):
                 return None
             found[routes] = others
         return read_only(found)
 
     @property
-    def is_of_matchings(self) -> bool:
-        """Whether each route is its own inverse, so that workers swap on it."""
+    def has_only_matchings(self) -> bool:
+        """Whether every route is its own inverse, so that workers swap in pairs."""
         return self.inverse is not None and bool((self.inverse == np.arange(self.num_routes)).all())
 
     def turn(self, number: int) -> "Graph":
-        """The routes of one turn as a graph by itself, with the weights of that turn."""
+        """The graph of one turn's routes, with that turn's weights."""
         return _turn(self, number)
 
-    def among(self, workers: Sequence[int]) -> "Graph":
-        """The graph of some of its workers, numbered anew in this order: the others are gone.
+    def subgraph(self, workers: Sequence[int]) -> "Graph":
+        """The graph restricted to some of its workers, which are renumbered from 0.
 
-        All routes and weights stay, but who had a source that is gone receives nothing there.
+        All routes and weights are kept. A worker whose source was removed receives nothing on that
+        route.
 
         Args:
-          workers: their numbers here, in ascending order.
+          workers: the remaining workers, in ascending order.
         """
-        return _among(self, tuple(workers))
+        return _subgraph(self, tuple(workers))
 
     def pairs(self, route: int) -> list[tuple[int, int]]:
-        """Who sends to whom on a route: (source, receiver), by receiver."""
+        """The (source, receiver) pairs of a route, ordered by receiver."""
         return [(int(s), i) for i, s in enumerate(self.sources[route]) if s != i]
 
     def __hash__(self) -> int:
@@ -177,8 +187,8 @@ class Graph:
             return True
         if not isinstance(other, Graph) or self._hash != other._hash:
             return False
-        alike = zip(self._arrays, other._arrays, strict=True)
-        return self.name == other.name and all(np.array_equal(a, b) for a, b in alike)
+        equal = zip(self._arrays, other._arrays, strict=True)
+        return self.name == other.name and all(np.array_equal(a, b) for a, b in equal)
 
     def __repr__(self) -> str:
         return f"Graph({self.name}: {self.num_workers} workers, {self.num_routes} routes)"
@@ -196,16 +206,16 @@ def _turn(graph: Graph, number: int) -> Graph:
 
 
 @functools.cache
-def _among(graph: Graph, workers: tuple[int, ...]) -> Graph:
+def _subgraph(graph: Graph, workers: tuple[int, ...]) -> Graph:
     if not workers or list(workers) != sorted({*range(graph.num_workers)} & {*workers}):
         raise ValueError(
-            f"Graph: among takes some of the workers 0 to {graph.num_workers - 1}, in ascending order; "
-            f"got {list(workers)}"
+            f"Graph: subgraph takes some of the workers 0 to {graph.num_workers - 1}, in ascending "
+            f"order; got {list(workers)}"
         )
     is_left = np.isin(np.arange(graph.num_workers), workers)
     own = graph.sources[:, workers]
     sources = own
-    # A route must stay a permutation: it skips those that are gone, and what so arrives is not taken.
+    # A route must stay a permutation, so it skips removed workers. What arrives that way is ignored.
     while not is_left[sources].all():
         sources = np.where(
             is_left[sources], sources, np.take_along_axis(graph.sources, sources, axis=1)
@@ -220,13 +230,20 @@ def _among(graph: Graph, workers: tuple[int, ...]) -> Graph:
     )
 
 
-def of_shifts(name: str, shifts: Sequence[Int[np.ndarray, " W"]], num_workers: int) -> Graph:
-    """A graph of these rows of sources, in which a worker weighs itself and all it hears alike."""
+def check_size(name: str, num_routes: int, num_workers: int) -> None:
+    """Raises ValueError if a graph of this size is past the limits."""
+    limits.check(name, "the number of workers", num_workers, limits.MAX_WORKERS)
+    size = f"routes times workers ({num_routes} x {num_workers})"
+    limits.check(name, size, num_routes * num_workers, limits.MAX_GRAPH_ENTRIES)
+
+
+def with_equal_weights(name: str, shifts: Sequence[Int[np.ndarray, " W"]], num_workers: int) -> Graph:
+    """A graph with these rows of sources, and equal weights for a worker and all its sources."""
     sources = np.array(shifts, np.int64).reshape(len(shifts), num_workers)
     return Graph(name, sources, np.full(sources.shape, 1 / (1 + len(shifts))))
 
 
 def read_only(array: np.ndarray) -> np.ndarray:
-    """The array, which nobody can write to from now on."""
+    """Makes an array read-only, and returns it."""
     array.setflags(write=False)
     return array

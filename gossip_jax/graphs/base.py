@@ -1,59 +1,61 @@
-"""Base-(k+1) graphs (Takezawa et al., 2023, https://arxiv.org/abs/2305.11420): exact for every W."""
+"""Base-(k+1) graphs (Takezawa et al., 2023, https://arxiv.org/abs/2305.11420)."""
 
 import functools
 from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from gossip_jax import checks
-from gossip_jax.graphs._graph import Graph
+from gossip_jax import _deprecated, checks, limits
+from gossip_jax.graphs._graph import Graph, check_size
 from gossip_jax.graphs.complete import matchings
 
-_Group = list[int]  # of workers
-_Turn = list[tuple[_Group, float]]  # groups that mix all with all, each with a weight for each other
+__getattr__ = _deprecated.module_getattr(__name__)
+
+_Group = list[int]  # worker indices
+_Turn = list[tuple[_Group, float]]  # fully connected groups, each with the weight of its edges
 
 
 @functools.cache
-def base(num_workers: int, k: int = 1) -> Graph:
-    """Turns after which all workers hold the exact mean, for every W, each talking to k others at most.
+def base_k(num_workers: int, k: int = 1) -> Graph:
+    """The Base-(k+1) graph: exact consensus in finite time for any W, with at most k peers a turn.
 
-    Use it with `gj.in_turn`: the mean is exact after all turns of a period, if nothing else changes
-    meanwhile. With k = 1 a turn is a matching with a weight for each pair, and a period takes about
-    2 log2 W turns: 1, 3, 2, 5, 4, 5, 3 for W = 2 to 8. Weights can exceed ½ and workers idle, so within
-    a period disagreement falls unevenly.
+    Use it with `schedules.round_robin`. After one cycle through its turns all workers hold the exact
+    mean, if nothing else changed the parameters meanwhile. With k = 1 a turn is a matching with a
+    weight for each pair, and a cycle has about 2 log2 W turns: 1, 3, 2, 5, 4, 5, 3 for W = 2 to 8.
+    Weights can exceed ½ and workers can be idle, so the consensus distance falls unevenly within a
+    cycle.
 
-    W is written in base k + 1 as blocks of falling sizes. Each block averages within itself, a
-    hypercube of sides of up to k + 1; then the largest hands each worker of the later blocks its value,
-    with a weight that leaves its own mean that of all, and so on; then each block averages once more.
-    Where W has divisors of up to k + 1, the same for what is left of it, and a hypercube across, may be
-    shorter.
+    W is written in base k + 1, which gives blocks of decreasing size. Each block averages internally,
+    as a hypercube with sides of at most k + 1. The largest block then exchanges with each worker of the
+    later blocks, with a weight that makes its own mean the global mean; the next block does the same,
+    and so on. Finally each block averages again. If W has factors of at most k + 1, it may be shorter
+    to do this for the remaining factor and use a hypercube across the copies.
 
-    For k > 1 the paper has blocks hand on their values to k others at once, where this does so to one:
-    exact as well, at times in more turns.
+    For k > 1 the paper has a block's workers exchange with k others at once, and here with one. That is
+    also exact, but sometimes takes more turns.
 
     Args:
-      num_workers: W, 1 or more.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
       k: the most peers that a worker has in a turn, 1 or more.
 
     Raises:
-      ValueError: an argument is out of range.
+      ValueError: an argument is out of range, or the graph is larger than `limits.MAX_GRAPH_ENTRIES`.
 
     Examples:
-      >>> base(6).num_turns
+      >>> base_k(6).num_turns
       4
 
     References:
       Takezawa, Sato, Bao, Niwa, Yamada, *Beyond Exponential Graph: Communication-Efficient Topologies
       for Decentralized Learning via Finite-time Convergence*, 2023 (https://arxiv.org/abs/2305.11420)
     """
-    num_workers = checks.at_least_one("base", "num_workers", num_workers)
-    k = checks.at_least_one("base", "k", k)
+    num_workers = limits.checked_workers("base_k", num_workers)
+    k = checks.at_least_one("base_k", "k", k)
     name = f"base({num_workers})" if k == 1 else f"base({num_workers}, k={k})"
-    routes = [
-        (turn, *route)
-        for turn, of in enumerate(_turns(num_workers, k))
-        for route in _routes(of, num_workers)
-    ]
+    turns = _turns(num_workers, k)
+    sizes = [max((len(matchings(len(group))) for group, _ in turn), default=0) for turn in turns]
+    check_size(name, sum(sizes), num_workers)
+    routes = [(i, *route) for i, turn in enumerate(turns) for route in _routes(turn, num_workers)]
     shape = len(routes), num_workers
     sources = np.array([sources for _, sources, _ in routes], np.int64).reshape(shape)
     weights = np.array([weights for _, _, weights in routes]).reshape(shape)
@@ -61,7 +63,7 @@ def base(num_workers: int, k: int = 1) -> Graph:
 
 
 def _turns(num_workers: int, k: int) -> list[_Turn]:
-    """The shorter of the two ways."""
+    """The shorter of the two constructions."""
     smooth, rest = _smooth_part(num_workers, k + 1)
     simple = _simple(range(num_workers), k)
     within = [_simple(range(start, start + rest), k) for start in range(0, num_workers, rest)]
@@ -71,7 +73,7 @@ def _turns(num_workers: int, k: int) -> list[_Turn]:
 
 
 def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
-    """By blocks, as the digits of their number in base k + 1 say."""
+    """The construction by blocks, whose sizes come from the digits of the count in base k + 1."""
     blocks: list[Sequence[int]] = []
     start = 0
     while start < len(workers):
@@ -92,7 +94,7 @@ def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
     for number, cube in enumerate(cubes):
         for turn, groups in enumerate(cube):
             put(turn, groups)
-            if len(blocks) > 1:  # once more, from after its value was handed on
+            if len(blocks) > 1:  # again, after the block's exchange with the later ones
                 put(first + min(number + 1, len(blocks) - 1) + turn, groups)
     for number, block in enumerate(blocks[:-1]):
         later = [worker for other in blocks[number + 1 :] for worker in other]
@@ -102,7 +104,7 @@ def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
 
 
 def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
-    """Along one side after the other, of up to k + 1 workers each; their number has such divisors."""
+    """Averages along one side after another. The count must factor into sides of at most k + 1."""
     sides = list(_divisors(len(workers), k + 1))
     grid = np.array(workers).reshape(sides)
     lines = (np.moveaxis(grid, axis, -1).reshape(-1, side) for axis, side in enumerate(sides))
@@ -110,7 +112,7 @@ def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
 
 
 def _divisors(number: int, most: int) -> Iterator[int]:
-    """As few factors of up to `most` as dividing by the largest first gives."""
+    """Factors a number into factors of at most `most`, greedily from the largest."""
     while number > 1:
         factor = next(f for f in range(min(most, number), 1, -1) if number % f == 0)
         number //= factor
@@ -118,7 +120,7 @@ def _divisors(number: int, most: int) -> Iterator[int]:
 
 
 def _smooth_part(number: int, most: int) -> tuple[int, int]:
-    """The part of a number that has divisors of up to `most`, and the rest."""
+    """Splits a number into the product of its factors of at most `most`, and the rest."""
     smooth = 1
     while divisor := next((f for f in range(2, min(most, number) + 1) if number % f == 0), None):
         smooth, number = smooth * divisor, number // divisor
@@ -126,13 +128,13 @@ def _smooth_part(number: int, most: int) -> tuple[int, int]:
 
 
 def _side_by_side(several: Sequence[list[_Turn]]) -> Iterator[_Turn]:
-    """Equally many turns of groups that do not overlap, at once."""
+    """Merges equally long lists of turns on disjoint workers, turn by turn."""
     for turns in zip(*several, strict=True):
         yield [group for turn in turns for group in turn]
 
 
 def _routes(turn: _Turn, num_workers: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-    """Sources and weights of the routes that have all members of each group meet, in pairs."""
+    """The sources and weights of the routes in which all members of each group swap pairwise."""
     meetings = [(np.array(group), matchings(len(group)), weight) for group, weight in turn]
     for number in range(max((len(rows) for _, rows, _ in meetings), default=0)):
         sources, weights = np.arange(num_workers), np.zeros(num_workers)

@@ -1,4 +1,4 @@
-"""Graphs of any undirected edges, with Metropolis-Hastings weights; chains and stars are such."""
+"""Undirected graphs from a list of edges, with Metropolis-Hastings weights; chains and stars."""
 
 import functools
 import operator
@@ -7,39 +7,39 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax import checks
+from gossip_jax import limits
 from gossip_jax.graphs._graph import Graph
 
 
 def from_edges(num_workers: int, edges: Any) -> Graph:
-    """A graph of undirected edges, whose routes are matchings: at most one more than a worker has
-    edges.
+    """An undirected graph with these edges. Its routes are at most (largest degree + 1) matchings.
 
-    Two neighbours i and k give each other the weight 1 / (1 + max(d_i, d_k)), with d the number of
-    edges (Metropolis-Hastings). These weights are symmetric, and so keep the sum over workers.
+    Neighbours i and k give each other the weight 1 / (1 + max(d_i, d_k)), with d the degree
+    (Metropolis-Hastings). These weights are symmetric, so mixing conserves the sum over workers.
 
     Args:
-      num_workers: W, 1 or more.
-      edges: pairs of workers, in either order; or a graph of networkx with the nodes 0 to W - 1.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
+      edges: at most `limits.MAX_EDGES` pairs of workers, in either order; or a networkx graph with the
+        nodes 0 to W - 1.
 
     Raises:
-      ValueError: W is out of range, or an edge is not between two of the workers.
+      ValueError: W is out of range, there are too many edges, or an edge does not join two workers.
 
     Examples:
       >>> from_edges(4, [(0, 1), (1, 2), (1, 3)]).weights.max(axis=0).tolist()
       [0.25, 0.25, 0.25, 0.25]
     """
-    num_workers = checks.at_least_one("from_edges", "num_workers", num_workers)
+    num_workers = limits.checked_workers("from_edges", num_workers)
     found = _checked_edges(num_workers, edges.edges if hasattr(edges, "edges") else edges)
     return _of_edges(f"from_edges({num_workers}, {len(found)} edges)", num_workers, found)
 
 
 @functools.cache
 def chain(num_workers: int) -> Graph:
-    """Workers in a row, 0 to W - 1, each of which talks to the one before it and the one after it.
+    """A path through workers 0 to W - 1: each swaps with its predecessor and its successor.
 
     Args:
-      num_workers: W, 1 or more.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
 
     Raises:
       ValueError: W is out of range.
@@ -48,17 +48,17 @@ def chain(num_workers: int) -> Graph:
       >>> chain(4).sources.tolist()
       [[1, 0, 3, 2], [0, 2, 1, 3]]
     """
-    num_workers = checks.at_least_one("chain", "num_workers", num_workers)
+    num_workers = limits.checked_workers("chain", num_workers)
     edges = [(i, i + 1) for i in (*range(0, num_workers - 1, 2), *range(1, num_workers - 1, 2))]
     return _of_edges(f"chain({num_workers})", num_workers, edges)
 
 
 @functools.cache
 def star(num_workers: int) -> Graph:
-    """Everybody talks to worker 0 only, with weights 1 / W: W - 1 routes, since 0 hears one at a time.
+    """A star around worker 0, with weights 1 / W. It has W - 1 routes, one for each edge.
 
     Args:
-      num_workers: W, 1 or more.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
 
     Raises:
       ValueError: W is out of range.
@@ -67,12 +67,12 @@ def star(num_workers: int) -> Graph:
       >>> star(3).sources.tolist()
       [[1, 0, 2], [2, 1, 0]]
     """
-    num_workers = checks.at_least_one("star", "num_workers", num_workers)
+    num_workers = limits.checked_workers("star", num_workers)
     return _of_edges(f"star({num_workers})", num_workers, [(0, i) for i in range(1, num_workers)])
 
 
 def _of_edges(name: str, num_workers: int, edges: list[tuple[int, int]]) -> Graph:
-    """The graph of edges that are each there once."""
+    """The graph of distinct edges."""
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
     colours = _edge_colouring(num_workers, edges)
     num_routes = max(colours, default=-1) + 1
@@ -85,11 +85,12 @@ def _of_edges(name: str, num_workers: int, edges: list[tuple[int, int]]) -> Grap
 
 
 def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]:
-    """A colour for each edge, such that those of one worker differ: at most one more than its degree.
+    """Colours the edges so that those at a worker differ, with at most (largest degree + 1) colours.
 
-    By Misra and Gries (1992), after a try with the first colour that is free at both ends.
+    It tries the first colour that is free at both ends, and then the algorithm of Misra and Gries
+    (1992).
     """
-    at: list[dict[int, int]] = [{} for _ in range(num_workers)]  # of each worker, colour -> neighbour
+    at: list[dict[int, int]] = [{} for _ in range(num_workers)]  # by worker: colour -> neighbour
     degree = np.bincount(np.array(edges, np.int64).ravel(), minlength=num_workers)
     palette = range(int(degree.max(initial=0)) + 1)
 
@@ -100,7 +101,7 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
         at[one][colour], at[other][colour] = other, one
 
     def flip_path(start: int, first: int, second: int) -> None:
-        """Swaps two colours along the path from a worker at which only `second` may be in use."""
+        """Swaps two colours along the alternating path from a worker at which `first` is free."""
         path, worker, colour = [], start, second
         while colour in at[worker]:
             path.append((worker, at[worker][colour], colour))
@@ -130,7 +131,7 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
         if mine != last:
             flip_path(one, mine, last)
         colour_of = {worker: colour for colour, worker in at[one].items()}
-        # After the flip: the first end of what is still a fan at which `last` is free.
+        # The shortest prefix that is still a fan after the flip, and at whose end `last` is free.
         end = next(
             end
             for end in range(len(fan))
@@ -146,7 +147,7 @@ def _edge_colouring(num_workers: int, edges: list[tuple[int, int]]) -> list[int]
 
 
 def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, int]]:
-    """The edges, each once, the lower worker first."""
+    """Validates the edges, and returns each once, with the lower worker first."""
     found = {}
     for edge in edges:
         try:
@@ -159,4 +160,6 @@ def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, in
                 f"got {edge!r}"
             )
         found[one, other] = None
+        if len(found) > limits.MAX_EDGES:
+            raise ValueError(f"from_edges: there must be at most {limits.MAX_EDGES} edges; got more")
     return list(found)

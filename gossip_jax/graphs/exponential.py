@@ -1,23 +1,23 @@
-"""Exponential graphs (Ying et al., 2021, https://arxiv.org/abs/2110.13363): hops that double."""
+"""Exponential graphs (Ying et al., 2021, https://arxiv.org/abs/2110.13363)."""
 
 import functools
 
 import numpy as np
 
-from gossip_jax import checks
-from gossip_jax.graphs._graph import Graph, of_shifts
+from gossip_jax import limits
+from gossip_jax.graphs._graph import Graph, with_equal_weights
 
 
 @functools.cache
 def exponential(num_workers: int) -> Graph:
-    """Worker i hears from i + 2^b modulo W, for every b below log2 W: ⌈log2 W⌉ routes, one-way.
+    """A directed graph of ⌈log2 W⌉ routes: worker i receives from i + 2^b modulo W, for b < log2 W.
 
-    All at once (`gj.every`) it is the *static* exponential graph, with weights 1 / (1 + ⌈log2 W⌉). One
-    after the other (`gj.in_turn`) it is the *one-peer* one, with weight ½: for a power of two, the mean
-    is exact after log2 W rounds; for another W it is approached geometrically.
+    With `schedules.static` it is the *static* exponential graph, with weights 1 / (1 + ⌈log2 W⌉). With
+    `schedules.round_robin` it is the *one-peer* exponential graph, with weight ½. That reaches the
+    exact mean after log2 W rounds if W is a power of two, and approaches it geometrically otherwise.
 
     Args:
-      num_workers: W, 1 or more.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
 
     Raises:
       ValueError: W is out of range.
@@ -30,9 +30,9 @@ def exponential(num_workers: int) -> Graph:
       Ying, Yuan, Chen, Hu, Pan, Yin, *Exponential Graph is Provably Efficient for Decentralized Deep
       Training*, 2021 (https://arxiv.org/abs/2110.13363)
     """
-    num_workers = checks.at_least_one("exponential", "num_workers", num_workers)
+    num_workers = limits.checked_workers("exponential", num_workers)
     workers = np.arange(num_workers)
     hops = [1 << bit for bit in range((num_workers - 1).bit_length())]
-    return of_shifts(
+    return with_equal_weights(
         f"exponential({num_workers})", [(workers + hop) % num_workers for hop in hops], num_workers
     )

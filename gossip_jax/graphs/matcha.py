@@ -1,4 +1,4 @@
-"""MATCHA (Wang et al., 2019, https://arxiv.org/abs/1905.09435): which matchings to use how often."""
+"""MATCHA (Wang et al., 2019, https://arxiv.org/abs/1905.09435): sampling a graph's matchings."""
 
 import functools
 from typing import NamedTuple
@@ -6,46 +6,46 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float64
 
-from gossip_jax import checks
+from gossip_jax import checks, limits
 from gossip_jax.graphs._graph import Graph, read_only
 
-_STEPS = 500  # of the ascent; more change no digit that matters
+_STEPS = 500  # of the ascent; more do not change the result noticeably
 
 
 class Matcha(NamedTuple):
-    """A graph, and how probable it is that each of its matchings is in use."""
+    """The result of `matcha`: a graph, and the probability with which to use each matching."""
 
-    graph: Graph  # the routes of the given one, with MATCHA's weight on each
+    graph: Graph  # the given routes, with MATCHA's weight
     probabilities: Float64[np.ndarray, " E"]
-    norm: float  # ρ: by what a round shrinks the mean square of disagreement, at worst
+    norm: float  # ρ: the worst-case factor by which a round shrinks the expected squared disagreement
 
     @property
     def gap(self) -> float:
-        """How fast a round brings workers together, 1 - √ρ: to be compared with a `spectral_gap`."""
+        """1 - √ρ, the rate of consensus per round. It is comparable to `spectral_gap`."""
         return 1 - self.norm**0.5
 
 
 @functools.cache
 def matcha(graph: Graph, budget: float) -> Matcha:
-    """Which matchings of a graph to use how often, where only a part of them may be used on average.
+    """Chooses how often to use each matching of a graph, given a communication budget.
 
-    The matchings in use have a Laplacian whose mean is `Σ p_e L_e`; the probabilities make the second
-    smallest eigenvalue of that as large as `Σ p_e = budget · E` allows, so that edges that hold the
-    graph together are used more often. The weight of every edge, one for all, makes
-    `ρ = ‖E[WᵀW] - 11ᵀ/W‖₂` as small as can be. Nothing but NumPy is needed: the first is concave and is
-    climbed by its supergradient, the second is convex in one number.
+    The expected Laplacian of a round is `Σ p_e L_e`. The probabilities maximise its second smallest
+    eigenvalue subject to `Σ p_e = budget · E`, so edges that hold the graph together are used more
+    often. One weight for all edges then minimises `ρ = ‖E[WᵀW] - 11ᵀ/W‖₂`. Only NumPy is needed: the
+    first problem is concave and solved by supergradient ascent, and the second is convex in one
+    variable.
 
     Args:
-      graph: an undirected graph whose routes are matchings, such as `from_edges`, `chain` or
-        `complete(W, "matchings")` make it.
-      budget: the share of the matchings to be used on average, in (0, 1]. Where some have more edges
-        than others, this can be a somewhat larger share of the edges.
+      graph: an undirected graph whose routes are matchings, as `from_edges`, `chain` and
+        `complete(W, "matchings")` return, with at most `limits.MAX_MATCHA_WORKERS` workers.
+      budget: the expected fraction of the matchings in use, in (0, 1]. If matchings differ in size, the
+        fraction of the edges can be somewhat larger.
 
     Returns:
-      The graph with its weights, the probabilities for `gj.independently`, and ρ.
+      The reweighted graph, the probabilities for `schedules.bernoulli`, and ρ.
 
     Raises:
-      ValueError: a route is no matching, or the budget is out of range.
+      ValueError: a route is not a matching, the graph is too large, or the budget is out of range.
 
     Examples:
       >>> from gossip_jax.graphs import chain
@@ -58,16 +58,19 @@ def matcha(graph: Graph, budget: float) -> Matcha:
       Sampling*, 2019 (https://arxiv.org/abs/1905.09435)
     """
     budget = checks.in_range("matcha", "budget", budget, "(0, 1]")
-    if not graph.is_of_matchings:
+    if not graph.has_only_matchings:
         raise ValueError(
-            f"matcha: every route must be a matching, where each sends to whom it hears from; those of "
+            f"matcha: every route must be a matching, in which workers swap in pairs; those of "
             f"{graph.name} are not. Use graphs.from_edges with the same edges"
         )
+    limits.check("matcha", "the number of workers", graph.num_workers, limits.MAX_MATCHA_WORKERS)
+    entries = graph.num_routes * graph.num_workers**2
+    limits.check("matcha", "routes times workers squared", entries, limits.MAX_MATCHA_WORKERS**3)
     sources = np.where(graph.receives, graph.sources, np.arange(graph.num_workers))
     laplacians = np.array([*map(_laplacian, sources)])
     if not len(laplacians):
         return Matcha(graph, np.zeros(0), float(graph.num_workers > 1))
-    probabilities = _climb(laplacians, budget * len(laplacians))
+    probabilities = _maximise_connectivity(laplacians, budget * len(laplacians))
     weight, norm = _weight(laplacians, probabilities)
     weights = np.full(graph.sources.shape, weight)
     name = f"matcha({graph.name}, {budget:g})"
@@ -80,15 +83,15 @@ def _laplacian(sources: np.ndarray) -> np.ndarray:
     return np.eye(len(sources)) - swapped
 
 
-def _climb(laplacians: np.ndarray, total: float) -> np.ndarray:
-    """The probabilities that make the second smallest eigenvalue largest, of those found."""
+def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:
+    """The probabilities with the largest second smallest eigenvalue that the ascent finds."""
     at = np.full(len(laplacians), total / len(laplacians))
     best, highest = at, -np.inf
     for step in range(1, _STEPS + 1):
         values, vectors = np.linalg.eigh(np.tensordot(at, laplacians, 1))
         if values[1] > highest:
             best, highest = at, values[1]
-        # Where eigenvalues coincide, of all their vectors: one alone would lead away from the others.
+        # Average over the vectors of coinciding eigenvalues: following one would lower the others.
         low = vectors[:, 1:][:, values[1:] <= values[1] + 1 / step]
         slope = np.einsum("eij,ij->e", laplacians, low @ low.T) / low.shape[1]
         at = _projected(at + slope / (np.linalg.norm(slope) + 1e-12) / np.sqrt(step), total)
@@ -96,7 +99,7 @@ def _climb(laplacians: np.ndarray, total: float) -> np.ndarray:
 
 
 def _projected(at: np.ndarray, total: float) -> np.ndarray:
-    """The nearest probabilities with this sum."""
+    """Projects onto the probabilities that have this sum."""
     low, high = at.min() - 1, at.max()
     for _ in range(60):
         middle = (low + high) / 2
@@ -105,18 +108,18 @@ def _projected(at: np.ndarray, total: float) -> np.ndarray:
 
 
 def _weight(laplacians: np.ndarray, probabilities: np.ndarray) -> tuple[float, float]:
-    """The weight of an edge with which disagreement shrinks most, and to how much."""
+    """The edge weight that minimises ρ, and that ρ."""
     mean = np.tensordot(probabilities, laplacians, 1)
     spread = np.tensordot(probabilities * (1 - probabilities), laplacians, 1)
-    away = np.eye(len(mean)) - 1 / len(mean)
+    centring = np.eye(len(mean)) - 1 / len(mean)
 
     def norm(weight: float) -> float:
         return float(
-            np.linalg.norm(away - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread), 2)
+            np.linalg.norm(centring - 2 * weight * mean + weight**2 * (mean @ mean + 2 * spread), 2)
         )
 
     low, high = 0.0, 1.0
-    for _ in range(60):  # a convex function of one number: by thirds
+    for _ in range(60):  # ternary search on a convex function
         first, second = low + (high - low) / 3, high - (high - low) / 3
         low, high = (low, second) if norm(first) <= norm(second) else (first, high)
     return (low + high) / 2, norm((low + high) / 2)

@@ -1,42 +1,49 @@
-"""What a graph does to disagreement, and what it costs: mixing matrices, gaps, rounds, messages."""
+"""Properties of a graph: mixing matrices, spectral gap, rounds to consensus, and messages."""
 
 import functools
 
 import numpy as np
 from jaxtyping import Float, Float64
 
+from gossip_jax import _deprecated, limits
 from gossip_jax.graphs._graph import Graph
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 
 def mixing_matrices(graph: Graph, in_turn: bool = False) -> list[Float64[np.ndarray, "W W"]]:
-    """One after the other, the mixing matrices of a period: float64 [W, W] each.
+    """The mixing matrices of one cycle, in order: float64 [W, W] each.
 
-    A graph that is used all at once has one, that of its weights. A graph that is used in turns has one
-    for each turn.
+    There is one matrix if all routes are used at once, and otherwise one for each turn.
 
     Args:
       graph: the graph.
-      in_turn: whether its turns follow each other, as under `gj.in_turn`. In a graph that is made for
-        it they always do, as in `base`, whose weights would else leave a worker nothing of its own.
+      in_turn: whether the turns are used one at a time, as by `schedules.round_robin`. A graph such as
+        `base_k`, whose weights are only valid turn by turn, is always used that way.
+
+    Raises:
+      ValueError: the matrices would have more than `limits.MAX_MIXING_ENTRIES` entries.
     """
-    if in_turn or not is_mixed_at_once(graph):
+    if in_turn or not supports_all_routes(graph):
+        entries = graph.num_turns * graph.num_workers**2
+        limits.check(graph.name, "turns times workers squared", entries, limits.MAX_MIXING_ENTRIES)
         return [
             mixing_matrix_of(turn, turn.weights) for turn in map(graph.turn, range(graph.num_turns))
         ]
     return [mixing_matrix_of(graph, graph.weights)]
 
 
-def is_mixed_at_once(graph: Graph) -> bool:
-    """Whether all routes can be in use at once: a worker then keeps a positive weight for its own."""
+def supports_all_routes(graph: Graph) -> bool:
+    """Whether all routes can be used at once: every worker keeps a positive weight for itself."""
     return bool((graph.weights.sum(axis=0) < 1).all())
 
 
 def mixing_matrix_of(graph: Graph, weights: Float[np.ndarray, "E W"]) -> Float64[np.ndarray, "W W"]:
-    """The matrix that takes stacked values [W] to what they are after a round with these weights.
+    """The matrix that maps the workers' values [W] to their values after a round with these weights.
 
     Args:
       graph: the graph.
-      weights: float [E, W], of each worker for what it receives on each route.
+      weights: float [E, W], each worker's weight for its source on each route.
     """
     workers = np.arange(graph.num_workers)
     matrix = np.diag(1.0 - weights.sum(axis=0))
@@ -47,35 +54,52 @@ def mixing_matrix_of(graph: Graph, weights: Float[np.ndarray, "E W"]) -> Float64
 
 @functools.cache
 def keeps_sum(graph: Graph, is_whole: bool, may_miss: bool) -> bool:
-    """Whether mixing keeps the sum over workers: the weights that they give to each add up to 1.
+    """Whether mixing conserves the sum over workers: the mixing matrices are doubly stochastic.
 
     Args:
       graph: the graph.
-      is_whole: whether rounds use all routes or none. Else single turns must keep the sum, too.
-      may_miss: whether workers may be away: then any two must give each other the same weight.
+      is_whole: whether each round uses all routes or none. If not, each turn must conserve the sum too.
+      may_miss: whether workers may be inactive. If so, the matrices must be symmetric.
     """
-    matrices = [mixing_matrix_of(graph, graph.weights)]
+    parts = [(graph.sources, graph.weights)]
     if not is_whole or graph.num_turns == 1:
-        matrices += mixing_matrices(graph, in_turn=True)
-    if may_miss:
-        return all(np.allclose(matrix, matrix.T) for matrix in matrices)
-    return all(np.allclose(matrix.sum(axis=0), 1) for matrix in matrices)
+        starts = np.flatnonzero(np.diff(graph.turns)) + 1
+        parts += zip(np.split(graph.sources, starts), np.split(graph.turn_weights, starts), strict=True)
+    return all((_is_symmetric if may_miss else _is_doubly_stochastic)(*part) for part in parts)
+
+
+def _is_doubly_stochastic(sources: np.ndarray, weights: np.ndarray) -> bool:
+    given = np.bincount(sources.ravel(), weights.ravel(), sources.shape[1])
+    return np.allclose(1 - weights.sum(axis=0) + given, 1)
+
+
+def _is_symmetric(sources: np.ndarray, weights: np.ndarray) -> bool:
+    """Compares the two directions of each edge, without building a [W, W] matrix for every turn."""
+    workers = np.arange(sources.shape[1])[None]
+    edges = np.minimum(sources, workers) * workers.size + np.maximum(sources, workers)
+    index = np.unique(edges.ravel(), return_inverse=True)[1]
+    directions = sources > workers, sources < workers
+    up, down = (np.bincount(index, (weights * direction).ravel()) for direction in directions)
+    return np.allclose(up, down)
 
 
 def spectral_gap(graph: Graph, in_turn: bool = False) -> float:
-    """How fast a round brings workers together: 1 - ρ, with ρ what is left of disagreement at worst.
+    """The spectral gap 1 - ρ, which measures how fast mixing brings the workers to consensus.
 
-    ρ is the second largest absolute eigenvalue of the mixing matrix, 0 for an exact mean and 1 for a
-    graph that is not connected. Of turns it is that of a whole period, W_T … W_1. It says nothing of
-    matchings that are drawn at random: for those, `matcha` has a `gap`.
+    ρ is the second largest absolute eigenvalue of the mixing matrix: 0 for an exact mean, and 1 for a
+    disconnected graph. With turns, the matrix is the product over one cycle, W_T … W_1. For randomly
+    drawn matchings, use the `gap` of `matcha` instead.
 
     Args:
-      graph: the graph.
-      in_turn: whether its turns follow each other, as under `gj.in_turn`, which makes the one-peer
-        graphs. In a graph that is made for it (`base`) they always do.
+      graph: the graph, with at most `limits.MAX_ANALYSED_WORKERS` workers.
+      in_turn: whether the turns are used one at a time, as by `schedules.round_robin`, which gives the
+        one-peer graphs. `base_k` is always used that way.
 
     Returns:
       The gap, in [0, 1]. A single worker has a gap of 1.
+
+    Raises:
+      ValueError: the graph is too large.
 
     Examples:
       >>> from gossip_jax.graphs import exponential, ring
@@ -84,58 +108,62 @@ def spectral_gap(graph: Graph, in_turn: bool = False) -> float:
       >>> spectral_gap(exponential(16), in_turn=True)  # the exact mean after four rounds
       1.0
     """
+    limits.check(
+        "spectral_gap", "the number of workers", graph.num_workers, limits.MAX_ANALYSED_WORKERS
+    )
     matrices = mixing_matrices(graph, in_turn)
-    away = np.eye(graph.num_workers) - 1 / graph.num_workers
+    disagreement = np.eye(graph.num_workers) - 1 / graph.num_workers
     for matrix in matrices:
-        away = matrix @ away
-    return float(np.clip(1 - np.abs(np.linalg.eigvals(away)).max(), 0, 1))
+        disagreement = matrix @ disagreement
+    return float(np.clip(1 - np.abs(np.linalg.eigvals(disagreement)).max(), 0, 1))
 
 
 def rounds_to_consensus(graph: Graph, share: float = 0.01, in_turn: bool = False) -> int | None:
-    """Rounds after which no disagreement is left but for this share, wherever it was at the start.
+    """The number of rounds after which, from any start, only a fraction of the disagreement is left.
 
     Args:
-      graph: the graph.
-      share: the share of ‖x - x̄‖ that may be left, in (0, 1).
-      in_turn: whether its turns follow each other, as for `spectral_gap`.
+      graph: the graph, with at most `limits.MAX_ANALYSED_WORKERS` workers.
+      share: the fraction of ‖x - x̄‖ that may be left, in (0, 1).
+      in_turn: as for `spectral_gap`.
 
     Returns:
-      The number of rounds; None where it is not reached, since the graph is not connected.
+      The number of rounds, or None if the graph is disconnected.
 
     Raises:
-      ValueError: `share` is out of range.
+      ValueError: `share` is out of range, or the graph is too large.
     """
     if not 0 < share < 1:
         raise ValueError(f"rounds_to_consensus: share must be in (0, 1); got {share!r}")
     if spectral_gap(graph, in_turn) < 1e-12:
         return None
     matrices = mixing_matrices(graph, in_turn)
-    away, rounds = np.eye(graph.num_workers) - 1 / graph.num_workers, 0
+    disagreement, rounds = np.eye(graph.num_workers) - 1 / graph.num_workers, 0
 
-    def is_left(after: np.ndarray) -> bool:
+    def is_too_large(after: np.ndarray) -> bool:
         return bool(np.linalg.norm(after - after.mean(axis=0), 2) > share)
 
-    # A large ring takes 100,000s: so first by as many periods as still leave too much.
-    several = [functools.reduce(lambda before, matrix: matrix @ before, matrices)]
-    while is_left(several[-1] @ away):
-        several.append(several[-1] @ several[-1])
-    for power in reversed(range(len(several))):
-        if is_left(after := several[power] @ away):
-            away, rounds = after, rounds + (len(matrices) << power)
-    while is_left(away):
-        away = matrices[rounds % len(matrices)] @ away
+    # A large ring takes some 100,000 rounds, so first search over whole cycles by repeated squaring.
+    powers = [functools.reduce(lambda before, matrix: matrix @ before, matrices)]
+    while is_too_large(powers[-1] @ disagreement):
+        powers.append(powers[-1] @ powers[-1])
+    for power in reversed(range(len(powers))):
+        if is_too_large(after := powers[power] @ disagreement):
+            disagreement, rounds = after, rounds + (len(matrices) << power)
+    while is_too_large(disagreement):
+        disagreement = matrices[rounds % len(matrices)] @ disagreement
         rounds += 1
     return rounds
 
 
 def messages_per_worker(graph: Graph, in_turn: bool = False) -> float:
-    """Replicas that the busiest worker sends in a round, as a mean over a period.
+    """The number of replicas that the busiest worker sends in a round, averaged over a cycle.
 
     Args:
       graph: the graph.
-      in_turn: whether its turns follow each other, as for `spectral_gap`.
+      in_turn: as for `spectral_gap`.
     """
     sent = np.zeros(graph.num_workers)
     for sources, receives in zip(graph.sources, graph.receives, strict=True):
         sent += np.bincount(sources[receives], minlength=graph.num_workers)
-    return float(sent.max() / len(mixing_matrices(graph, in_turn)))
+    is_by_turn = in_turn or not supports_all_routes(graph)
+    return float(sent.max() / (max(graph.num_turns, 1) if is_by_turn else 1))

@@ -1,22 +1,22 @@
-"""Rings and tori: everybody talks to its neighbours on a grid that closes on itself."""
+"""Rings and tori."""
 
 import functools
 
 import numpy as np
 
-from gossip_jax import checks
-from gossip_jax.graphs._graph import Graph, of_shifts
+from gossip_jax import checks, limits
+from gossip_jax.graphs._graph import Graph, with_equal_weights
 
 
 @functools.cache
 def ring(num_workers: int) -> Graph:
-    """Worker i hears from i - 1 and i + 1, modulo W: a route for each direction.
+    """A ring: worker i receives from i - 1 and i + 1, modulo W, on one route for each direction.
 
-    All weights are 1/3, its own too; with two workers, who have one neighbour each, ½. A single worker
-    has no route.
+    All weights are 1/3, including a worker's own. With two workers they are ½. A single worker has no
+    route.
 
     Args:
-      num_workers: W, 1 or more.
+      num_workers: W, from 1 to `limits.MAX_WORKERS`.
 
     Raises:
       ValueError: W is out of range.
@@ -25,23 +25,23 @@ def ring(num_workers: int) -> Graph:
       >>> ring(4).sources.tolist()
       [[3, 0, 1, 2], [1, 2, 3, 0]]
     """
-    num_workers = checks.at_least_one("ring", "num_workers", num_workers)
-    return of_shifts(f"ring({num_workers})", _shifts(np.arange(num_workers)), num_workers)
+    num_workers = limits.checked_workers("ring", num_workers)
+    return with_equal_weights(f"ring({num_workers})", _shifts(np.arange(num_workers)), num_workers)
 
 
 @functools.cache
 def torus(rows: int, columns: int) -> Graph:
-    """A grid of workers that closes on itself in both directions; worker i is in row i // columns.
+    """A two-dimensional grid that wraps around in both directions. Worker i is in row i // columns.
 
-    Four routes, and all weights 1/5. A side of two has one neighbour in that direction, and a side of
-    one none: the weights are 1 / (1 + neighbours).
+    It has four routes, and all weights are 1/5. A side of two gives one neighbour in that direction,
+    and a side of one gives none. In general the weights are 1 / (1 + neighbours).
 
     Args:
-      rows: workers in a column, 1 or more.
-      columns: workers in a row, 1 or more.
+      rows: the number of rows, 1 or more.
+      columns: the number of columns, 1 or more.
 
     Raises:
-      ValueError: a side is out of range.
+      ValueError: a side is out of range, or there are more than `limits.MAX_WORKERS` workers.
 
     Examples:
       >>> torus(3, 4)
@@ -49,12 +49,13 @@ def torus(rows: int, columns: int) -> Graph:
     """
     rows = checks.at_least_one("torus", "rows", rows)
     columns = checks.at_least_one("torus", "columns", columns)
+    limits.check("torus", "rows times columns", rows * columns, limits.MAX_WORKERS)
     grid = np.arange(rows * columns).reshape(rows, columns)
     shifts = [shift.ravel() for axis in (0, 1) for shift in _shifts(grid, axis)]
-    return of_shifts(f"torus({rows}, {columns})", shifts, rows * columns)
+    return with_equal_weights(f"torus({rows}, {columns})", shifts, rows * columns)
 
 
 def _shifts(grid: np.ndarray, axis: int = 0) -> list[np.ndarray]:
-    """Everybody's neighbours along an axis, each shift once."""
+    """Every worker's neighbours along an axis, as distinct shifts of the grid."""
     size = grid.shape[axis]
     return [np.roll(grid, shift, axis) for shift in {1: (), 2: (1,)}.get(size, (1, -1))]

@@ -1,36 +1,39 @@
-"""How the routes of a graph run over devices that hold several of the workers each."""
+"""Maps a graph's routes to transfers between devices that hold several workers each."""
 
 import functools
 from typing import NamedTuple
 
 import numpy as np
 
+from gossip_jax import _deprecated
 from gossip_jax.graphs._graph import Graph
 
+__getattr__ = _deprecated.module_getattr(__name__)
+
 Permutation = tuple[tuple[int, int], ...]
-"""(source, receiver) of each message from device to device, by source"""
+"""The (source, receiver) devices of each message in a hop, ordered by source."""
 
 
-class Ways(NamedTuple):
-    """What brings each worker what its source on a route sent: look-ups on a device, and hops.
+class HopPlan(NamedTuple):
+    """How each worker gets its source's message on each route: by a lookup on its device, or by a hop.
 
-    A hop is one permutation of the devices, in which each sends the replica of one of its workers, at
-    most. All routes have as many hops, H; those that a route does not need come last, and are empty.
+    A hop is one permutation of the devices, in which each device sends at most one replica. All routes
+    have H hops; a route that needs fewer ends with empty ones.
     """
 
-    local: np.ndarray  # int [E, W]: the replica that is a worker's source on its device, or its own
-    hop_of: np.ndarray  # int [E, W]: the hop that brings what its source sent; -1 where it is local
+    local: np.ndarray  # int [E, W]: the source's replica index if it is local, else the worker's own
+    hop_of: np.ndarray  # int [E, W]: the hop that brings the source's message; -1 if it is local
     sent: np.ndarray  # int [E, H, D]: which of its replicas a device sends
-    hops: np.ndarray  # int [E, H]: which of the permutations each is
-    permutations: list[Permutation]  # no two are equal: far fewer than hops, where devices are few
+    hops: np.ndarray  # int [E, H]: each hop's index into `permutations`
+    permutations: list[Permutation]  # distinct; with few devices, far fewer than the hops
 
 
 @functools.cache
-def ways(graph: Graph, num_devices: int) -> Ways:
-    """How routes run over devices, of which number d holds the workers d W / D and so on.
+def plan_hops(graph: Graph, num_devices: int) -> HopPlan:
+    """Plans the hops of all routes. Device d holds the W / D workers from d W / D on.
 
-    What one device sends to another goes in as few hops as there can be: as many as the most messages
-    that a device sends on a route. What stays on a device is in no hop.
+    A route uses the fewest hops possible: the largest number of messages that one device sends on it.
+    Messages within a device need no hop.
     """
     num_replicas = graph.num_workers // num_devices
     device, replica = np.divmod(np.arange(graph.num_workers, dtype=np.int32), num_replicas)
@@ -48,20 +51,20 @@ def ways(graph: Graph, num_devices: int) -> Ways:
         sent[route, hop, device[sources]] = replica[sources]
         ends = zip(device[sources].tolist(), device[receivers].tolist(), strict=True)
         which[route, hop] = known.setdefault(tuple(sorted(ends)), len(known))
-    return Ways(np.where(is_local, replica[graph.sources], replica), hop_of, sent, which, [*known])
+    return HopPlan(np.where(is_local, replica[graph.sources], replica), hop_of, sent, which, [*known])
 
 
 def _colours(sources: np.ndarray, receivers: np.ndarray, num_devices: int) -> list[int]:
-    """A number for each message, such that those of one sender differ, and those of one receiver.
+    """Colours the messages so that those with the same sender, or the same receiver, differ.
 
-    By König's theorem no more numbers are needed than a device sends or receives messages.
+    By König's theorem, this needs only as many colours as the busiest device has messages.
     """
     colours: list[int] = []
     ends = [*zip(sources.tolist(), (num_devices + receivers).tolist(), strict=True)]
-    at: list[dict[int, int]] = [{} for _ in range(2 * num_devices)]  # of an end, colour -> message
+    at: list[dict[int, int]] = [{} for _ in range(2 * num_devices)]  # by endpoint: colour -> message
     for message, (one, other) in enumerate(ends):
         mine, theirs = (next(c for c in range(len(ends)) if c not in at[end]) for end in (one, other))
-        end, colour, path = other, mine, []  # of messages in the two colours, from the receiver on
+        end, colour, path = other, mine, []  # the alternating path from the receiver
         while colour in at[end]:
             path.append(at[end][colour])
             end = sum(ends[path[-1]]) - end

@@ -167,7 +167,7 @@ def _traffic(
     pack_indices: bool = False,
 ) -> traffic.Traffic:
     made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
-    return traffic.counted_routes(rounds, made.message(wide_shapes(params)))
+    return traffic.point_to_point(rounds, made.message(wide_shapes(params)))
 
 
 def _check(round: Round, compressor: str, fraction: float, gamma: float, **_: Any) -> None:

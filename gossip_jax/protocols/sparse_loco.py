@@ -148,7 +148,7 @@ def _traffic(
     pack_indices: bool = False,
 ) -> traffic.Traffic:
     made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
-    return traffic.counted_gathering(rounds, made.message(wide_shapes(params)), period)
+    return traffic.all_gather(rounds, made.message(wide_shapes(params)), period)
 
 
 SPEC = Spec(

@@ -8,7 +8,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import absence, axis, training
-from gossip_jax.rounds import silence
+from gossip_jax.rounds import silent_round
 from tests.support import toy
 from tests.support.cases import BACKENDS, PAIRWISE, random_peers
 
@@ -20,15 +20,15 @@ ELASTIC = next(case for case in PAIRWISE if case.conserves_sum)
 def test_contacts_with_the_absent_fall_away_and_no_others(num_workers, rng):
     peers = np.stack([random_peers(rng, num_workers) for _ in range(20)])
     absent = rng.random((20, num_workers)) < 0.4
-    left = absence.without(gj.Round(peers, np.arange(20)), absent)
+    left = absence.mask_workers(gj.Round(peers, np.arange(20)), absent)
     here = ~absent[:, :, None] & ~absent[:, None, :]
     np.testing.assert_array_equal(
         gj.initiated(left), np.asarray(gj.initiated(gj.Round(peers, np.arange(20)))) & here
     )
     np.testing.assert_array_equal(left.step, np.arange(20))
-    for_all = absence.without(gj.Round(peers, np.arange(20)), absent[0])
+    for_all = absence.mask_workers(gj.Round(peers, np.arange(20)), absent[0])
     np.testing.assert_array_equal(for_all.peer[0], left.peer[0])
-    one = absence.without(gj.Round(peers[0]), absent[0])
+    one = absence.mask_workers(gj.Round(peers[0]), absent[0])
     np.testing.assert_array_equal(one.peer, left.peer[0])
 
 
@@ -36,14 +36,14 @@ def test_contacts_with_the_absent_fall_away_and_no_others(num_workers, rng):
 def test_who_is_absent_is_said_by_a_flag_for_each_worker(absent):
     """Numbers of workers would be taken for flags, and isolate others, or nobody."""
     with pytest.raises(ValueError, match=r"absent must be bool \[\.\.\., 4\], true for each worker"):
-        absence.without(gj.Round([1, 0, 3, 2]), absent)
+        absence.mask_workers(gj.Round([1, 0, 3, 2]), absent)
 
 
 def test_who_was_absent_stays_so_where_others_are_taken_out_too():
     one, other = np.eye(NUM_WORKERS, dtype=bool)[:2]
     round = gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
-    found = gj.mixing_matrix(absence.without(absence.without(round, one), other))
-    np.testing.assert_array_equal(found, gj.mixing_matrix(absence.without(round, one | other)))
+    found = gj.mixing_matrix(absence.mask_workers(absence.mask_workers(round, one), other))
+    np.testing.assert_array_equal(found, gj.mixing_matrix(absence.mask_workers(round, one | other)))
 
 
 def test_absences_are_drawn_at_their_rate_and_independently():
@@ -65,7 +65,7 @@ def test_updates_beyond_the_absences_are_made_by_all():
         return state + 1, jnp.float32(1)
 
     def one_worker(state, step):
-        known = absence.sitting_out(update, [[False, True]], first_step=5)
+        known = absence.skip_inactive(update, [[False, True]], first_step=5)
         return known(state, None, gj.Round([1, 0], step), KEY)[0]
 
     made = gj.place(2, "vmap").map(one_worker, (0, None))
@@ -89,13 +89,13 @@ def epoch(backend, optimizer, rounds, absent, loss=toy.loss, state=None):
 
     def one_worker(state, shard, rounds, key, absent):
         def wrap(update):
-            return absence.sitting_out(update, absent, rounds.step[0])
+            return absence.skip_inactive(update, absent, rounds.step[0])
 
         train = training.train_epoch(loss, optimizer, toy.BATCH_SIZE, wrap=wrap)
         return train(state, shard, rounds, key)
 
     run = placement.map(one_worker, (0, 0, None, None, None))
-    return run(state, toy.shards(NUM_WORKERS), absence.without(rounds, absent), KEY, absent)
+    return run(state, toy.shards(NUM_WORKERS), absence.mask_workers(rounds, absent), KEY, absent)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
@@ -180,8 +180,8 @@ def test_who_sits_out_an_update_in_which_nobody_talks_computes_nothing():
         return toy.loss(params, model_state, batch, key)
 
     def one_worker(state, batch, key):
-        silent = silence(NUM_WORKERS, 7)
-        return absence.sitting_out(training.train_update(loss, optimizer), absent, 7)(
+        silent = silent_round(NUM_WORKERS, 7)
+        return absence.skip_inactive(training.train_update(loss, optimizer), absent, 7)(
             state, batch, silent, key
         )
 

@@ -205,7 +205,7 @@ GOLDEN_COMPILED = [[8, 7, 6, 5, -1, -1, -1, -1, 0], [3, 2, 1, 0, 8, -1, -1, 5, 4
 
 @pytest.mark.parametrize("graph", [gj.graphs.base(6), gj.graphs.base(3)])
 def test_a_graph_that_is_made_for_turns_is_not_used_all_at_once(graph):
-    with pytest.raises(ValueError, match=r"with all routes of base.* at once .*use in_turn"):
+    with pytest.raises(ValueError, match=r"with all routes of base.* at once.*use in_turn"):
         gj.every(graph)
 
 

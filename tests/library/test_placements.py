@@ -73,7 +73,7 @@ def test_two_on_one_device_send_nothing_and_two_on_different_ones_a_replica_each
         over = [{frozenset(map(int, ends)) for ends in of} for of in pairs]
         assert over == ([{frozenset(devices)}] if num_bytes else [])
         assert all(i.shape.startswith("f32[200,201]") for i in found)
-        counted = traffic.counted_routes(round, replicas[0], num_devices=4)
+        counted = traffic.point_to_point(round, replicas[0], num_devices=4)
         want = np.where(np.isin(np.arange(8), pair), num_bytes, 0)
         np.testing.assert_array_equal(counted.bytes_sent, want)
         assert counted.exchanges == 1
@@ -84,12 +84,12 @@ def test_expected_traffic_of_several_workers_a_device_is_the_mean_of_what_is_cou
     draw, key = gj.in_turn(gj.graphs.exponential(8)), gj.keys.run_key(0)
     params = jnp.zeros(5)
     period = jax.vmap(draw, (None, 0))(key, jnp.arange(1, 4))
-    counted = traffic.counted_routes(period, params, num_devices=4)
-    expected = traffic.expected_routes(draw, params, 3, num_devices=4)
+    counted = traffic.point_to_point(period, params, num_devices=4)
+    expected = traffic.expected_point_to_point(draw, params, 3, num_devices=4)
     np.testing.assert_allclose(counted.bytes_sent, expected.bytes_sent)
     # The hop of 1 leaves a device for the lower of its two only; those of 2 and 4 for both.
     np.testing.assert_array_equal(counted.bytes_sent, [60, 40] * 4)
-    assert counted.bytes_sent.sum() < traffic.counted_routes(period, params).bytes_sent.sum()
+    assert counted.bytes_sent.sum() < traffic.point_to_point(period, params).bytes_sent.sum()
 
 
 def test_devices_without_a_worker_are_told_of_unless_the_devices_are_named():
@@ -162,7 +162,7 @@ def test_of_several_processes_all_have_equally_many_workers(num_workers, devices
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
 def test_who_has_no_neighbour_left_stays_where_it_is(backend):
     """The centre of a star is lost: nobody can send to anybody."""
-    round = gj.absence.among(gj.every(gj.graphs.star(4))(gj.keys.run_key(0), 1), [1, 2, 3])
+    round = gj.absence.restrict_to(gj.every(gj.graphs.star(4))(gj.keys.run_key(0), 1), [1, 2, 3])
     theta = np.arange(3.0, dtype=np.float32)
     place = gj.place(3, backend, devices=jax.devices()[:3])
     np.testing.assert_array_equal(communicate(gj.dpsgd(), place)(theta, 0 * theta, round), theta)
@@ -334,6 +334,6 @@ def test_a_silent_round_of_several_workers_a_device_leaves_nothing_in_the_progra
     update = case.one_update()
     place = gj.place(8, devices=jax.devices()[:4])
     replicas = jnp.zeros((8, 7))
-    silent = place.map(lambda c, u, step: update(c, u, rounds.silence(8, step)), AXES)
+    silent = place.map(lambda c, u, step: update(c, u, rounds.silent_round(8, step)), AXES)
     program = silent.lower((replicas, case.state(replicas)), replicas, jnp.int32(1)).compile().as_text()
     assert sent(program or "") == []

@@ -28,14 +28,14 @@ def test_counted_traffic_is_that_of_each_exchange_in_turn(num_workers, rng):
         exchanges += len(pairs)
         for pair in pairs:
             sent[list(pair)] += BYTES  # one replica in each direction
-    counted = traffic.counted_routes(gj.Round(peers), PARAMS)
+    counted = traffic.point_to_point(gj.Round(peers), PARAMS)
     assert counted.exchanges == exchanges
     np.testing.assert_array_equal(counted.bytes_sent, sent)
 
-    parts = [traffic.counted_routes(gj.Round(part), PARAMS) for part in (peers[:10], peers[10:])]
+    parts = [traffic.point_to_point(gj.Round(part), PARAMS) for part in (peers[:10], peers[10:])]
     assert (parts[0] + parts[1]).exchanges == exchanges
     np.testing.assert_array_equal((parts[0] + parts[1]).bytes_sent, sent)
-    one = traffic.counted_routes(gj.Round(peers[0]), PARAMS)
+    one = traffic.point_to_point(gj.Round(peers[0]), PARAMS)
     assert one.exchanges == len({frozenset((i, int(k))) for i, k in enumerate(peers[0]) if k >= 0})
 
 
@@ -44,7 +44,7 @@ def test_counted_traffic_is_that_of_each_exchange_in_turn(num_workers, rng):
 def test_expected_traffic_is_the_mean_of_counted_traffic(law, num_workers):
     draw, updates, runs = law(num_workers, p=0.3, period=2), 5, 4000
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 2, runs * 2)  # each run as 2 x 2 updates
-    expected = traffic.expected_routes(draw, PARAMS, updates)
+    expected = traffic.expected_point_to_point(draw, PARAMS, updates)
     per_run = np.asarray(gj.in_contact(rounds)).reshape(runs // 2, 4, num_workers, num_workers)
     sent = per_run.sum(axis=(1, 3)) * BYTES  # [runs / 2, W], of two updates that may communicate each
     spread = sent.std(axis=0) / np.sqrt(len(sent))
@@ -56,7 +56,9 @@ def test_expected_traffic_is_the_mean_of_counted_traffic(law, num_workers):
 def test_a_worker_is_in_about_2p_exchanges_per_update():
     """The thesis: on average about 2p; exactly 2p - p²/(W - 1), since mutual picks count once."""
     p, num_workers = 1 / 32, 8
-    expected = traffic.expected_routes(gj.uniform_peers(num_workers, p), PARAMS, num_updates=100)
+    expected = traffic.expected_point_to_point(
+        gj.uniform_peers(num_workers, p), PARAMS, num_updates=100
+    )
     want = 2 * p - p**2 / (num_workers - 1)
     np.testing.assert_allclose(expected.bytes_sent, 100 * BYTES * want, rtol=1e-12)
 
@@ -68,8 +70,8 @@ def test_collective_traffic_is_that_of_a_ring(num_workers):
         rounds = gj.Round(np.full((updates, num_workers), -1), np.arange(1, updates + 1))
         chunk = BYTES / num_workers
         for actual in (
-            traffic.expected_collective(num_workers, PARAMS, updates, period),
-            traffic.counted_collective(rounds, PARAMS, period),
+            traffic.expected_all_reduce(num_workers, PARAMS, updates, period),
+            traffic.all_reduce(rounds, PARAMS, period),
         ):
             want = np.full(num_workers, exchanges * 2 * (num_workers - 1) * chunk)
             np.testing.assert_allclose(actual.bytes_sent, want)
@@ -77,9 +79,9 @@ def test_collective_traffic_is_that_of_a_ring(num_workers):
 
 
 def test_silence_sends_nothing():
-    assert traffic.silence(3).exchanges == 0
-    assert traffic.silence(3).bytes_sent.tolist() == [0, 0, 0]
-    silent = traffic.counted_routes(gj.Round([-1, -1, -1]), PARAMS)
+    assert traffic.Traffic.zero(3).exchanges == 0
+    assert traffic.Traffic.zero(3).bytes_sent.tolist() == [0, 0, 0]
+    silent = traffic.point_to_point(gj.Round([-1, -1, -1]), PARAMS)
     assert (silent.exchanges, silent.bytes_sent.tolist()) == (0, [0, 0, 0])
 
 
@@ -94,7 +96,7 @@ def test_on_a_graph_who_receives_costs_its_source_a_replica(graph, rng):
         for source, _ in graph.pairs(e):
             sent[source] += BYTES
     drawn = gj.Round.of_routes(graph, used)
-    counted = traffic.counted_routes(drawn, PARAMS)
+    counted = traffic.point_to_point(drawn, PARAMS)
     np.testing.assert_array_equal(counted.bytes_sent, sent)
     assert counted.exchanges == np.asarray(gj.in_contact(drawn)).sum() / 2
     for name in ("dpsgd", "gossiping_sgd"):
@@ -102,14 +104,14 @@ def test_on_a_graph_who_receives_costs_its_source_a_replica(graph, rng):
         np.testing.assert_array_equal(of_protocol.bytes_sent, sent)
     if graph.inverse is not None:
         both = used | used[:, graph.inverse]
-        swapped = traffic.counted_routes(gj.Round.of_routes(graph, both), PARAMS)
+        swapped = traffic.point_to_point(gj.Round.of_routes(graph, both), PARAMS)
         elastic = gj.protocols.SPECS["elastic_gossip"].count(drawn, PARAMS)
         np.testing.assert_array_equal(elastic.bytes_sent, swapped.bytes_sent)
 
 
 def test_where_routes_are_matchings_a_contact_costs_all_of_its_matching():
     pairs, matchings = (
-        traffic.counted_routes(gj.Round([1, -1, -1, -1], graph=gj.graphs.complete(4, kind)), PARAMS)
+        traffic.point_to_point(gj.Round([1, -1, -1, -1], graph=gj.graphs.complete(4, kind)), PARAMS)
         for kind in ("pairs", "matchings")
     )
     assert pairs.exchanges == matchings.exchanges == 1
@@ -131,8 +133,8 @@ def test_where_routes_are_matchings_a_contact_costs_all_of_its_matching():
 def test_expected_traffic_over_routes_is_the_mean_of_what_is_counted(draw):
     updates = 3000 * draw.period  # a whole number of turns of each of these
     drawn = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
-    counted = traffic.counted_routes(drawn, PARAMS)
-    expected = traffic.expected_routes(draw, PARAMS, updates)
+    counted = traffic.point_to_point(drawn, PARAMS)
+    expected = traffic.expected_point_to_point(draw, PARAMS, updates)
     # A worker sends in a round at most E replicas: five standard errors of 3000 rounds of such.
     limit = 5 * draw.graph.num_routes * BYTES / 2 * 3000**0.5
     assert (np.abs(counted.bytes_sent - expected.bytes_sent) < limit).all()

@@ -2,6 +2,7 @@
 
 import dataclasses
 import importlib
+import operator
 import pkgutil
 
 import jax
@@ -21,7 +22,7 @@ def test_every_old_name_resolves(owner):
         if ":" in new:
             assert getattr(holder, old) is pkgutil.resolve_name(new)
         elif not isinstance(getattr(holder, old), property):
-            assert getattr(holder, old) == getattr(holder, new)
+            assert getattr(holder, old) == operator.attrgetter(new)(holder)
     with pytest.raises(AttributeError, match="misspelt"):
         holder.misspelt  # noqa: B018
 

@@ -1,0 +1,261 @@
+"""Schedules in which workers choose random peers, independently or in pairs."""
+
+import dataclasses
+import functools
+import math
+from typing import Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jax.typing import ArrayLike
+from jaxtyping import Float64, Int32, Key
+
+from gossip_jax import checks, keys, limits
+from gossip_jax._typing import Values
+from gossip_jax.graphs._graph import Graph
+from gossip_jax.graphs.complete import Routes, complete, matchings
+from gossip_jax.rounds import Round, as_int32
+from gossip_jax.schedules._schedule import CommunicationSchedule
+
+_MAX_WORKERS_ALL_MATCHINGS = 8  # up to here, `pairing` draws from all perfect matchings by default
+
+
+def uniform_peers(
+    num_workers: int,
+    p: float,
+    period: int = 1,
+    weights: Values | None = None,
+    routes: Routes = "auto",
+) -> CommunicationSchedule:
+    """Each worker independently initiates contact with a random peer.
+
+    At a step t with `t % period == 0`, each worker initiates with probability p. It draws its peer
+    uniformly from the other W - 1 workers, or in proportion to `weights`. Several workers may pick the
+    same peer, so a worker can take part in several exchanges in one round.
+
+    Args:
+      num_workers: W, from 1 to `limits.MAX_WORKERS`. A single worker never communicates.
+      p: the communication probability, in [0, 1].
+      period: the communication period τ, 1 or more.
+      weights: float [W, W] or None. Row i holds worker i's weight for each peer. Weights must not be
+        negative, and each row needs a positive one off the diagonal. The diagonal is ignored.
+      routes: who sends when two workers are in contact. "pairs": only these two. "matchings": all pairs
+        of the matching that contains them, which compiles faster. "auto": "pairs" for up to 8 workers,
+        otherwise "matchings".
+
+    Returns:
+      `schedule(key, step) -> Round`, which works under jit and vmap. `step` counts from 1.
+
+    Raises:
+      ValueError: an argument is out of range, or `weights` has the wrong shape.
+
+    Examples:
+      >>> schedule = uniform_peers(num_workers=4, p=1 / 32)
+      >>> schedule(jax.random.key(0), step=1).peer
+      Array([-1, -1, -1, -1], dtype=int32)
+
+    References:
+      S. Pramod, *Elastic Gossip*, 2018 (https://arxiv.org/abs/1812.02407)
+    """
+    num_workers, p, period = _checked("uniform_peers", num_workers, p, period)
+    if weights is not None:
+        weights = _normalised_weights(np.asarray(weights, np.float64), num_workers)
+    return _UniformPeers(num_workers, p, period, complete(num_workers, routes), weights)
+
+
+def pairing(
+    num_workers: int,
+    p: float,
+    period: int = 1,
+    routes: Routes = "auto",
+    among: Literal["auto", "all", "compiled"] = "auto",
+) -> CommunicationSchedule:
+    """A random perfect matching, in which a pair communicates if either of its workers initiates.
+
+    At a step t with `t % period == 0` the workers are paired at random. If W is odd, a uniformly chosen
+    worker is left out. Each worker initiates contact with its partner with probability p. So a worker
+    takes part in at most one exchange a round, and all pairs are equally likely.
+
+    Args:
+      num_workers: W, from 1 to `limits.MAX_WORKERS`. A single worker never communicates.
+      p: the communication probability, in [0, 1].
+      period: the communication period τ, 1 or more.
+      routes: the routes of the complete graph, as in `uniform_peers`.
+      among: the matchings to draw from, uniformly. "all": every perfect matching, (W - 1)!! of them or
+        W!! for an odd W; a round then uses as many routes as its pairs lie on. "compiled": the W - 1
+        matchings (W for an odd W) of a 1-factorisation, which are the routes of
+        `graphs.complete(W, "matchings")`, so that all pairs exchange at once. "auto": "all" for up to 8
+        workers, otherwise "compiled".
+
+    Returns:
+      `schedule(key, step) -> Round`, which works under jit and vmap. `step` counts from 1.
+
+    Raises:
+      ValueError: an argument is out of range.
+
+    Examples:
+      >>> schedule = pairing(num_workers=4, p=1.0)
+      >>> schedule(jax.random.key(0), step=1).peer
+      Array([3, 2, 1, 0], dtype=int32)
+    """
+    num_workers, p, period = _checked("pairing", num_workers, p, period)
+    if among not in ("auto", "all", "compiled"):
+        raise ValueError(f"pairing: among must be 'auto', 'all' or 'compiled'; got {among!r}")
+    graph = complete(num_workers, routes)
+    is_large = num_workers > _MAX_WORKERS_ALL_MATCHINGS
+    is_factorised = among == "compiled" or (among == "auto" and is_large)
+    return (_FactorisedPairing if is_factorised else _UniformPairing)(num_workers, p, period, graph)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _PeerSchedule:
+    """Each worker initiates with probability p. Subclasses choose the peers."""
+
+    num_workers: int
+    p: float
+    period: int
+    graph: Graph
+
+    def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
+        step = as_int32("step", step)
+        # This also works while a jitted caller is traced: JAX records the setting with each operation.
+        with jax.threefry_partitionable(True):
+            coin_key, peer_key = jax.random.split(jax.random.fold_in(keys.pinned(key), step))
+            peer = self._peers(peer_key)
+            workers = jnp.arange(self.num_workers, dtype=peer.dtype)
+            # float32 even with jax_enable_x64, so that the rounds are the same everywhere.
+            coins = jax.random.uniform(coin_key, workers.shape, jnp.float32) < self.p
+        initiates = coins & (step % self.period == 0) & (peer != workers)
+        return Round(jnp.where(initiates, peer, -1), step, self.graph)
+
+    def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
+        """The peer that each worker contacts if it initiates; the worker itself if it has none."""
+        raise NotImplementedError
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _UniformPeers(_PeerSchedule):
+    weights: Float64[np.ndarray, "W W"] | None  # rows sum to 1
+
+    def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
+        workers = jnp.arange(self.num_workers, dtype=jnp.int32)
+        if self.num_workers == 1:
+            return workers
+        if self.weights is None:
+            other = jax.random.randint(key, workers.shape, 0, self.num_workers - 1, jnp.int32)
+            return other + (other >= workers).astype(other.dtype)
+        with np.errstate(divide="ignore"):  # a weight of 0 is a logit of -inf: never drawn
+            logits = np.log(self.weights).astype(np.float32)
+        return jax.random.categorical(key, jnp.asarray(logits), mode="low")
+
+    def _pick_probability(self) -> np.ndarray:
+        return self.p * (_uniform(self.num_workers) if self.weights is None else self.weights)
+
+    def contact_probability(self) -> Float64[np.ndarray, "W W"]:
+        picks = self._pick_probability()
+        return picks + picks.T - picks * picks.T
+
+    def route_probability(self) -> Float64[np.ndarray, " E"]:
+        picks = self._pick_probability()[np.arange(self.num_workers), self.graph.sources]
+        return 1 - np.prod(1 - picks, axis=1)
+
+
+class _Pairing(_PeerSchedule):
+    """A random matching in which all pairs of workers are equally likely."""
+
+    def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
+        round = super().__call__(key, step)
+        return round.replace(num_routes=range(min(self._max_routes, self.graph.num_routes) + 1))
+
+    @property
+    def _max_routes(self) -> int:
+        """The most routes that a round can use: one for each pair."""
+        return self.num_workers // 2
+
+    def contact_probability(self) -> Float64[np.ndarray, "W W"]:
+        matched = _uniform(self.num_workers)
+        if self.num_workers % 2 == 1:
+            matched *= (self.num_workers - 1) / self.num_workers
+        return matched * (1 - (1 - self.p) ** 2)
+
+
+class _UniformPairing(_Pairing):
+    def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
+        order = jax.random.permutation(key, self.num_workers)
+        neighbour = np.arange(self.num_workers) ^ 1  # positions 0-1, 2-3, ... are paired
+        if self.num_workers % 2 == 1:
+            neighbour[-1] = self.num_workers - 1  # the last position is left out
+        return jnp.zeros_like(order).at[order].set(order[neighbour])
+
+    def route_probability(self) -> Float64[np.ndarray, " E"]:
+        """By inclusion-exclusion over the events that a pair of the route is drawn and communicates."""
+        active, most = 1 - (1 - self.p) ** 2, self.num_workers // 2
+        # The matchings that contain j given pairs are the matchings of the remaining workers.
+        containing = [_num_matchings(self.num_workers - 2 * j) for j in range(most + 1)]
+
+        @functools.cache
+        def probability(num_pairs: int) -> float:
+            terms = range(1, num_pairs + 1)
+            return -sum(
+                math.comb(num_pairs, j) * containing[j] / containing[0] * (-active) ** j for j in terms
+            )
+
+        return np.array([*map(probability, (self.graph.receives.sum(axis=1) // 2).tolist())], float)
+
+
+class _FactorisedPairing(_Pairing):
+    def _peers(self, key: Key[Array, ""]) -> Int32[Array, " W"]:
+        partners = matchings(self.num_workers)
+        if len(partners) == 0:
+            return jnp.arange(self.num_workers, dtype=jnp.int32)
+        drawn = jax.random.randint(key, (), 0, len(partners), jnp.int32)
+        return jnp.asarray(partners, jnp.int32)[drawn]
+
+    @property
+    def _max_routes(self) -> int:
+        has_pair_routes = self.graph.num_routes > len(matchings(self.num_workers))
+        return super()._max_routes if has_pair_routes else 1  # all pairs are in one matching
+
+    def route_probability(self) -> Float64[np.ndarray, " E"]:
+        silent = (1 - self.p) ** self.graph.receives.sum(axis=1)
+        return (1 - silent) / max(len(matchings(self.num_workers)), 1)
+
+
+def _num_matchings(num_workers: int) -> int:
+    """The number of perfect matchings; with an odd number of workers, one is left out."""
+    odd = num_workers - 1 + num_workers % 2
+    return math.prod(range(odd, 0, -2))
+
+
+def _uniform(num_workers: int) -> np.ndarray:
+    """Each worker's uniform distribution over its W - 1 peers: float64 [W, W]."""
+    return (1 - np.eye(num_workers)) / max(num_workers - 1, 1)
+
+
+def _checked(owner: str, num_workers: int, p: float, period: int) -> tuple[int, float, int]:
+    return (
+        limits.checked_workers(owner, num_workers),
+        checks.in_range(owner, "p", p, "[0, 1]"),
+        checks.at_least_one(owner, "period", period),
+    )
+
+
+def _normalised_weights(weights: np.ndarray, num_workers: int) -> np.ndarray:
+    """Checks `weights`, clears the diagonal, and divides each row by its sum."""
+    if weights.shape != (num_workers, num_workers):
+        raise ValueError(
+            f"uniform_peers: weights must have shape [W, W] = {(num_workers, num_workers)}; "
+            f"got {weights.shape}"
+        )
+    if not (np.isfinite(weights).all() and (weights >= 0).all()):
+        raise ValueError("uniform_peers: weights must be finite and not negative; got " + str(weights))
+    weights = weights * (1 - np.eye(num_workers))
+    total = weights.sum(axis=1, keepdims=True)
+    if num_workers > 1 and (total == 0).any():
+        raise ValueError(
+            f"uniform_peers: each row of weights needs a positive entry for another worker; "
+            f"row {int(np.argmin(total))} has none"
+        )
+    return weights / np.where(total == 0, 1, total)
