@@ -1,6 +1,6 @@
 """Batch norm and dropout in flax linen: JAX_NUM_CPU_DEVICES=4 python examples/batch_norm.py
 
-Four workers fit a curve. Each keeps batch statistics of its own, and drops units of its own.
+Four workers fit a curve. Each has its own batch statistics and its own dropout masks.
 """
 
 from typing import Any
@@ -26,7 +26,7 @@ class MLP(nn.Module):
 
 
 class TrainState(train_state.TrainState):
-    """With the running statistics, which are not exchanged."""
+    """Adds the running statistics, which workers do not exchange."""
 
     batch_stats: Any
 
@@ -39,7 +39,7 @@ def loss(params, state, x, key):
 
 
 def step(state, x, key):
-    """One update of one worker."""
+    """One step of one worker."""
     key = jax.random.fold_in(jax.random.fold_in(key, state.step), gj.worker_index())
     grads, batch_stats = jax.grad(loss, has_aux=True)(state.params, state, x, key)
     return state.apply_gradients(grads=grads, batch_stats=batch_stats)
@@ -47,15 +47,15 @@ def step(state, x, key):
 
 workers = gj.place(num_workers=4)
 local = optax.adam(0.01)
-optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 8))
+optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8))
 model = MLP()
-start = model.init(jax.random.key(0), jnp.zeros((1, 1)))
-state = workers.replicate(TrainState.create(apply_fn=model.apply, tx=optimizer, **start))
-all_workers = workers.map(step, in_axes=(0, 0, None), donate_argnums=0)
+variables = model.init(jax.random.key(0), jnp.zeros((1, 1)))
+state = workers.replicate(TrainState.create(apply_fn=model.apply, tx=optimizer, **variables))
+train_step = workers.map(step, in_axes=(0, 0, None), donate_argnums=0)
 for t in range(300):
     x = jax.random.uniform(jax.random.key(t), (256, 1), minval=-3, maxval=3)
-    state = all_workers(state, workers.split(x), jax.random.key(1))
-    jax.block_until_ready(state)  # for CPU devices, which can hang where a loop runs ahead
+    state = train_step(state, workers.split(x), jax.random.key(1))
+    jax.block_until_ready(state)  # CPU devices can hang if the loop runs far ahead of them
 params, batch_stats = jax.device_get(gj.metrics.mean_replica((state.params, state.batch_stats)))
 x = jnp.linspace(-3, 3, 100)[:, None]
 y = model.apply({"params": params, "batch_stats": batch_stats}, x)

@@ -1,10 +1,10 @@
 """DiLoCo with AdamW on a small transformer: JAX_NUM_CPU_DEVICES=1 python examples/diloco.py
 
-Four workers train a byte-level transformer on the source code of Python's standard library. Each trains
-with AdamW by itself, and every so many updates an outer optimizer follows their mean change. For
-comparison, All-reduce averages the gradients at every update.
+Four workers train a byte-level transformer on the source code of Python's standard library. Each takes
+local AdamW steps, and once in a period an outer optimizer applies their mean change. Runs of 1024 steps
+or more also train with All-reduce, for comparison.
 
-Arguments: updates (64), seed (0), period (16).
+Optional arguments: steps (default 64), seed (0), period (16).
 """
 
 import sys
@@ -20,11 +20,11 @@ from flax import linen as nn
 import gossip_jax as gj
 
 WORKERS, BATCH, LENGTH = 4, 8, 64
-UPDATES, SEED, PERIOD = (int(a) for a in (*sys.argv[1:], *("64", "0", "16")[len(sys.argv) - 1 :]))
+STEPS, SEED, PERIOD = (int(a) for a in (*sys.argv[1:], *("64", "0", "16")[len(sys.argv) - 1 :]))
 
 
 class Transformer(nn.Module):
-    """Causal, over bytes."""
+    """A causal transformer over bytes."""
 
     width: int = 64
     layers: int = 2
@@ -42,14 +42,14 @@ class Transformer(nn.Module):
 
 
 def corpus() -> tuple[np.ndarray, np.ndarray]:
-    """Bytes to train on, and bytes to test on, of other files."""
+    """Training and test bytes, from different files."""
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     texts = [np.frombuffer(path.read_bytes(), np.uint8) for path in files]
     return np.concatenate(texts[::2]), np.concatenate(texts[1::2])
 
 
 def draw_batch(text: jax.Array, key: jax.Array) -> jax.Array:
-    """Pieces of the text, int32 [B, T + 1]."""
+    """Random windows of the text: int32 [B, T + 1]."""
     starts = jax.random.randint(key, (BATCH,), 0, len(text) - LENGTH - 1)
     return text[starts[:, None] + jnp.arange(LENGTH + 1)[None]].astype(jnp.int32)
 
@@ -64,14 +64,14 @@ def loss(params, batch):
     return optax.softmax_cross_entropy_with_integer_labels(logits, batch[:, 1:]).mean()
 
 
-def bits_a_byte(protocol) -> float:
-    """On test text, of the mean replica, after training with a protocol."""
-    schedule = optax.warmup_cosine_decay_schedule(0.0, 2e-3, UPDATES // 16, UPDATES, 2e-4)
+def bits_per_byte(protocol) -> float:
+    """Trains with a protocol, and returns the mean replica's test loss in bits per byte."""
+    schedule = optax.warmup_cosine_decay_schedule(0.0, 2e-3, STEPS // 16, STEPS, 2e-4)
     local = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(schedule, weight_decay=0.1))
     optimizer = gj.decentralise(local, protocol)
 
     def step(params, state, t):
-        """One update of one worker, on text of its own."""
+        """One step of one worker, on its own batch."""
         key = jax.random.fold_in(jax.random.fold_in(jax.random.key(SEED), t), gj.worker_index())
         gradient = jax.grad(loss)(params, draw_batch(train_text, key))
         updates, state = optimizer.update(gradient, state, params)
@@ -80,16 +80,16 @@ def bits_a_byte(protocol) -> float:
     params = model.init(jax.random.key(SEED), jnp.zeros((1, LENGTH), jnp.int32))
     workers = gj.place(WORKERS)
     params, state = workers.replicate((params, optimizer.init(params)))
-    all_workers = workers.map(step, in_axes=(0, 0, None), donate_argnums=(0, 1))
-    for t in range(UPDATES):
-        params, state = all_workers(params, state, t)
-        jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    train_step = workers.map(step, in_axes=(0, 0, None), donate_argnums=(0, 1))
+    for t in range(STEPS):
+        params, state = train_step(params, state, t)
+        jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
     mean = jax.device_get(gj.metrics.mean_replica(params))
     test = jax.vmap(draw_batch, in_axes=(None, 0))(test_text, jax.random.split(jax.random.key(1), 64))
     return float(jax.jit(jax.vmap(loss, in_axes=(None, 0)))(mean, test).mean() / jnp.log(2))
 
 
-if UPDATES >= 1024:  # long enough to compare
-    together = bits_a_byte(gj.all_reduce())
-    print(f"all_reduce: {together:.4f} bits a byte; diloco sends {1 / PERIOD:.1%} of its bytes")
-print(f"bits a byte of diloco: {bits_a_byte(gj.diloco(period=PERIOD)):.4f}")
+if STEPS >= 1024:  # long enough to compare
+    baseline = bits_per_byte(gj.all_reduce())
+    print(f"all_reduce: {baseline:.4f} bits per byte; diloco sends {1 / PERIOD:.1%} of its bytes")
+print(f"bits per byte with diloco: {bits_per_byte(gj.diloco(period=PERIOD)):.4f}")

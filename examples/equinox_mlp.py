@@ -18,7 +18,7 @@ def loss(params, x):
 
 
 def step(params, opt_state, x):
-    """One update of one worker."""
+    """One step of one worker."""
     grads = jax.grad(loss)(params, x)
     updates, opt_state = optimizer.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state
@@ -26,15 +26,15 @@ def step(params, opt_state, x):
 
 workers = gj.place(num_workers=4)
 optimizer = gj.decentralise(
-    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 8)
+    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8)
 )
 model = eqx.nn.MLP(1, 1, width_size=32, depth=1, activation=jnp.tanh, key=jax.random.key(0))
 params, static = eqx.partition(model, eqx.is_array)
 params, opt_state = workers.replicate((params, optimizer.init(params)))
-all_workers = workers.map(step, donate_argnums=(0, 1))
+train_step = workers.map(step, donate_argnums=(0, 1))
 for t in range(200):
     x = jax.random.uniform(jax.random.key(t), (64, 1), minval=-3, maxval=3)
-    params, opt_state = all_workers(params, opt_state, workers.split(x))
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    params, opt_state = train_step(params, opt_state, workers.split(x))
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
 mean = jax.device_get(gj.metrics.mean_replica(params))
 print(f"loss of the mean replica: {loss(mean, jnp.linspace(-3, 3, 100)[:, None]):.4f}")

@@ -1,6 +1,6 @@
 """Elastic Gossip with flax linen's TrainState: JAX_NUM_CPU_DEVICES=4 python examples/flax_linen.py
 
-Four workers fit a curve. Only the optimizer changes: it decides by itself which workers talk.
+Four workers fit a curve. Only the optimizer changes: it draws the communicating pairs itself.
 """
 
 import flax.linen as nn
@@ -27,24 +27,24 @@ def loss(params, state, x):
 
 
 def step(state, x):
-    """One update of one worker."""
+    """One step of one worker."""
     value, grads = jax.value_and_grad(loss)(state.params, state, x)
     return state.apply_gradients(grads=grads), value
 
 
 workers = gj.place(num_workers=4)
 optimizer = gj.decentralise(
-    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 8)
+    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8)
 )
 model = MLP()
 params = model.init(jax.random.key(0), jnp.zeros((1, 1)))
 state = TrainState.create(apply_fn=model.apply, params=params, tx=optimizer)
 state = workers.replicate(state)
-all_workers = workers.map(step, donate_argnums=0)
+train_step = workers.map(step, donate_argnums=0)
 for t in range(200):
     x = jax.random.uniform(jax.random.key(t), (64, 1), minval=-3, maxval=3)
-    state, _ = all_workers(state, workers.split(x))
-    jax.block_until_ready(state)  # for CPU devices, which can hang where a loop runs ahead
+    state, _ = train_step(state, workers.split(x))
+    jax.block_until_ready(state)  # CPU devices can hang if the loop runs far ahead of them
 mean = jax.device_get(gj.metrics.mean_replica(state.params))
 x = jnp.linspace(-3, 3, 100)[:, None]
 print(f"loss of the mean replica: {jnp.mean((model.apply(mean, x) - jnp.sin(x[:, 0])) ** 2):.4f}")

@@ -30,13 +30,13 @@ def loss(model, x):
 
 workers = gj.place(num_workers=4)
 local = optax.adam(0.01)
-tx = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 8))
+tx = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8))
 model = MLP(nnx.Rngs(0))
 graph, state = nnx.split((model, nnx.Optimizer(model, tx, wrt=nnx.Param)))
 
 
 def step(state, x):
-    """One update of one worker."""
+    """One step of one worker."""
     model, optimizer = nnx.merge(graph, state)
     value, grads = nnx.value_and_grad(loss)(model, x)
     optimizer.update(model, grads)
@@ -44,10 +44,10 @@ def step(state, x):
 
 
 state = workers.replicate(state)
-all_workers = workers.map(step, donate_argnums=0)
+train_step = workers.map(step, donate_argnums=0)
 for t in range(200):
     x = jax.random.uniform(jax.random.key(t), (64, 1), minval=-3, maxval=3)
-    state, _ = all_workers(state, workers.split(x))
-    jax.block_until_ready(state)  # for CPU devices, which can hang where a loop runs ahead
+    state, _ = train_step(state, workers.split(x))
+    jax.block_until_ready(state)  # CPU devices can hang if the loop runs far ahead of them
 mean, _ = nnx.merge(graph, jax.device_get(gj.metrics.mean_replica(state)))
 print(f"loss of the mean replica: {loss(mean, jnp.linspace(-3, 3, 100)[:, None]):.4f}")

@@ -1,7 +1,7 @@
 """Elastic Gossip fed by a grain pipeline: JAX_NUM_CPU_DEVICES=4 python examples/grain_stream.py
 
-Examples are made, shuffled and batched when they are needed, and four workers share each batch. The
-position of the pipeline is a small dictionary, which can be saved with a checkpoint.
+Examples are generated, shuffled and batched on demand, and each batch is split among four workers. The
+iterator's state is a small dictionary, which can be saved with a checkpoint.
 """
 
 import grain
@@ -12,11 +12,11 @@ import optax
 
 import gossip_jax as gj
 
-WORKERS, BATCH, UPDATES = 4, 32, 400  # examples in a batch of all workers
+WORKERS, BATCH, STEPS = 4, 32, 400  # BATCH is the global batch size
 
 
 def example(index, rng: np.random.Generator):
-    """A point, and the value of the curve that is to be learnt there."""
+    """A random input, and the target curve's value there."""
     del index
     x = rng.uniform(-1, 1, 1).astype(np.float32)
     return {"x": x, "y": np.sin(3 * x)}
@@ -32,13 +32,13 @@ pipeline = (
     .to_iter_dataset()
 )
 
-draw = gj.uniform_peers(WORKERS, p=1 / 8)
-optimizer = gj.decentralise(optax.adam(0.01), gj.elastic_gossip(alpha=0.5), draw)
+schedule = gj.uniform_peers(WORKERS, p=1 / 8)
+optimizer = gj.decentralise(optax.adam(0.01), gj.elastic_gossip(alpha=0.5), schedule)
 workers = gj.place(WORKERS)
 
 
 def predict(params, x):
-    """A perceptron of one hidden layer."""
+    """An MLP with one hidden layer."""
     return jnp.tanh(x @ params["in"] + params["bias"]) @ params["out"]
 
 
@@ -48,7 +48,7 @@ def loss(params, batch):
 
 
 def step(params, state, batch):
-    """What one worker does with its part of a batch."""
+    """One step of one worker, on its part of the batch."""
     gradient = jax.grad(loss)(params, batch)
     updates, state = optimizer.update(gradient, state, params)
     return optax.apply_updates(params, updates), state
@@ -63,16 +63,16 @@ params = {
 }
 params, state = workers.replicate((params, optimizer.init(params)))
 batches = iter(pipeline)
-for _ in range(UPDATES // 2):
+for _ in range(STEPS // 2):
     params, state = train(params, state, workers.split(next(batches)))
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
-stands = batches.get_state()  # to be saved beside params and state
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
+iterator_state = batches.get_state()  # to be saved beside params and state
 
 batches = iter(pipeline)
-batches.set_state(stands)  # as after a restart
-for _ in range(UPDATES // 2):
+batches.set_state(iterator_state)  # as after a restart
+for _ in range(STEPS // 2):
     params, state = train(params, state, workers.split(next(batches)))
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
 
 x = np.linspace(-1, 1, 200, dtype=np.float32)[:, None]
 model = gj.metrics.mean_replica(params)

@@ -1,7 +1,7 @@
 """Saving and restoring replicas with orbax: JAX_NUM_CPU_DEVICES=4 python examples/orbax_checkpoint.py
 
-The optimizer state holds the number of updates, which decides who talks next. So a run that is saved
-and restored half-way ends exactly like one that was never interrupted.
+The optimizer state holds the step count, from which the next round is drawn. So a run that is saved
+and restored half-way ends exactly like an uninterrupted one.
 """
 
 import tempfile
@@ -16,11 +16,11 @@ import gossip_jax as gj
 
 workers = gj.place(num_workers=4)
 local = optax.sgd(0.05, momentum=0.5)
-optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 4))
+optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 4))
 
 
 def step(state, x):
-    """One update of one worker."""
+    """One step of one worker."""
     params, opt_state = state
     grads = jax.grad(lambda w: jnp.mean((x @ w - x.sum(axis=1)) ** 2))(params)
     updates, opt_state = optimizer.update(grads, opt_state, params)
@@ -28,14 +28,14 @@ def step(state, x):
 
 
 def train(state, first, last):
-    """The state after some updates."""
+    """Runs the steps from `first` up to `last`."""
     for t in range(first, last):
         x = workers.split(jax.random.normal(jax.random.key(t), (32, 3)))
-        state = jax.block_until_ready(all_workers(state, x))
+        state = jax.block_until_ready(train_step(state, x))
     return state
 
 
-all_workers = workers.map(step)
+train_step = workers.map(step)
 params = jnp.zeros(3)
 start = workers.replicate((params, optimizer.init(params)))
 half = train(start, 0, 10)

@@ -1,9 +1,10 @@
 """A worker on each machine: JAX_NUM_CPU_DEVICES=2 python examples/several_machines.py
 
-This is one machine. For several, start it on each with three arguments: HOST:PORT of the first one, how
-many there are, and the number of this one, from 0. (On CPUs, let each have a single device: with more,
-jax 0.10 can hang.) Each reads data of its own; its devices share the batch, and average their
-gradients. Between machines there is only gossip.
+Without arguments it runs on one machine. For several, start it on each with three arguments: the first
+machine's HOST:PORT, the number of machines, and this machine's rank, from 0. (On CPUs, use one device
+per
+process: with more, jax 0.10 can hang.) Each machine reads its own data, and is data-parallel over its
+devices. Between machines there is only gossip.
 """
 
 import sys
@@ -16,20 +17,20 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import gossip_jax as gj
 
-if len(sys.argv) > 1:  # before anything else of JAX
+if len(sys.argv) > 1:  # before any other use of JAX
     jax.distributed.initialize(
         sys.argv[1],
         int(sys.argv[2]),
         int(sys.argv[3]),
-        cluster_detection_method="deactivate",  # else SLURM and Open MPI leave each process one GPU
+        cluster_detection_method="deactivate",  # or SLURM and Open MPI give each process one GPU
     )
 
 MACHINES = jax.process_count()
 mesh = Mesh(np.array(jax.devices()).reshape(MACHINES, -1), ("workers", "data"))
 workers = gj.place(mesh=mesh)
-own_data = NamedSharding(mesh, PartitionSpec("workers", "data"))
+batch_sharding = NamedSharding(mesh, PartitionSpec("workers", "data"))
 optimizer = gj.decentralise(
-    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(MACHINES, p=1 / 8)
+    optax.adam(0.01), gj.elastic_gossip(alpha=0.5), gj.uniform_peers(MACHINES, p=1 / 8)
 )
 
 
@@ -40,29 +41,29 @@ def loss(params, x):
 
 
 def step(params, opt_state, x):
-    """One update of one worker."""
+    """One step of one worker."""
     value, grads = jax.value_and_grad(loss)(params, x)
     updates, opt_state = optimizer.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state, value
 
 
 def init(key):
-    """What all machines start with."""
+    """The initial parameters, equal on all machines."""
     keys = jax.random.split(key)
     first, last = jax.random.normal(keys[0], (32,)), jax.random.normal(keys[1], (32,)) / 6
     return {"in": first, "bias": jnp.zeros(32), "out": last}
 
 
-# Over the devices of a machine, each of which sends its part. Of whole ones, each would send them all.
-divided = NamedSharding(mesh, PartitionSpec("data"))
-params = jax.jit(init, out_shardings=divided)(jax.random.key(0))
+# Sharded over a machine's devices, so each sends its shard. If replicated, each would send everything.
+sharding = NamedSharding(mesh, PartitionSpec("data"))
+params = jax.jit(init, out_shardings=sharding)(jax.random.key(0))
 params, opt_state = workers.replicate((params, optimizer.init(params)))
-all_workers = workers.map(step, donate_argnums=(0, 1))
+train_step = workers.map(step, donate_argnums=(0, 1))
 data = np.random.default_rng(jax.process_index())
 for _ in range(300):
-    x = data.uniform(-3, 3, (64, 1)).astype(np.float32)  # what this machine has read
-    x = jax.make_array_from_process_local_data(own_data, x[None])
-    params, opt_state, _ = all_workers(params, opt_state, x)
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    x = data.uniform(-3, 3, (64, 1)).astype(np.float32)  # this machine's local batch
+    x = jax.make_array_from_process_local_data(batch_sharding, x[None])
+    params, opt_state, _ = train_step(params, opt_state, x)
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
 mean = jax.device_get(gj.metrics.mean_replica(params))
 print(f"loss of the mean replica: {loss(mean, jnp.linspace(-3, 3, 100)[:, None]):.4f}")

@@ -1,7 +1,7 @@
 """Elastic Gossip in one jit with shardings: JAX_NUM_CPU_DEVICES=4 python examples/sharded_jit.py
 
-Four workers fit a line. The replicas are stacked in arrays [W, ...], and XLA divides the work. Only the
-optimizer runs under shard_map, so that only workers that talk send anything.
+Four workers fit a line. The replicas are stacked in arrays [W, ...], and XLA partitions the step. Only
+the optimizer runs under shard_map, so that only communicating workers send anything.
 """
 
 import jax
@@ -12,10 +12,10 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 import gossip_jax as gj
 
 mesh = jax.make_mesh((4,), ("workers",), axis_types=(AxisType.Auto,))
-own = NamedSharding(mesh, PartitionSpec("workers"))
+by_worker = NamedSharding(mesh, PartitionSpec("workers"))
 local = optax.sgd(0.05, momentum=0.5)
-one = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 8))
-optimizer = gj.stacked(one, mesh=mesh)
+per_worker = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 8))
+optimizer = gj.stacked(per_worker, mesh=mesh)
 
 
 def loss(params, x):
@@ -25,17 +25,17 @@ def loss(params, x):
 
 @jax.jit(donate_argnums=(0, 1))
 def step(params, opt_state, x):
-    """One update of all workers."""
+    """One step of all workers."""
     grads = jax.vmap(jax.grad(loss))(params, x)
     updates, opt_state = optimizer.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state
 
 
-params = jax.device_put(jnp.zeros((4, 3)), own)
-opt_state = jax.jit(optimizer.init, out_shardings=own)(params)  # never all on one device
+params = jax.device_put(jnp.zeros((4, 3)), by_worker)
+opt_state = jax.jit(optimizer.init, out_shardings=by_worker)(params)  # never all on one device
 for t in range(50):
-    x = jax.device_put(jax.random.normal(jax.random.key(t), (4, 8, 3)), own)
+    x = jax.device_put(jax.random.normal(jax.random.key(t), (4, 8, 3)), by_worker)
     params, opt_state = step(params, opt_state, x)
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
 x = jax.random.normal(jax.random.key(0), (100, 3))
 print(f"loss of the mean replica: {loss(gj.metrics.mean_replica(params), x):.4f}")

@@ -1,7 +1,7 @@
 """A language model, FSDP within each worker: JAX_NUM_CPU_DEVICES=8 python examples/transformer_fsdp.py
 
-Four workers with two devices each talk by Elastic Gossip. Within a worker, parameters and batch are
-divided over both devices, and XLA gathers what a layer needs. The model learns to repeat a word.
+Four workers with two devices each communicate by Elastic Gossip. Within a worker, parameters and batch
+are sharded over both devices, and XLA gathers what a layer needs. The model learns to repeat a word.
 """
 
 import jax
@@ -15,14 +15,14 @@ WORDS, WIDTH, LENGTH, HALF = 16, 32, 16, 8
 mesh = jax.make_mesh((4, 2), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
 workers = gj.place(mesh=mesh)
 local = optax.adam(0.01)
-optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), draw=gj.uniform_peers(4, p=1 / 4))
+optimizer = gj.decentralise(local, gj.elastic_gossip(alpha=0.5), gj.uniform_peers(4, p=1 / 4))
 
 
 def init(key):
     """The parameters of one worker."""
     shapes = {
         "words": (WORDS, WIDTH),
-        "places": (LENGTH, WIDTH),
+        "positions": (LENGTH, WIDTH),
         **{f"{name}{layer}": (WIDTH, WIDTH) for name in "qkvo" for layer in (0, 1)},
         **{f"up{layer}": (WIDTH, 2 * WIDTH) for layer in (0, 1)},
         **{f"down{layer}": (2 * WIDTH, WIDTH) for layer in (0, 1)},
@@ -40,7 +40,7 @@ def norm(x):
 
 def loss(p, text):
     """Mean cross-entropy of the second half of text, int32 [batch, LENGTH + 1]."""
-    x = p["words"][text[:, :-1]] + p["places"]
+    x = p["words"][text[:, :-1]] + p["positions"]
     for i in (0, 1):
         h = norm(x)
         q, k, v = ((h @ p[f"{name}{i}"])[:, :, None] for name in "qkv")
@@ -52,26 +52,26 @@ def loss(p, text):
 
 
 def step(params, opt_state, text):
-    """One update of one worker."""
+    """One step of one worker."""
     text = jax.lax.with_sharding_constraint(text, PartitionSpec("data"))
     value, grads = jax.value_and_grad(loss)(params, text)
     updates, opt_state = optimizer.update(grads, opt_state, params)
     state = optax.apply_updates(params, updates), opt_state
-    # Divided as before: XLA may choose otherwise, and the next call would compile anew.
+    # Keep the shardings: XLA may choose others, and the next call would then recompile.
     return *jax.lax.with_sharding_constraint(state, specs), value
 
 
-divided = NamedSharding(mesh, PartitionSpec("data"))  # along the first axis, over a worker's devices
-params = jax.jit(init, out_shardings=divided)(jax.random.key(0))  # never whole on one device
+sharding = NamedSharding(mesh, PartitionSpec("data"))  # the first axis, over a worker's devices
+params = jax.jit(init, out_shardings=sharding)(jax.random.key(0))  # never whole on one device
 state = params, optimizer.init(params)
 specs = jax.tree.map(lambda leaf: getattr(leaf.sharding, "spec", PartitionSpec()), state)
 params, opt_state = workers.replicate(state)
 del state  # its arrays would stay on the devices
 assert params["q0"].addressable_shards[0].data.shape == (1, WIDTH // 2, WIDTH)
-all_workers = workers.map(step, donate_argnums=(0, 1))
+train_step = workers.map(step, donate_argnums=(0, 1))
 for t in range(150):
     word = jax.random.randint(jax.random.key(t), (64, 1), 0, WORDS)
     text = jnp.broadcast_to(word, (64, LENGTH + 1))
-    params, opt_state, value = all_workers(params, opt_state, workers.split(text))
-    jax.block_until_ready(params)  # for CPU devices, which can hang where a loop runs ahead
+    params, opt_state, value = train_step(params, opt_state, workers.split(text))
+    jax.block_until_ready(params)  # CPU devices can hang if the loop runs far ahead of them
 print(f"mean loss of the workers: {value.mean():.4f}")

@@ -5,6 +5,7 @@ They run when the function is traced, so they add nothing to a compiled call.
 
 import functools
 import itertools
+import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -14,6 +15,7 @@ import jax
 import numpy as np
 
 _ARRAYS = jax.Array | np.ndarray | np.generic | int | float | complex
+_CLOSED_OVER_MESH = re.compile("Closing over inputs to shard_map|should match the aval mesh")
 
 Axes = int | tuple[int | None, ...] | None
 """0 or None for each argument, or a single 0 or None for all arguments."""
@@ -79,6 +81,12 @@ def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
         try:
             result = function(*arguments)
         except Exception as error:
+            if _CLOSED_OVER_MESH.search(str(error)):
+                error.add_note(
+                    "map: the function may be closing over an array that was created after "
+                    "jax.set_mesh of a mesh with Explicit axes, which jax.shard_map does not support. "
+                    "Pass the array as an argument, with None in in_axes, or keep it in NumPy"
+                )
             if "flax.nnx" not in sys.modules or "different trace level" not in str(error):
                 raise  # not flax's error about mutating a closed-over object
             raise ValueError(_lost_mutation("an nnx object that it closes over")) from error
