@@ -50,7 +50,7 @@ def main() -> None:
     options = tyro.cli(Options, prog="python -m experiments.reproduce")
     deadline = time.monotonic() + 60 * options.minutes
     console = make_console()
-    memory.spare_imported()
+    memory.freeze_gc()
     memory.return_large_blocks()
     with reported(ValueError, OSError, kept=options.out):
         options.check()

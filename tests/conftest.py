@@ -1,4 +1,6 @@
-"""Before any test module: eight CPU devices, strict promotion, and how XLA compiles and waits."""
+"""Sets up JAX for the tests (eight CPU devices, strict promotion, fast compilation), and shared
+fixtures.
+"""
 
 import atexit
 import faulthandler
@@ -35,34 +37,34 @@ from gossip_jax.runner.util import xla
 
 xla.configure()
 jax.config.update("jax_num_cpu_devices", 8)
-_KEPT = Path(__file__).parents[1] / ".pytest_cache"
-_PROGRAMS_KEPT = _KEPT / "jax"
-# Compiling is most of what the tests do: what one has compiled serves all, also of another process and
-# in a later run. Commands that tests start share a cache of this session: a kill may leave torn files.
+_CACHE = Path(__file__).parents[1] / ".pytest_cache"
+_COMPILATION_CACHE = _CACHE / "jax"
+# Compilation dominates the tests, so they share a persistent cache. Commands that they start get a
+# temporary one, since a kill may leave truncated files.
 if "PYTEST_XDIST_WORKER" not in os.environ:
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
     atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
-    # With a bound of JAX's own, it would look at all that is kept at each program that is to be.
-    if sum(file.stat().st_size for file in _PROGRAMS_KEPT.glob("*")) > 2**30:
-        shutil.rmtree(_PROGRAMS_KEPT)
-jax.config.update("jax_compilation_cache_dir", str(_PROGRAMS_KEPT))
+    # JAX's own size limit would scan the whole cache at every write.
+    if sum(file.stat().st_size for file in _COMPILATION_CACHE.glob("*")) > 2**30:
+        shutil.rmtree(_COMPILATION_CACHE)
+jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 # float32 meeting bfloat16 must be an error, not a wider parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # A bias that meets a matrix by accident must be an error, too.
 jax.config.update("jax_numpy_rank_promotion", "raise")
-# No test outlives a power cut: what is written need not be on the disk.
+# Syncing is slow, and no test depends on it.
 os.fsync = lambda fd: None
 
 
-collect_ignore = ["support/users_file.py"]  # it has no tests, and computes where it is imported
+collect_ignore = ["support/users_file.py"]  # it has no tests, and computes on import
 
-_CRASHES = _KEPT / "crashes"
+_CRASHES = _CACHE / "crashes"
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    """Has a process that crashes leave a note of where each of its threads was."""
+    """Makes a crashing process write the stacks of its threads to a file."""
     if worker := getattr(session.config, "workerinput", None):  # of pytest-xdist
         faulthandler.enable(os.open(_CRASHES / worker["workerid"], os.O_WRONLY | os.O_CREAT))
     else:
@@ -71,7 +73,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Shows the notes last, where they are not lost among thousands of tests."""
+    """Prints those stacks last, where they are easy to find."""
     for note in sorted(_CRASHES.glob("*")):
         if where := note.read_text().partition("\nExtension modules")[0]:
             terminalreporter.section(f"{note.name} crashed")
@@ -89,7 +91,7 @@ _LONGEST = (
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """All cases but the first are slow of a test that is marked so."""
+    """Marks all cases but the first of a `slow_but_one` test as slow."""
     begun = set()
     for item in items:
         if item.get_closest_marker("slow_but_one") and not item.get_closest_marker("slow"):
@@ -97,7 +99,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             if test in begun:
                 item.add_marker("slow")
             begun.add(test)
-    # Whole files, the longest tests first: one that comes last has a core wait for it.
+    # The longest files first, so that no core waits for one at the end.
     items.sort(key=lambda item: item.path.name not in _LONGEST)
 
 
@@ -133,7 +135,7 @@ def small_disk(tmp_path) -> Iterator[Path]:
 
 @pytest.fixture
 def saved_at_every_epoch(monkeypatch) -> None:
-    """Checkpoints of runs in this process that are not told how often: by time, few would have any."""
+    """Saves a checkpoint every epoch by default; going by time, short runs would have few."""
     from gossip_jax.runner.storage.saving import Saving
 
     is_due = Saving._is_due
@@ -151,9 +153,7 @@ _MOST_MAPS = 20_000
 
 @pytest.fixture(scope="module", autouse=True)
 def few_programs() -> Iterator[None]:
-    """Drops all programs once there are many. Each takes some of the 65,530 pieces of memory that Linux
-    lets a process map, and where there are none left, XLA crashes.
-    """
+    """Drops compiled programs before they exhaust Linux's 65,530 memory mappings, which crashes XLA."""
     yield
     if _MAPS.exists() and _MAPS.read_bytes().count(b"\n") > _MOST_MAPS:
         _PROGRAMS.clear()
@@ -163,7 +163,7 @@ def few_programs() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def compiled_once() -> Iterator[None]:
-    """Runs share their programs with those of all other tests, where data and settings are equal."""
+    """Lets runs with equal data and settings share their programs across tests."""
     from gossip_jax.runner.trainer import run
     from gossip_jax.runner.util import numerics  # not before JAX has been set up above
 
@@ -180,7 +180,7 @@ def compiled_once() -> Iterator[None]:
 
 @pytest.fixture
 def optimised(monkeypatch) -> None:
-    """Runs in this process are compiled as users have it: for those that train for longer than that."""
+    """Compiles with the usual optimisations, for tests that train longer than they compile."""
     from gossip_jax.runner.trainer import program
 
     options = program.compiler_options
@@ -205,7 +205,7 @@ def called(monkeypatch, capsys) -> Callable[..., tuple[int, str, str]]:
 
 @pytest.fixture
 def train_cli(compiled_once, called, monkeypatch, tmp_path):
-    """Runs `python -m experiments.train` here, in an empty folder: as `called`."""
+    """Runs `gossip-jax train` in this process, in an empty folder. Returns what `called` does."""
     from gossip_jax.cli import train
 
     monkeypatch.chdir(tmp_path)

@@ -35,7 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command line: exits with 2 on bad input, with 130 or 143 on an interrupt."""
     options = tyro.cli(Options, prog="gossip-jax table", args=arguments)
     console = make_console()
-    memory.spare_imported()
+    memory.freeze_gc()
     memory.return_large_blocks()
     with reported(ValueError, OSError, kept=options.out):
         options.check()

@@ -62,7 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def run(config: Config, processes: Processes) -> Record:
     """Joins the other processes, if there are any, and trains."""
-    memory.spare_imported()
+    memory.freeze_gc()
     memory.return_large_blocks()
     with contextlib.ExitStack() as together:
         with reported(ValueError, OSError):

@@ -34,19 +34,18 @@ class Programs:
     def __init__(self, dataset: Dataset):
         self._dataset = dataset
         self._programs: dict[tuple[Config, int], Program] = {}
-        self._frozen: dict[tuple[Any, ...], Any] = {}  # by devices: programs share them
+        self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
     def __call__(self, config: Config, updates_per_epoch: int) -> "Program":
         """Returns the program for these settings. Raises ValueError if the devices do not fit."""
         key = config.compiled(), updates_per_epoch
         if key not in self._programs:
             placement = _place(config.training.workers, config.training.backend)
-            if placement.devices not in self._frozen:
+            where = config.source, placement.devices
+            if where not in self._frozen:
                 frozen = config.task.frozen()
-                self._frozen[placement.devices] = None if frozen is None else placement.share(frozen)
-            self._programs[key] = Program(
-                *key, self._dataset, placement, self._frozen[placement.devices]
-            )
+                self._frozen[where] = None if frozen is None else placement.share(frozen)
+            self._programs[key] = Program(*key, self._dataset, placement, self._frozen[where])
         return self._programs[key]
 
 

@@ -1,4 +1,4 @@
-"""What every command of the experiments does alike: errors without a traceback, and plain text."""
+"""Helpers of all commands: the console, devices, and errors without a traceback."""
 
 import contextlib
 import io
@@ -13,47 +13,47 @@ from typing import Any, NoReturn
 import jax
 from rich.console import Console
 
+from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 
 
 def make_console(quiet: bool = False) -> Console:
-    """A console that prints text as it is, whatever brackets and bytes are in a path, or nothing.
-
-    Where nobody reads any more, as after a logout, what is printed is lost and the program goes on.
-    """
-    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # as the package has it while it is imported
+    """Returns a console that prints text literally, and survives a closed stream, as after a logout."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # `cli.main` set that for the imports
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in ("stdout", "stderr"):
-        if getattr(sys, name) is None:  # it was closed, as by >&-
+        if getattr(sys, name) is None:  # closed, as by >&-
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    return Console(file=Outlived(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet)  # type: ignore[arg-type]
+    return Console(
+        file=_BrokenPipeSafeStream(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
+    )  # type: ignore[arg-type]
 
 
-class Outlived:
-    """A stream that a long run may outlive."""
+class _BrokenPipeSafeStream:
+    """A stream that discards its output once the reader is gone."""
 
     def __init__(self, stream: Any):
         self._stream = stream
 
     def write(self, text: str) -> int:
-        """Writes it, if anybody reads."""
-        with self._until_it_is_gone():
+        """Writes the text."""
+        with self._ignoring_broken_pipe():
             self._stream.write(text)
         return len(text)
 
     def flush(self) -> None:
-        """As that of the stream."""
-        with self._until_it_is_gone():
+        """Flushes the stream."""
+        with self._ignoring_broken_pipe():
             self._stream.flush()
 
     @contextlib.contextmanager
-    def _until_it_is_gone(self) -> Iterator[None]:
+    def _ignoring_broken_pipe(self) -> Iterator[None]:
         try:
             yield
-        except OSError:  # Python, too, writes at the end what is left in its buffer
+        except OSError:  # redirect it: Python flushes the buffer again at exit
             os.dup2(os.open(os.devnull, os.O_WRONLY), self._stream.fileno())
 
     def __getattr__(self, name: str) -> Any:
@@ -61,28 +61,23 @@ class Outlived:
 
 
 def flag(name: str) -> str:
-    """A setting as the command line has it."""
+    """Returns the flag of a setting."""
     return "--" + name.replace("_", "-")
 
 
 def new_path(name: str) -> Path:
-    """Where results go that the user gave no place."""
+    """Returns a new path below `runs/`, the default place for results."""
     return Path("runs", f"{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
 
 
 def make_cpu_devices(number: int) -> None:
-    """Has JAX make so many CPU devices. To be called before the first use of JAX's devices.
-
-    It changes nothing where the environment says how many to make, nor on a GPU or TPU.
-    """
-    if "JAX_NUM_CPU_DEVICES" not in os.environ and "device_count" not in os.environ.get(
-        "XLA_FLAGS", ""
-    ):
+    """Sets the number of CPU devices, unless the environment does. Call it before JAX creates them."""
+    if "JAX_NUM_CPU_DEVICES" not in os.environ and "device_count" not in xla.flags():
         jax.config.update("jax_num_cpu_devices", number)
 
 
 def require_devices() -> None:
-    """Raises ValueError where JAX finds none of the kind that the environment asks for."""
+    """Raises ValueError if JAX finds no device of the platform that the environment asks for."""
     try:
         jax.devices()
     except (RuntimeError, AssertionError) as error:  # it asserts that there are GPUs

@@ -1,8 +1,4 @@
-"""What Python's collector looks at, and what glibc's allocator keeps of freed memory.
-
-On the MNIST run of 4 workers the latter lower the peak by about 100 MB of 790; elsewhere than with
-glibc they do nothing.
-"""
+"""Host memory: its limit, and settings of the garbage collector and of glibc's allocator."""
 
 import atexit
 import contextlib
@@ -12,28 +8,28 @@ import os
 import resource
 from pathlib import Path
 
-_M_MMAP_THRESHOLD = -3  # of malloc.h
+_M_MMAP_THRESHOLD = -3  # from malloc.h
 _LARGE = 1 << 20  # bytes
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
-def spare_imported() -> None:
-    """Has the collector leave what is there by now alone, and everything at the end: 0.6 s of a run."""
+def freeze_gc() -> None:
+    """Exempts the imported modules from garbage collection, and skips the collection at exit."""
     gc.freeze()
     atexit.register(gc.freeze)
 
 
 def return_large_blocks() -> None:
-    """Has every block above a MiB go back to the system once freed.
+    """Makes glibc return every freed block above 1 MiB to the system, which lowers the peak memory.
 
-    By default glibc raises that bound as it goes, and a run's parameters then fragment its heap.
+    By default it raises that threshold over time, and a run's parameters then fragment the heap.
     """
     with contextlib.suppress(AttributeError, OSError):
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, _LARGE)
 
 
 def trim() -> None:
-    """Returns what is free within the heap, which is much after XLA has compiled a large program."""
+    """Returns free heap memory to the system. XLA leaves much of it after a large compilation."""
     with contextlib.suppress(AttributeError, OSError):
         ctypes.CDLL(None).malloc_trim(0)
 

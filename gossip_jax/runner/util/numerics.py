@@ -1,7 +1,6 @@
-"""Settings of JAX that decide the bits of a result, and that the environment may change.
+"""JAX settings that affect numerical results and can be changed by environment variables.
 
-They are kept with a run, and compared where it goes on and among processes. What the rounds need is
-pinned in `gossip_jax`: no setting changes who talks to whom.
+They are stored with a run, and compared on resuming and between processes. None affects the rounds.
 """
 
 from typing import Any
@@ -13,25 +12,25 @@ STANDARD: dict[str, Any] = {
     "jax_threefry_partitionable": True,
     "jax_default_matmul_precision": None,
 }
-"""Their values where the environment says nothing, which those of older runs were taken to be."""
+"""Their defaults, which older runs are assumed to have had."""
 
 
 def here() -> dict[str, Any]:
-    """Reads all of them, as they are now."""
+    """Returns their current values."""
     return {name: getattr(jax.config, name) for name in STANDARD}
 
 
 def unusual() -> dict[str, Any]:
-    """Those that differ from the standard: what a record of a run holds of them."""
+    """Returns those that differ from their defaults; records store only these."""
     return {name: value for name, value in here().items() if value != STANDARD[name]}
 
 
 def require_same(kept: dict[str, Any], where: str) -> None:
-    """Raises ValueError, which names the variable, where a run was made with other ones than here.
+    """Raises ValueError, naming the environment variable, if a run was made with other values.
 
     Args:
-      kept: those of the run; where one is missing, it was the standard.
-      where: the run, as the message calls it.
+      kept: the run's values; a missing one was the default.
+      where: names the run in the message.
     """
     for name, value in here().items():
         before = kept.get(name, STANDARD[name])
@@ -43,5 +42,5 @@ def require_same(kept: dict[str, Any], where: str) -> None:
             )
             raise ValueError(
                 f"{name} is {value}, but was {before} in {where}, and it changes the result: {remedy} "
-                f"in the environment to go on"
+                f"in the environment to resume"
             )

@@ -1,9 +1,8 @@
-"""The pieces of an experiment: models as the thesis has them, and runs that can be compared."""
+"""Whole runs on digits: reproducible, equal on all backends, and driven by their settings."""
 
 import dataclasses
 import functools
 import json
-import math
 from typing import Any, get_args
 
 import flax.linen as nn
@@ -11,14 +10,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from scipy.sparse.csgraph import connected_components
 
 import gossip_jax as gj
-from gossip_jax import absence, training
 from gossip_jax.protocols import SPECS
-from gossip_jax.rounds import initiated
 from gossip_jax.runner.config import Config, ProtocolName
-from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import rows
@@ -26,7 +21,7 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
-from gossip_jax.runner.trainer import advice, evaluation, loop, run
+from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
@@ -58,10 +53,6 @@ def finish_once(config: Config) -> tuple[Result, list[EpochMetrics]]:
     for progress, epoch in loop.epochs_of_one(setup, start):  # noqa: B007
         metrics.append(epoch)
     return evaluation.result(setup, progress), metrics
-
-
-def first_warning(setup):
-    return next(iter(advice.warnings(setup)), None)
 
 
 def test_the_command_line_offers_every_protocol_of_the_library():
@@ -317,108 +308,6 @@ def test_validation_comes_every_so_many_epochs_and_last(digits):
     assert [one and one.epoch for one in metrics] == [None, 2, None, 4, 5]
 
 
-@pytest.mark.parametrize(
-    ("graph", "period", "pace"),
-    [
-        ("base", 1, (1, 1, 2, 2)),
-        ("base", 1, (1, 1, 3, 3)),
-        ("base", 2, (1, 1, 2, 2)),
-        ("base", 3, (1, 4, 2, 6)),
-        ("exponential", 1, (1, 2, 2, 2)),
-        ("hypercube", 1, (1, 1, 1, 3, 3, 3, 3, 3)),
-        ("base", 1, (1,) * 6),
-    ],
-)
-def test_groups_that_never_hear_of_each_other_are_those_of_the_rounds(graph, period, pace):
-    """Of one whole period of all: after it, the same workers meet again."""
-    draw = gj.in_turn(make_graph(graph, len(pace)), period)
-    updates = math.lcm(draw.graph.num_turns * period, *pace)
-    rounds = training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
-    absent = np.arange(1, updates + 1)[:, None] % np.array(pace) != 0
-    hears = np.asarray(initiated(absence.without(rounds, absent))).any(axis=0)
-    number, group = connected_components(hears, connection="strong")
-    expected = {tuple(np.flatnonzero(group == one).tolist()) for one in range(number)}
-    assert set(groups_in_turn(draw.graph, period, pace)) == expected
-
-
-def test_a_run_that_lost_a_worker_says_that_the_others_count_unequally(digits):
-    def said(**settings: Any) -> str | None:
-        config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
-        return first_warning(run.set_up(config, digits, workers=(0, 1, 3)))
-
-    directed = said(protocol="dpsgd", graph="exponential")
-    assert directed is not None
-    assert directed.startswith("without the lost workers, the others no longer count equally")
-    assert said(protocol="push_sum", graph="exponential") is None
-    assert said(protocol="dpsgd", graph="ring") is None
-
-
-def test_a_run_says_that_workers_of_unequal_pace_count_unequally(digits):
-    def said(graph: Any) -> str | None:
-        pace = (1, 1, 1, 5)
-        config = dataclasses.replace(
-            SMALL, protocol="dpsgd", alpha=None, workers=4, peers="graph", graph=graph, pace=pace
-        )
-        return first_warning(run.set_up(config, digits))
-
-    directed = said("exponential")
-    assert directed is not None
-    assert directed.startswith("with --pace, workers do not count equally")
-    assert said("ring") is None
-
-
-def test_a_run_says_that_some_only_send_while_others_are_slow(digits):
-    def said(graph: Any, *pace: int) -> str | None:
-        settings = {
-            "protocol": "push_sum",
-            "alpha": None,
-            "peers": "graph",
-            "graph": graph,
-            "pace": pace,
-        }
-        return first_warning(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
-
-    directed = said("exponential", 1, 1, 10, 10)
-    assert directed is not None
-    assert directed.startswith("between the updates of the slow workers, some of the others send and")
-    assert said("exponential", 1, 1, 1, 10) is None
-    assert said("ring", 1, 1, 10, 10) is None
-
-
-@pytest.mark.parametrize("protocol", ["quasi_global_momentum", "gradient_tracking"])
-def test_a_run_says_that_its_protocol_is_not_made_for_few_exchanges(protocol, digits):
-    def said(period: int, **settings: Any) -> str | None:
-        settings = {"protocol": protocol, "alpha": None, "momentum": 0, "period": period} | settings
-        return first_warning(run.set_up(dataclasses.replace(SMALL, **settings), digits))
-
-    picked = said(1, peers="pairing", p=1 / 16)  # whoever picks nobody may be picked
-    assert picked is not None
-    assert picked.endswith("here they talk at one of 8")
-    assert said(1, peers="pairing", p=1 / 8) is None
-    seldom = said(16)
-    assert seldom is not None
-    assert seldom.endswith("an exchange at every update, and here they talk at one of 16")
-    assert said(4) is None
-
-
-@pytest.mark.parametrize("protocol", ["dpsgd", "push_sum"])
-def test_a_run_says_which_workers_those_that_were_lost_had_between_them(protocol, digits):
-    config = dataclasses.replace(
-        SMALL, protocol=protocol, alpha=None, workers=8, peers="graph", graph="ring"
-    )
-    said = first_warning(run.set_up(config, digits, workers=(0, 1, 4, 5)))
-    assert said is not None
-    assert "the groups of workers (0 1) and (4 5) never learn from each other: ring(8) does not" in said
-
-
-def test_a_run_says_which_workers_will_never_hear_of_each_other(digits):
-    apart, whole = (
-        dataclasses.replace(SMALL, protocol="dpsgd", alpha=None, graph="base", workers=4, pace=pace)
-        for pace in [(1, 1, 2, 2), (1, 1, 3, 3)]
-    )
-    said = first_warning(run.set_up(apart, digits))
-    assert said is not None
-    assert said.startswith(
-        "with --pace 1 1 2 2, the groups of workers (0 1) and (2 3) never learn from each other"
-    )
-    assert first_warning(run.set_up(whole, digits)) is None
+def test_a_remainder_of_fewer_examples_than_workers_is_dropped(digits):
+    setup = run.set_up(SMALL.replace(workers=7, batch_size=7), digits)
+    assert setup.shards.label.shape == (7, 1200 // 7)

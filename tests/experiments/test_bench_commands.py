@@ -1,0 +1,30 @@
+"""The benchmark of whole commands."""
+
+import subprocess
+import sys
+
+import pytest
+
+from experiments.bench import commands
+
+
+@pytest.mark.slow
+def test_the_bench_says_what_a_command_takes_beside_the_training(monkeypatch):
+    monkeypatch.setitem(commands.CASES, "tiny", "--epochs 2 --width 8 --backend vmap")
+    first, second = commands.measure("tiny", 1)
+    assert (first.start, second.start) == ("first", "second")
+    for row in (first, second):
+        assert row.seconds > row.training_seconds > 0
+        assert row.over_training == pytest.approx(row.seconds / row.training_seconds)
+        assert row.peak_bytes > 1e8
+        assert row.took.startswith("took ")
+    monkeypatch.setitem(commands.CASES, "wrong", "--epochs 0")
+    with pytest.raises(OSError, match="--epochs must be a whole number of 1"):
+        commands.measure("wrong", 1)
+
+
+def test_the_peak_of_memory_is_that_of_the_command_and_not_of_who_starts_it(tmp_path):
+    peak, held = tmp_path / "peak", bytearray(200_000_000)
+    command = [sys.executable, "-c", commands._WITH_PEAK, str(peak), "true"]
+    subprocess.run(command, check=True)
+    assert len(held) > int(peak.read_text()) > 0

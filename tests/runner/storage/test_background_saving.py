@@ -1,0 +1,89 @@
+"""When checkpoints are due, and that they are written in the background."""
+
+import threading
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.storage import saving
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.trainer.loop import Epoch
+
+
+class Clock:
+    """Epochs that take a second each, of a run whose checkpoints take `cost` seconds."""
+
+    def __init__(self, monkeypatch, cost: float, **settings):
+        self.now, self.cost, self.saved = 0.0, cost, []
+        monkeypatch.setattr(saving.time, "monotonic", lambda: self.now)
+        config = {"epochs": 200, "checkpoint_every": None, "checkpoint_seconds": None} | settings
+        self.epoch, self.faults, self.metrics, self.until = 0, [], [], 0.0
+        self.setup = SimpleNamespace(config=Config(**config))
+        self.checkpoints = self
+        self.seconds = 0.0
+        self.saving = Saving([self])  # type: ignore[list-item]
+        while self.epoch < config["epochs"]:
+            self.now += 1
+            self.epoch += 1
+            self.saving([Epoch(SimpleNamespace(epoch=self.epoch), None)])  # type: ignore[arg-type]
+
+    def prepare(self) -> None:
+        pass
+
+    def note(self, metrics) -> None:
+        pass
+
+    def begin_to_save(self, progress) -> None:
+        self.saved.append(progress.epoch)
+        self.until = self.now + self.cost
+        self.seconds = self.cost
+
+    @property
+    def is_writing(self) -> bool:
+        return self.now < self.until
+
+    def finish(self) -> None:
+        pass
+
+
+def test_checkpoints_take_a_twentieth_of_the_time(monkeypatch):
+    clock = Clock(monkeypatch, cost=0.5)
+    assert clock.saved == [1, *range(11, 200, 10), 200]
+    assert len(clock.saved) * clock.cost < 0.06 * clock.now
+
+
+def test_checkpoints_come_as_often_as_asked(monkeypatch):
+    assert Clock(monkeypatch, 0.5, checkpoint_seconds=50.0).saved == [1, 51, 101, 151, 200]
+    assert Clock(monkeypatch, 0.5, checkpoint_every=80).saved == [80, 160, 200]
+    assert Clock(monkeypatch, 0.5, checkpoint_every=0).saved == []
+    # The next one is not begun while one is being written.
+    assert Clock(monkeypatch, 30.0, checkpoint_seconds=1.0).saved[:3] == [1, 31, 61]
+
+
+def test_a_state_that_is_trained_on_while_it_is_saved_is_saved_as_it_was(tmp_path, monkeypatch):
+    checkpoints, begun = Checkpoints(tmp_path), threading.Event()
+    write = Checkpoints._write
+
+    def slowly(*arguments) -> None:
+        begun.wait(30)
+        write(*arguments)
+
+    monkeypatch.setattr(Checkpoints, "_write", slowly)
+    state = np.zeros(1_000)
+    checkpoints.begin_to_save(1, {"x": state[:]}, {})
+    assert checkpoints.is_writing
+    state += 1
+    begun.set()
+    assert checkpoints.epochs() == [1]  # waits
+    np.testing.assert_array_equal(checkpoints.restore(1, {"x": state})[0]["x"], np.zeros(1_000))
+
+
+def test_what_cannot_be_written_beside_is_said_at_the_next_step(tmp_path):
+    (tmp_path / "file").write_text("in the way")
+    checkpoints = Checkpoints(tmp_path / "file" / "below")
+    checkpoints.begin_to_save(1, {"x": np.zeros(3)}, {})
+    with pytest.raises(OSError, match="below/1 cannot be written"):
+        checkpoints.begin_to_save(2, {"x": np.zeros(3)}, {})

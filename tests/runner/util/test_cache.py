@@ -1,0 +1,116 @@
+"""The user's cache of decoded datasets."""
+
+import json
+import os
+import shutil
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gossip_jax.runner.tasks.images import datasets, prepared
+from gossip_jax.runner.util import cache
+
+
+@pytest.fixture
+def kept(monkeypatch, tmp_path):
+    """A cache that is used, of this test alone."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(cache, "_place", None)
+    cache.use()
+    return tmp_path / "cache" / "gossip_jax"
+
+
+def counted():
+    calls = []
+
+    def make():
+        calls.append(1)
+        return {"x": np.arange(5), "y": np.ones((2, 3), np.uint8)}
+
+    return calls, make
+
+
+def test_arrays_are_made_once_and_mapped_afterwards(kept):
+    calls, make = counted()
+    found = {}
+    for _ in range(3):
+        found = cache.arrays("numbers", {"file": [1, 2]}, make)
+        np.testing.assert_array_equal(found["x"], np.arange(5))
+        assert found["y"].shape == (2, 3)
+    assert len(calls) == 1
+    assert isinstance(found["x"], np.memmap)
+    with pytest.raises(ValueError, match="read-only"):
+        found["x"][0] = 7
+
+
+def test_arrays_of_another_source_are_made_anew(kept):
+    calls, make = counted()
+    for size in (1, 1, 2, 1):
+        cache.arrays("numbers", {"file": size}, make)
+    assert len(calls) == 3
+
+
+@pytest.mark.parametrize("damage", ["cut", "empty", "missing", "no source", "not JSON"])
+def test_damaged_arrays_are_made_anew_and_kept_again(kept, damage):
+    calls, make = counted()
+    cache.arrays("numbers", 1, make)
+    folder = kept / "arrays" / "numbers"
+    file = folder / ("x.npy" if damage in ("cut", "empty", "missing") else "source.json")
+    content = file.read_bytes()
+    file.unlink()
+    if damage in ("cut", "empty", "not JSON"):
+        file.write_bytes({"cut": content[:-8], "empty": b"", "not JSON": b"[1"}[damage])
+    for _ in range(2):
+        np.testing.assert_array_equal(cache.arrays("numbers", 1, make)["x"], np.arange(5))
+    assert len(calls) == 2
+
+
+def test_where_the_cache_cannot_be_written_nothing_is_kept_and_all_works(monkeypatch, tmp_path):
+    (tmp_path / "file").write_text("in the way")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
+    monkeypatch.setattr(cache, "_place", None)
+    cache.use()
+    calls, make = counted()
+    for _ in range(2):
+        cache.arrays("numbers", 1, make)
+    assert len(calls) == 2
+
+
+def test_several_at_once_leave_one_whole_copy(kept):
+    _, make = counted()
+    threads = [threading.Thread(target=cache.arrays, args=("numbers", i % 3, make)) for i in range(12)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert [path.name for path in (kept / "arrays").iterdir()] == ["numbers"]
+    calls, make = counted()
+    last = json.loads((kept / "arrays" / "numbers" / "source.json").read_text())["source"]
+    cache.arrays("numbers", last, make)
+    assert not calls
+
+
+@pytest.mark.slow
+def test_a_dataset_is_decoded_once_and_anew_where_its_files_changed(
+    kept, monkeypatch, tmp_path, shared
+):
+    shutil.copytree(shared / "data" / "tfds" / "mnist", tmp_path / "tfds" / "mnist")
+    decode, calls = prepared._decode, []
+
+    def counting(name: str, where: Path, *_):
+        calls.append(where)
+        return {name: array[:100] if array.ndim else array for name, array in few.items()}
+
+    few = decode("mnist", tmp_path / "tfds", tmp_path / "tfds" / "mnist" / "3.0.1", None)
+    monkeypatch.setattr(prepared, "_decode", counting)
+    for _ in range(2):
+        images = datasets.load("mnist", tmp_path / "tfds")
+        assert images.num_classes == 10
+        np.testing.assert_array_equal(images.train.image, few["train_image"][:100])
+    assert len(calls) == 1
+    file = max((tmp_path / "tfds").rglob("*"), key=lambda path: path.stat().st_size)
+    os.utime(file, ns=(1, 1))
+    datasets.load("mnist", tmp_path / "tfds")
+    assert len(calls) == 2
