@@ -1,4 +1,4 @@
-"""Mistakes of a user that a type checker must find: an ignore comment that is not needed is an error."""
+"""Mistakes that a type checker must find: an ignore comment that is not needed is an error."""
 # pyright: reportUnnecessaryTypeIgnoreComment=true
 
 import gossip_jax as gj

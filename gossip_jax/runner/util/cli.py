@@ -28,11 +28,11 @@ def make_console(quiet: bool = False) -> Console:
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
     return Console(
-        file=_BrokenPipeSafeStream(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
+        file=Outlived(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
     )  # type: ignore[arg-type]
 
 
-class _BrokenPipeSafeStream:
+class Outlived:
     """A stream that discards its output once the reader is gone."""
 
     def __init__(self, stream: Any):
