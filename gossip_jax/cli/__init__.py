@@ -12,6 +12,7 @@ from gossip_jax import __version__
 COMMANDS = {
     "demo": "Compare protocols on handwritten digits; needs no download.",
     "train": "Train a model on several workers with one protocol.",
+    "finetune": "Fine-tune a pretrained language model on a text.",
     "launch": "Start several training processes on this machine.",
     "table": "Run the missing rows of a table of experiments.",
     "report": "Write a report with tables and plots of finished runs.",

@@ -6,7 +6,9 @@ import math
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
+import numpy as np
 from rich.console import Console
 
 from gossip_jax.runner import resume
@@ -32,8 +34,9 @@ from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory, require_free
 from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
-from gossip_jax.runner.trainer import advice, evaluation, loop, run
+from gossip_jax.runner.trainer import advice, estimates, evaluation, loop, run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.progress import EpochProgress, result_grid
@@ -188,6 +191,7 @@ def train(
     setup, config = journal.setup, journal.setup.config
     hint = resume.hint(directory.path, config)
     write_profile(setup, console)
+    is_estimate_due = setup.is_streamed
     saving = Saving([journal], interrupts=interrupts, then=lambda: directory.catch_up(journal))
 
     def say(text: str) -> None:
@@ -210,6 +214,10 @@ def train(
     ):
 
         def show(phase: str) -> None:
+            nonlocal is_estimate_due
+            if is_estimate_due and phase == "training":  # the program has just been compiled
+                is_estimate_due = False
+                say(estimates.describe(setup))
             on_phase(phase)
             shown.enter(phase)
 
@@ -245,8 +253,22 @@ def show_result(config: Config, record: Record, out: Path, console: Console) -> 
     result = record.result
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
+    _show_improvement(config.task.metric, result.scores, console)
     if not math.isfinite(result.consensus_distance):
         console.print("training diverged: a replica holds NaN or infinity")
     console.print(
         f"{result.updates} steps, {result.updates_per_second:.1f} a second; see {out}", soft_wrap=True
     )
+
+
+def _show_improvement(metric: Metric, scores: dict[str, Any], console: Console) -> None:
+    """Compares the mean replica with the initial model, if that was evaluated."""
+    if (before := scores.get(f"aggregate_initial_{metric.name}")) is None:
+        return
+    after = scores[f"aggregate_{metric.name}"]
+    lines = [(metric.label, metric.on_terminal(before), metric.on_terminal(after))]
+    if metric.has_perplexity:
+        with np.errstate(over="ignore"):
+            lines.append(("perplexity", f"{np.exp(before):.2f}", f"{np.exp(after):.2f}"))
+    for label, first, last in lines:
+        console.print(f"held-out {label}: {first} before, {last} after", soft_wrap=True)

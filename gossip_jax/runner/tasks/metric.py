@@ -19,6 +19,7 @@ class Metric:
       is_higher_better: whether the best replica has the highest value.
       is_mean: whether `score` returns a sum over examples, to be divided by their number.
       is_share: whether it lies in [0, 1]; reports show it as a percentage.
+      has_perplexity: whether it is a cross-entropy in nats, whose exponential is also shown.
       format: format specification for the terminal.
       report_format: format specification for reports, of the value or the percentage.
     """
@@ -28,6 +29,7 @@ class Metric:
     is_higher_better: bool = False
     is_mean: bool = False
     is_share: bool = False
+    has_perplexity: bool = False
     format: str = ".4g"
     report_format: str = ".4g"
 

@@ -119,6 +119,11 @@ class Program:
         jax.eval_shape(trace, self._local_frozen(), batch, evaluation_sets)
 
     @property
+    def memory(self) -> Any:
+        """The compiler's memory analysis of the latest epoch, for one device; None if there is none."""
+        return next((compiled.memory_analysis() for compiled in reversed(self._epochs.values())), None)
+
+    @property
     def is_compiled(self) -> bool:
         """Whether an epoch has been compiled for any arguments."""
         return bool(self._epochs)

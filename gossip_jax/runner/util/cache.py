@@ -5,6 +5,7 @@ What is there may be deleted at any time. Where it cannot be written, nothing is
 
 import contextlib
 import json
+import os
 import tempfile
 import warnings
 from collections.abc import Callable, Mapping
@@ -39,6 +40,15 @@ def use() -> None:
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
     # One that another process is writing, or that a kill has torn, is compiled anew.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache entry")
+
+
+def directory(name: str) -> Path | None:
+    """Returns a folder in the cache, or None if the cache is off or cannot be written."""
+    if _place is None:
+        return None
+    with contextlib.suppress(OSError):
+        (_place / name).mkdir(exist_ok=True)
+    return _place / name if os.access(_place / name, os.W_OK) else None
 
 
 def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:

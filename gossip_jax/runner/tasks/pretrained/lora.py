@@ -15,8 +15,7 @@ from jax import Array
 
 from gossip_jax.runner.tasks.pretrained import llama
 from gossip_jax.runner.tasks.pretrained.architecture import Architecture
-
-TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
+from gossip_jax.runner.tasks.pretrained.settings import LORA_TARGETS
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,14 +30,14 @@ class Lora:
 
     rank: int
     alpha: float
-    targets: tuple[str, ...] = TARGETS
+    targets: tuple[str, ...] = LORA_TARGETS
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha < math.inf:
             raise ValueError(f"--lora-alpha must be positive; got {self.alpha}")
-        if not self.targets or not set(self.targets) <= set(TARGETS):
+        if not self.targets or not set(self.targets) <= set(LORA_TARGETS):
             raise ValueError(
-                f"--lora-targets must be one or more of {','.join(TARGETS)}; got "
+                f"--lora-targets must be one or more of {','.join(LORA_TARGETS)}; got "
                 f"{','.join(self.targets)!r}"
             )
 
@@ -57,7 +56,7 @@ class Lora:
             *module, name = path
             if name == "weight" and module[-1] in self.targets:
                 layers, fan_out, fan_in = weight.shape
-                own_key = jax.random.fold_in(key, TARGETS.index(module[-1]))
+                own_key = jax.random.fold_in(key, LORA_TARGETS.index(module[-1]))
                 unit = jax.random.uniform(own_key, (layers, self.rank, fan_in), jnp.float32, -1, 1)
                 adapters[*module, "lora_A"] = unit / math.sqrt(fan_in)
                 adapters[*module, "lora_B"] = jnp.zeros((layers, fan_out, self.rank), jnp.float32)

@@ -1,0 +1,57 @@
+"""Says before training how much memory and network traffic a run needs."""
+
+import math
+
+import jax
+from rich.filesize import decimal
+
+from gossip_jax import training
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.runner.trainer.run import Setup
+
+_MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
+
+
+def describe(setup: Setup) -> str:
+    """Returns a line each on parameters, memory and traffic. An epoch must have been compiled."""
+    return "\n".join([_parameters(setup), _memory(setup), _traffic(setup)])
+
+
+def _parameters(setup: Setup) -> str:
+    def size(tree: object) -> str:
+        count = sum(math.prod(leaf.shape) for leaf in jax.tree.leaves(tree))
+        return f"{count:,} ({decimal(num_bytes(tree))})"
+
+    frozen = setup.program.frozen
+    trained = f"parameters: {size(run.replica(setup))} trained"
+    return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
+
+
+def _memory(setup: Setup) -> str:
+    analysis = setup.program.memory
+    if analysis is None:
+        return "memory: this backend gives no estimate"
+    held, temporary = analysis.argument_size_in_bytes, analysis.temp_size_in_bytes
+    temporary += analysis.output_size_in_bytes - analysis.alias_size_in_bytes
+    return (
+        f"memory: {decimal(held + temporary)} a device, of which {decimal(held)} for weights, "
+        f"optimizer state and data, and {decimal(temporary)} for activations and gradients"
+    )
+
+
+def _traffic(setup: Setup) -> str:
+    steps = setup.steps_after(setup.config.training.epochs)
+    counted = min(steps, max(_MAX_COUNTED_STEPS, setup.config["period"]))
+    config = setup.config
+    rounds = training.draw_rounds(setup.draw, setup.key, 1, counted)
+    sent = config.spec.count(rounds, run.replica(setup), **config.protocol_options)
+    if not sent.bytes_sent.any():
+        return f"network: no bytes are sent in these {steps:,} steps"
+    if config.spec.draws_rounds:
+        volume, unit = sent.bytes_sent.sum(), "an exchange between two workers"
+    else:
+        volume, unit = sent.bytes_sent.mean(), "a synchronisation from each worker"
+    each = f"{decimal(round(volume / sent.exchanges))} {unit}"
+    total = decimal(round(sent.bytes_sent.mean() * steps / counted))
+    return f"network: {each}; {total} from each worker in {steps:,} steps"
