@@ -109,7 +109,7 @@ def test_a_run_warns_that_its_protocol_is_not_made_for_few_exchanges(protocol, d
     assert said(1, peers="pairing", p=1 / 8) is None
     seldom = said(16)
     assert seldom is not None
-    assert seldom.endswith("an exchange at every update, and here they talk at one of 16")
+    assert seldom.endswith("there is one in 16")
     assert said(4) is None
 
 
