@@ -86,6 +86,7 @@ def _shared_settings(config: Config, processes: Processes) -> dict[str, object]:
     del settings["text_file"]  # a path on each machine; its content is compared after loading
     return settings | {
         "backend": config.training.backend,
+        "devices_per_worker": config.training.devices_per_worker,
         "versions": versions(),
         "on_lost": processes.on_lost,
         "min_processes": processes.min_processes,

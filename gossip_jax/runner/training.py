@@ -64,9 +64,10 @@ def configure(given: Config, console: Console) -> Config:
 
 
 def make_devices(config: Config, local_workers: int) -> None:
-    """On CPU, creates a device for each local worker if the backend needs them."""
-    if config.training.backend in ("pmap", "shard_map"):
-        make_cpu_devices(local_workers)
+    """On CPU, creates the devices of each local worker if the settings need them."""
+    settings = config.training
+    if settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
+        make_cpu_devices(local_workers * settings.devices_per_worker)
 
 
 def directory_of(config: Config) -> Path:

@@ -170,6 +170,10 @@ class TrainingConfig:
     """One replica a device (pmap), several a device (shard_map), or all on one device (vmap). On CPU,
     pmap and shard_map create a device for each worker. auto uses as many devices as divide W."""
 
+    devices_per_worker: int = field(default=1, metadata=PLACE_COMPILED | MAY_CHANGE)
+    """Shard each worker's parameters, optimizer state and batch over this many devices of its process
+    (FSDP)."""
+
 
 @dataclasses.dataclass(frozen=True)
 class OptimizerConfig:
@@ -261,8 +265,8 @@ class OutputConfig:
 
     resume: Path | None = field(default=None, metadata=PLACE | NOT_STORED)
     """Resume the run in this directory, with its stored settings. You may raise --epochs or --steps,
-    and change --backend, --cache, --checkpoint-every, --checkpoint-seconds, --data-dir, --log,
-    --on-nan, --profile, --task-dir and --text-file."""
+    and change --backend, --cache, --checkpoint-every, --checkpoint-seconds, --data-dir,
+    --devices-per-worker, --log, --on-nan, --profile, --task-dir and --text-file."""
 
     checkpoint_every: int | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. By default they

@@ -18,6 +18,7 @@ LIMITS = {
     "workers": 1024,
     "batch_size": 2**24,
     "accumulate": 2**24,
+    "devices_per_worker": 1024,
     "steps": 2**31 - 2,  # steps are counted in int32
     "eval_every": 2**20,
     "width": 2**16,
@@ -77,6 +78,11 @@ def check_compatible(config: "Config") -> None:
     local_batch = training.batch_size // training.workers
     divisor = f"a divisor of a worker's batch size, {local_batch}"
     _require(local_batch % training.accumulate == 0, "accumulate", divisor, training.accumulate)
+    micro_batch, devices = local_batch // training.accumulate, training.devices_per_worker
+    divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
+    _require(micro_batch % devices == 0, "devices_per_worker", divisor, devices)
+    is_allowed = devices == 1 or training.backend in ("auto", "shard_map")
+    _require(is_allowed, "backend", "auto or shard_map with --devices-per-worker", training.backend)
     if training.steps is None:
         _require(not training.eval_every, "eval_every", "left out without --steps", training.eval_every)
     if not spec.may_miss_workers:

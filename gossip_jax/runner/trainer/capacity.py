@@ -1,32 +1,29 @@
 """Refuses a run that cannot fit in memory, before anything is allocated."""
 
-import contextlib
 import math
-import os
-import resource
-from pathlib import Path
 from typing import Any
 
 import jax
 
 import gossip_jax as gj
+from gossip_jax.runner.util import memory
 from gossip_jax.training import WorkerState
 
-_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
-
-def require_fit(state: WorkerState, placement: gj.Placement) -> None:
-    """Raises ValueError if the workers' states and gradients alone exceed the available memory.
+def require_fit(state: WorkerState, placement: gj.Placement, frozen: Any = None) -> None:
+    """Raises ValueError if states, gradients and frozen parameters alone exceed the available memory.
 
     Args:
       state: shapes of the state of all workers.
       placement: where they run.
+      frozen: the frozen parameters, of which each group of workers holds one copy.
     """
     local = [device for device in placement.devices if device.process_index == jax.process_index()]
     devices = len(placement.devices) if placement.mesh is None else placement.mesh.size
-    needed = (num_bytes(state) + num_bytes(state.params)) / devices
+    copies = len(placement.devices) * num_bytes(frozen)
+    needed = (num_bytes(state) + num_bytes(state.params) + copies) / devices
     if local[0].platform == "cpu":  # these devices share the host's memory
-        needed, available = needed * devices * len(local) / len(placement.devices), _host_memory()
+        needed, available = needed * devices * len(local) / len(placement.devices), memory.host_limit()
     else:
         available = (local[0].memory_stats() or {}).get("bytes_limit", math.inf)
     if needed > available:
@@ -39,14 +36,3 @@ def require_fit(state: WorkerState, placement: gj.Placement) -> None:
 def num_bytes(tree: Any) -> int:
     """Returns the size of a pytree of arrays or shapes."""
     return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
-
-
-def _host_memory() -> float:
-    limits: list[float] = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for path in _CGROUP_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
-            limits.append(int(Path(path).read_text()))
-    for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
-        if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-            limits.append(limit)
-    return min(limits)

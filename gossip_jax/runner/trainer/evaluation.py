@@ -9,7 +9,7 @@ from jax import Array
 from gossip_jax import keys, metrics, traffic
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer import fsdp, run
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.training import WorkerState
@@ -102,8 +102,8 @@ def _mean_replica(setup: Setup, active: WorkerState) -> tuple[Any, Any]:
         model_state = metrics.mean_replica(active.model_state)
     else:
         model_state = jax.tree.map(lambda leaf: leaf[0], active.model_state)
-    mean = setup.program.placement.share((metrics.mean_replica(active.params), model_state))
-    return jax.tree.map(lambda leaf: leaf.addressable_data(0), mean)
+    mean = metrics.mean_replica(active.params), model_state
+    return fsdp.on_local_worker(setup.program.placement, mean)
 
 
 def _active(setup: Setup, progress: Progress) -> WorkerState:

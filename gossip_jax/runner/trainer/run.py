@@ -152,7 +152,9 @@ def set_up(
         label_counts=parts.label_counts,
         stream=parts.stream,
     )
-    capacity.require_fit(jax.eval_shape(program.init, key, setup.traced), program.placement)
+    capacity.require_fit(
+        jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen
+    )
     if config.data.task is not None:
         _check_task(setup)
     return setup
