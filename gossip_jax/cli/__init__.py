@@ -17,6 +17,7 @@ COMMANDS = {
     "table": "Run the missing rows of a table of experiments.",
     "report": "Write a report with tables and plots of finished runs.",
     "watch": "Show the progress of runs.",
+    "export": "Write the trained model of a run as safetensors.",
 }
 
 

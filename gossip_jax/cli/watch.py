@@ -1,112 +1,57 @@
-"""Shows how far runs have come, while they go: `gossip-jax watch --help`."""
+"""`gossip-jax watch`: shows the progress of runs from their files."""
 
 import contextlib
 import dataclasses
 import datetime
 import itertools
-import json
 import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import tyro
-from rich.console import Console
+from rich.console import Console, Group
 from rich.live import Live
 
-from gossip_jax.runner.storage.records import metrics_from
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import make_console, reported
-from gossip_jax.runner.util.files import reason
+from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.grids import Grid, megabytes
 
-_HEADER = ("run", "epoch", "validation", "workers", "consensus", "MB sent", "updates a second", "state")
-_NOTE = "Validation scores: the mean over workers, and the worst to the best of them"
-# A run has more likely ended than not where it has been silent for so many seconds, and for so many
-# times as long as it takes from one validation to the next.
-_SILENT, _PATIENCE = 600.0, 3
+_HEADER = ("run", "progress", "validation", "workers", "consensus", "MB sent", "steps/s", "state")
+_NOTE = "Validation scores: the mean over workers, and the range from the worst worker to the best"
+# A run has probably stopped if it has written nothing for this long, and for this many intervals
+# between validations.
+_STALLED_SECONDS, _STALLED_INTERVALS = 600.0, 3
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Show how far runs of gossip-jax train have come: on a terminal, until all have finished."""
+    """Show the progress of runs. On a terminal, the table refreshes until all runs have finished.
+
+    The exit code is 2 if there is no readable run.
+    """
 
     directories: Annotated[tuple[Path, ...], tyro.conf.Positional] = (Path("runs"),)
-    """Directories of runs, or directories that contain runs at any depth."""
+    """Run directories, or directories that contain runs at any depth."""
     every: float = 1.0
-    """Seconds from one look to the next."""
+    """Seconds between refreshes."""
 
 
-class Watched:
-    """A run in its directory, as its files show it. Another process may be writing them."""
+class Status(NamedTuple):
+    """A run's row in the table."""
 
-    def __init__(self, path: Path):
-        """Reads nothing yet."""
-        self.path = path
-        self._directory = RunDirectory(path)
-
-    def look(self) -> tuple[bool, tuple[str, ...]]:
-        """Whether it has finished, and its line in the table.
-
-        Raises:
-          ValueError: a file is damaged, or of another version.
-          OSError: a file cannot be read.
-        """
-        config = self._directory.read_config()  # anew, as it may go on for longer
-        last, age = self._last_epoch()
-        between = last.seconds / last.epoch * config.training.validate_every if last else 0.0
-        is_silent = age > max(_SILENT, _PATIENCE * between)
-        silent = f"silent {datetime.timedelta(seconds=round(age))}" if is_silent else ""
-        if last is None:
-            return False, _line(
-                self.path, f"0/{config.training.epochs}", state=silent or "not validated yet"
-            )
-        metric = config.task.metric
-        if f"validation_{metric.name}_mean" not in last.scores:
-            raise ValueError(f"{self.path} is of before its task had the metric {metric.name}")
-        worst_to_best = ("min", "max") if metric.is_higher_better else ("max", "min")
-        mean, worst, best = (
-            metric.on_terminal(last.scores[f"validation_{metric.name}_{of}"])
-            for of in ("mean", *worst_to_best)
-        )
-        done = self._directory.has_result
-        left = max(last.seconds / last.epoch * (config.training.epochs - last.epoch) - age, 0.0)
-        training = f"training left {datetime.timedelta(seconds=round(left))}"
-        state = "finished" if done else silent or training
-        return done, (
-            str(self.path),
-            f"{last.epoch}/{config.training.epochs}",
-            mean,
-            f"{worst}-{best}",
-            f"{last.consensus_distance:.3g}",
-            megabytes(last.bytes_sent_per_worker),
-            f"{last.updates / last.seconds:.1f}",
-            state,
-        )
-
-    def _last_epoch(self) -> tuple[EpochMetrics | None, float]:
-        """The last epoch that was validated, if any, and for how many seconds nothing was written."""
-        path = self.path / "metrics.jsonl"
-        try:
-            lines, written = path.read_bytes().splitlines(), path.stat().st_mtime
-        except FileNotFoundError:
-            lines, written = [], (self.path / "config.json").stat().st_mtime
-        except OSError as error:
-            raise OSError(f"{path} cannot be read: {reason(error)}") from error
-        age = max(time.time() - written, 0.0)
-        for line in reversed(lines[-2:]):
-            # It may just be being written.
-            with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
-                return metrics_from(json.loads(line)), age
-        if lines:
-            raise ValueError(f"{path} is damaged")
-        return None, age
+    cells: tuple[str, ...]
+    is_over: bool = False  # it has finished, or cannot be read
+    error: str = ""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Runs the command line; it exits with 2 where there are no runs."""
+    """Runs the command. It exits with 2 on bad input."""
     options = tyro.cli(Options, prog="gossip-jax watch", args=arguments)
     console = make_console()
     with reported(ValueError, OSError):
@@ -114,56 +59,134 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def watch(options: Options, console: Console) -> None:
-    """Shows all runs once. On a terminal, it first shows those that go on, the newest on top, again and
-    again, until all have finished or Ctrl-C.
+    """Prints a table of all runs.
+
+    On a terminal, it first shows a live table of the unfinished runs, until all finish or Ctrl-C.
 
     Raises:
-      ValueError: there are no runs, or `every` is not a positive number.
+      ValueError: there is no readable run, or `every` is not a positive number.
+      OSError: a directory does not exist.
     """
     if not 0 < options.every < float("inf"):
         raise ValueError(f"--every must be a positive number of seconds; got {options.every}")
     with Live(console=console, auto_refresh=False, transient=True) as live:
         while True:
-            runs = [*map(Watched, _runs_in(options.directories))]
-            if not runs:
-                places = ", ".join(map(str, options.directories))
-                raise ValueError(f"there is no run in {places}: a run's directory has a config.json")
-            lines, note = _look_at(runs)
-            going = [line for is_over, line in reversed(lines) if not is_over]  # a terminal is short
-            if not going or not console.is_interactive:  # a dumb terminal shows a text once
+            statuses = [*map(_status, _find_runs(options.directories))]
+            # The newest come first, because a terminal may be too short for all.
+            running = [status for status in reversed(statuses) if not status.is_over]
+            if not running or not console.is_interactive:
                 break
-            live.update(Grid("", _HEADER, tuple(going), note).rich(console.width), refresh=True)
+            live.update(_table(running, statuses, console), refresh=True)
             try:
-                time.sleep(options.every)
+                time.sleep(min(options.every, 86_400))
             except KeyboardInterrupt:
                 break
-    every = tuple(line for _, line in lines)
-    console.print(Grid("", _HEADER, every, note).rich(console.width))
+    if all(status.error for status in statuses):
+        raise ValueError("\n".join(_printable(status.error) for status in statuses))
+    console.print(_table(statuses, statuses, console))
 
 
-def _runs_in(directories: Sequence[Path]) -> list[Path]:
-    """Where runs are, oldest first; OSError where a directory is not there."""
+def _find_runs(directories: Sequence[Path]) -> list[Path]:
+    """Returns the run directories, oldest first."""
     for directory in directories:
+        require_local(directory, "the directory")
         if not directory.is_dir():
             raise OSError(f"{directory} is no directory; name one that holds runs of gossip-jax train")
-    # Unlike Path.rglob, it goes on where a run deletes a checkpoint meanwhile.
+    # Unlike Path.rglob, os.walk tolerates a run deleting a checkpoint meanwhile.
     walked = itertools.chain.from_iterable(map(os.walk, directories))
-    found = {Path(folder) for folder, _, files in walked if "config.json" in files}
+    found = {Path(folder) for folder, _, files in walked if _is_run(Path(folder), files)}
+    if not found:
+        places = ", ".join(map(str, directories))
+        raise ValueError(f"there is no run in {places}: a run's directory has a config.json")
     return sorted(found, key=lambda path: (path.stat().st_ctime, path))
 
 
-def _look_at(runs: Sequence[Watched]) -> tuple[list[tuple[bool, tuple[str, ...]]], str]:
-    """Whether each run has finished, with its line; and what is to be said below them."""
-    lines, mistakes = [], []
-    for run in runs:
-        try:
-            is_over, line = run.look()
-        except (ValueError, OSError) as error:
-            is_over, line = True, _line(run.path, state="unreadable")
-            mistakes.append(str(error))
-        lines.append((is_over, line))
-    return lines, "\n".join([_NOTE, *mistakes])
+def _is_run(folder: Path, files: Sequence[str]) -> bool:
+    """Tells runs, even damaged ones, from other folders with a config.json, such as exported models."""
+    if "config.json" in files and "metrics.jsonl" not in files:
+        with contextlib.suppress(ValueError, OSError, TypeError):
+            return "protocol" in strict_json.read(folder / "config.json")
+    return "config.json" in files
 
 
-def _line(path: Path, epoch: str = "", state: str = "") -> tuple[str, ...]:
-    return str(path), epoch, *[""] * (len(_HEADER) - 3), state
+def _status(path: Path) -> Status:
+    """Reads a run's files, which another process may be writing."""
+    try:
+        return _read_status(RunDirectory(path, writes=False))
+    except (ValueError, OSError) as error:
+        return Status(_sparse_row(path, "", "unreadable"), True, str(error))
+
+
+def _read_status(run: RunDirectory) -> Status:
+    config, lines = run.read_config(), run.last_metrics()  # a resumed run may have become longer
+    written = run.path / ("metrics.jsonl" if lines else "config.json")
+    idle = max(time.time() - written.stat().st_mtime, 0.0)
+    if not lines:
+        state = _stalled(idle, 0.0) or "not validated yet"
+        return Status(_sparse_row(run.path, _progress(config, 0, 0), state))
+    last = lines[-1] or lines[0]  # the last line may be incomplete
+    if last is None or not (last.epoch >= 1 and 0 < last.seconds < 1e9):
+        raise ValueError(f"{written} is damaged")
+    metric = config.task.metric
+    extremes = ("min", "max") if metric.is_higher_better else ("max", "min")
+    try:
+        mean, worst, best = (
+            metric.on_terminal(last.scores[f"validation_{metric.name}_{statistic}"])
+            for statistic in ("mean", *extremes)
+        )
+        is_finished = run.has_result
+        cells = (
+            str(run.path),
+            _progress(config, last.epoch, last.updates),
+            mean,
+            f"{worst}-{best}",
+            f"{last.consensus_distance:.3g}",
+            megabytes(last.bytes_sent_per_worker),
+            f"{last.updates / last.seconds:.1f}",
+            "finished" if is_finished else _running_state(config, last, idle),
+        )
+    except KeyError:
+        raise ValueError(f"{written} has no score of {metric.name}, its task's main metric") from None
+    except OverflowError:
+        raise ValueError(f"{written} is damaged") from None
+    return Status(cells, is_finished)
+
+
+def _progress(config: Config, epoch: int, step: int) -> str:
+    training = config.training
+    if training.steps is None:
+        return f"epoch {epoch}/{training.epochs}"
+    return f"step {step}/{training.steps}"
+
+
+def _running_state(config: Config, last: EpochMetrics, idle: float) -> str:
+    training, per_epoch = config.training, last.seconds / last.epoch
+    remaining = per_epoch * (training.epochs - last.epoch)
+    if training.steps is not None:
+        remaining = last.seconds / max(last.updates, 1) * (training.steps - last.updates)
+    stalled = _stalled(idle, per_epoch * training.validate_every)
+    return stalled or f"{_duration(max(remaining - idle, 0.0))} left"
+
+
+def _stalled(idle: float, interval: float) -> str:
+    is_stalled = idle > max(_STALLED_SECONDS, _STALLED_INTERVALS * interval)
+    return f"no output for {_duration(idle)}" if is_stalled else ""
+
+
+def _duration(seconds: float) -> str:
+    return str(datetime.timedelta(seconds=round(seconds)))
+
+
+def _sparse_row(path: Path, progress: str, state: str) -> tuple[str, ...]:
+    return str(path), progress, *[""] * (len(_HEADER) - 3), state
+
+
+def _table(shown: Sequence[Status], statuses: Sequence[Status], console: Console) -> Group:
+    rows = tuple(tuple(map(_printable, status.cells)) for status in shown)
+    errors = [_printable(status.error) for status in statuses if status.error]
+    return Grid("", _HEADER, rows, "\n".join([_NOTE, *errors])).rich(console.width)
+
+
+def _printable(text: str) -> str:
+    """Escapes control characters, so that a name cannot break the table or command the terminal."""
+    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)

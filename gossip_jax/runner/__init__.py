@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from gossip_jax.runner.api import FinishedRun, train
     from gossip_jax.runner.config import Config
+    from gossip_jax.runner.storage.trained_model import load_model
     from gossip_jax.runner.tasks.data import Dataset
     from gossip_jax.runner.tasks.metric import Metric
     from gossip_jax.runner.tasks.task import Stream, Task
 
-__all__ = ["Config", "Dataset", "FinishedRun", "Metric", "Stream", "Task", "train"]
+__all__ = ["Config", "Dataset", "FinishedRun", "Metric", "Stream", "Task", "load_model", "train"]
 
 # Imported on first use, so that a command loads only the subpackages that it needs.
 _MODULES = {
@@ -20,6 +21,7 @@ _MODULES = {
     "Metric": "tasks.metric",
     "Stream": "tasks.task",
     "Task": "tasks.task",
+    "load_model": "storage.trained_model",
     "train": "api",
 }
 

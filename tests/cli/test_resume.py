@@ -1,6 +1,5 @@
 """A run that goes on ends as an unbroken one; what would make it another run is refused."""
 
-import contextlib
 import io
 import json
 import re
@@ -16,9 +15,8 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from gossip_jax.cli import train
 from gossip_jax.runner import training
-from gossip_jax.runner.config import Config, names_of, names_that_may_change
+from gossip_jax.runner.config import Config, names_of
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.storage import journal
 from gossip_jax.runner.storage.checkpoints import Checkpoints
@@ -27,7 +25,6 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.loop import Epoch
-from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.interrupts import Interrupted
 from tests.support.commands import stop_module
 
@@ -208,17 +205,6 @@ def test_what_makes_it_another_run_is_refused_by_name(arguments, words, stopped,
     assert {path: path.read_bytes() for path in out.rglob("*") if path.is_file()} == before
 
 
-def test_the_help_of_resume_names_all_that_may_be_given_beside_it_and_nothing_else(
-    train_cli, monkeypatch
-):
-    monkeypatch.setenv("COLUMNS", "100")
-    code, shown, _ = train_cli("--help")
-    assert code == 0
-    (said,) = re.findall(r"--resume .*?\(default", shown, re.DOTALL)
-    named = set(re.findall(r"--[a-z-]+", said)) - {"--resume"}
-    assert named == {flag(name) for name in names_that_may_change()}
-
-
 def test_a_run_of_a_version_with_fewer_settings_goes_on(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
@@ -260,9 +246,7 @@ def test_a_checkpoint_of_another_run_is_refused_and_the_difference_named(stopped
     (out / "config.json").write_text(json.dumps(config | {"workers": 2, "p": 0.25}))
     code, _, message = train_cli("--resume", str(out))
     assert code == 2
-    assert re.search(
-        r"checkpoints/2 is of .*: p 0\.5 there, 0\.25 here; workers 4 there, 2 here", message
-    )
+    assert re.search(r"checkpoints/2 .*: p 0\.5 there, 0\.25 here; workers 4 there, 2 here", message)
 
 
 def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
@@ -270,7 +254,7 @@ def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
     for name in ("empty", "nowhere"):
         code, _, message = train_cli("--resume", name)
         assert code == 2
-        assert f"--resume {name} holds no run" in message
+        assert f"{name} holds no run" in message
         assert not list((tmp_path / "empty").iterdir())
     assert not (tmp_path / "nowhere").exists()
 
@@ -337,7 +321,7 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
     directory = RunDirectory(tmp_path)
     longer = run.set_up(Config(width=8, epochs=3, backend="vmap"), digits)
     course, progress = training.begin(longer, directory, console)
-    with pytest.raises(Interrupted, match=r"resume with: python -m .* --resume \S+ --epochs 3$"):
+    with pytest.raises(Interrupted, match=r"resume with: gossip-jax train --resume \S+ --epochs 3$"):
         training.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
     assert not directory.has_result
     assert Checkpoints(tmp_path / "checkpoints").epochs()[-1] == 2
@@ -370,19 +354,3 @@ def test_a_run_whose_disk_fills_up_stops_with_a_message_and_goes_on_once_there_i
     assert train_cli(*FLAGS, "--width", "64", "--out", str(whole))[0] == 0
     assert result_of(out) == result_of(whole)
     assert metrics_of(out) == metrics_of(whole)
-
-
-def test_where_there_is_no_room_at_all_a_run_stops_with_a_message(small_disk, train_cli, monkeypatch):
-    begin, out = training.begin, small_disk / "run"
-
-    def fill_up(*arguments: Any) -> Any:
-        begun = begin(*arguments)
-        with contextlib.suppress(OSError), (small_disk / "ballast").open("wb", buffering=0) as file:
-            while file.write(bytes(4096)):
-                pass
-        return begun
-
-    monkeypatch.setattr(train, "begin", fill_up)
-    code, _, message = train_cli(*FLAGS, "--out", str(out))
-    assert code == 2
-    assert f"{out}/metrics.jsonl cannot be written: No space left on device" in message

@@ -1,113 +1,141 @@
-"""`python -m experiments.watch` shows what runs' files hold, while they are being written."""
+"""`gossip-jax watch` shows the files of runs, also while they are being written."""
 
 import json
 import os
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
 from gossip_jax.cli import watch
+from gossip_jax.runner.config import Config, to_stored
+from gossip_jax.runner.trainer.results import EpochMetrics
 
-RUN = ("--width", "8", "--epochs", "3", "--backend", "vmap", "--checkpoint-every", "1")
+FUTURE = (2**33, 2**33)  # no time has passed since a file with this date was written
 
 
 @pytest.fixture
-def watched(called, monkeypatch) -> Callable[..., tuple[int, str, str]]:
-    """Runs the command here: its exit code, what it showed with single spaces, and its message."""
+def watched(called, monkeypatch, tmp_path):
+    """Runs the command, and returns its exit code, its output with single spaces, and its error."""
     monkeypatch.setenv("COLUMNS", "200")
+    monkeypatch.chdir(tmp_path)
 
-    def run(*arguments: str) -> tuple[int, str, str]:
+    def run(*arguments):
         code, shown, message = called(watch.main, *arguments)
         return code, " ".join(shown.split()), message
 
     return run
 
 
-def test_runs_are_shown_as_their_files_have_them(train_cli, watched):
-    assert train_cli(*RUN, "--out", "runs/a")[0] == 0
-    path = Path("runs/a/metrics.jsonl")
-    lines = path.read_text().splitlines(keepends=True)
-    last = json.loads(lines[-1])
+def line(epoch, **changes):
+    scores = {f"validation_accuracy_{name}": 0.5 for name in ("mean", "min", "max")}
+    metrics = EpochMetrics(epoch, 10 * epoch, 1.0, scores, 0.25, 3, 2e6, 10.0 * epoch)
+    return json.dumps(metrics.flat() | changes) + "\n"
+
+
+def make_run(metrics="", name="a", **settings):
+    (path := Path("runs", name)).mkdir(parents=True)
+    (path / "config.json").write_text(json.dumps(to_stored(Config(epochs=3, **settings).checked())))
+    (path / "metrics.jsonl").write_text(metrics)
+    os.utime(path / "metrics.jsonl", FUTURE)
+    return path
+
+
+def test_a_finished_run_shows_its_last_metrics(trained, watched):
+    flags = ("--width", "8", "--epochs", "3", "--backend", "vmap", "--checkpoint-every", "1")
+    run = trained(Path("runs/a"), *flags)
+    (run / "model").mkdir()
+    (run / "model/config.json").write_text('{"model_type": "llama"}')  # an export is no run
+    last = json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])
     mean, least, most = (last[f"validation_accuracy_{of}"] for of in ("mean", "min", "max"))
-    line = f"runs/a 3/3 {mean:.4f} {least:.4f}-{most:.4f} {last['consensus_distance']:.3g}"
     code, shown, _ = watched()
     assert code == 0
-    assert line in shown
+    assert f"runs/a epoch 3/3 {mean:.4f} {least:.4f}-{most:.4f} " in shown
     assert "finished" in shown
+    assert "model" not in shown
 
-    # One that diverged, and is to go on for longer.
-    config = json.loads(Path("runs/a/config.json").read_text())
-    Path("runs/a/config.json").write_text(json.dumps(config | {"epochs": 9}))
-    diverged = last | dict.fromkeys(("validation_accuracy_mean", "consensus_distance"))
-    path.write_text("".join(lines[:2]) + json.dumps(diverged) + "\n")
+
+def test_an_incomplete_line_is_ignored_and_the_remaining_time_estimated(watched):
+    make_run(line(1) + line(2) + line(3)[:20])
+    assert "runs/a epoch 2/3 0.5000 0.5000-0.5000 0.25 2 1.0 0:00:10 left" in watched("runs/a")[1]
+
+
+def test_a_run_with_steps_is_shown_in_steps(watched):
+    make_run(line(1) + line(2), steps=25, eval_every=10)
+    assert "runs/a step 20/25 0.5000 0.5000-0.5000 0.25 2 1.0 0:00:05 left" in watched()[1]
+
+
+def test_a_diverged_run_shows_nan(watched):
+    make_run(line(1, validation_accuracy_mean=None, consensus_distance=None))
+    assert "runs/a epoch 1/3 nan" in watched()[1]
+
+
+def test_a_run_without_recent_output_is_marked(watched):
+    run = make_run()
+    assert "runs/a epoch 0/3 not validated yet" in watched()[1]
+    os.utime(run / "config.json", (0, 0))
+    assert "epoch 0/3 no output for" in watched()[1]
+    (run / "metrics.jsonl").write_text(line(1))
+    os.utime(run / "metrics.jsonl", (0, 0))
+    assert "1.0 no output for" in watched()[1]
+
+
+DAMAGED = {
+    "not metrics": "{}\n[]\n",
+    "no time": line(1, seconds=0),
+    "no epoch": line(0),
+    "text": line(1, updates="many"),
+    "huge": line(1, updates=10**400),
+    "nested": "[" * 100_000,
+    "another metric": line(1).replace("accuracy", "f1"),
+}
+
+
+@pytest.mark.parametrize("metrics", DAMAGED.values(), ids=DAMAGED)
+def test_a_damaged_run_is_named_and_does_not_hide_the_others(metrics, watched):
+    make_run(metrics)
+    code, _, message = watched()
+    assert code == 2
+    assert "runs/a/metrics.jsonl" in message
+    make_run(line(1), name="b")
     code, shown, _ = watched()
     assert code == 0
-    assert "runs/a 3/9 nan" in shown
-    Path("runs/a/config.json").write_text(json.dumps(config))
-
-    # One that goes on: what is being written is not yet a line.
-    Path("runs/a/result.json").unlink()
-    second = json.dumps(json.loads(lines[1]) | {"seconds": 20.0}) + "\n"
-    path.write_text(lines[0] + second + lines[2][:20])
-    os.utime(path, (2**31, 2**31))  # in the future: no time has passed since
-    code, shown, _ = watched("runs/a")
-    assert code == 0
-    assert "runs/a 2/3" in shown
-    assert "left 0:00:10" in shown
-    os.utime(path, (0, 0))
-    assert "silent" in watched("runs")[1]
-
-    path.unlink()
-    assert "runs/a 0/3 not validated yet" in watched("runs")[1]
-    os.utime("runs/a/config.json", (0, 0))
-    assert "runs/a 0/3 silent" in watched("runs")[1]
-
-    other = {name.replace("accuracy", "f1"): figure for name, figure in last.items()}
-    path.write_text(json.dumps(other) + "\n")
-    assert "runs/a is of before its task had the metric accuracy" in watched("runs")[1]
-
-    path.write_text("{}\n[]\n")
-    Path("runs/b").mkdir()
-    Path("runs/b/config.json").write_text("{")
-    code, shown, _ = watched("runs")
-    assert code == 0
-    assert shown.count("unreadable") == 2
-    assert "runs/a/metrics.jsonl is damaged" in shown
-    assert "runs/b/config.json is damaged" in shown
+    assert all(words in shown for words in ("unreadable", "runs/a/metrics.jsonl", "runs/b epoch 1/3"))
 
 
-def test_on_a_terminal_it_looks_again_until_all_have_finished(train_cli, monkeypatch, tmp_path):
-    assert train_cli(*RUN, "--out", "runs/a")[0] == 0
-    result = Path("runs/a/result.json")
-    result.rename(tmp_path / "kept")
-    looks = []
+def test_names_are_printed_as_text(watched):
+    make_run(line(1), name="[bold]a:smile:[/x]\x1b[2J\n")
+    assert r"runs/[bold]a:smile:[/x]\x1b[2J\n epoch 1/3" in watched()[1]
 
-    def sleep(seconds: float) -> None:
-        looks.append(seconds)
-        if len(looks) == 3:
-            (tmp_path / "kept").rename(result)
+
+@pytest.mark.usefixtures("watched")
+def test_a_terminal_refreshes_until_all_runs_have_finished(monkeypatch):
+    run, pauses = make_run(line(1)), []
+
+    def sleep(seconds):
+        pauses.append(seconds)
+        if len(pauses) == 3:
+            (run / "result.json").touch()
 
     monkeypatch.setattr(watch.time, "sleep", sleep)
-    console = Console(force_terminal=True, width=100, record=True)
+    console = Console(force_terminal=True, force_interactive=True, width=100, record=True)
     watch.watch(watch.Options(every=0.5), console)
-    assert looks == [0.5] * 3
+    assert pauses == [0.5] * 3
     assert "finished" in console.export_text()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"),
+    ("arguments", "cause"),
     [
         (["nowhere"], "nowhere is no directory"),
         (["empty"], "there is no run in empty"),
-        (["empty", "--every", "0"], "--every must be a positive number of seconds; got 0.0"),
-        (["empty", "--every", "nan"], "--every must be a positive number of seconds; got nan"),
+        (["gs://bucket/runs"], "is a URL"),
+        (["empty", "--every", "0"], "--every"),
+        (["empty", "--every", "nan"], "--every"),
     ],
 )
-def test_where_there_is_nothing_to_see_it_says_so(watched, monkeypatch, tmp_path, arguments, message):
-    monkeypatch.chdir(tmp_path)
+def test_bad_input_is_refused(watched, arguments, cause):
     Path("empty").mkdir()
-    code, _, said = watched(*arguments)
+    code, _, message = watched(*arguments)
     assert code == 2
-    assert said.startswith(f"error: {message}")
+    assert cause in message

@@ -220,7 +220,7 @@ def blocked(name: str) -> Iterator[None]:
 @contextlib.contextmanager
 def full_disk() -> Iterator[None]:
     free = mock.Mock(return_value=mock.Mock(free=200_000))
-    with mock.patch("gossip_jax.runner.storage.checkpoints.shutil.disk_usage", free):
+    with mock.patch("gossip_jax.runner.storage.checkpoint_files.shutil.disk_usage", free):
         yield
 
 
@@ -266,7 +266,7 @@ def of_other_settings() -> Iterator[None]:
 
 
 def not_installed() -> Any:
-    return mock.patch("gossip_jax.runner.storage.logs.importlib.util.find_spec", return_value=None)
+    return mock.patch("gossip_jax.runner.util.extras.importlib.util.find_spec", return_value=None)
 
 
 def with_a_sick_worker(programs: program.Programs) -> Any:

@@ -10,6 +10,7 @@ from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.defaults import DEPENDS_ON
 from gossip_jax.runner.config.groups import OptimizerConfig, OutputConfig
 from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.files import require_local
 
 if TYPE_CHECKING:
     from gossip_jax.runner.config.config import Config
@@ -149,6 +150,9 @@ def _check_optimizer(settings: OptimizerConfig) -> None:
 
 
 def _check_output(output: OutputConfig) -> None:
+    for name, path in (("out", output.out), ("profile", output.profile)):
+        if path is not None:
+            require_local(path, flag(name))
     every, seconds = output.checkpoint_every, output.checkpoint_seconds
     _require(every is None or every >= 0, "checkpoint_every", "0 or more", every)
     _require(seconds is None or 0 <= seconds < math.inf, "checkpoint_seconds", "0 or more", seconds)

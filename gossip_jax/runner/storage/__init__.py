@@ -1,1 +1,1 @@
-"""What a run leaves and shows: its directory, checkpoints, journal, records, faults and progress."""
+"""Everything that a run stores: its directory, checkpoints, records, logs and exported models."""

@@ -10,7 +10,7 @@ import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change
 from gossip_jax.runner.elastic.processes import is_first
-from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage import frozen, records
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.provenance import identity, surroundings
 from gossip_jax.runner.storage.records import Record
@@ -144,6 +144,10 @@ class Journal:
             here["lost"] = _since(self.setup, progress, are_there=False)
         if self.setup.about:
             here["data"] = self.setup.about
+        if self.setup.preprocessing:
+            here["preprocessing"] = self.setup.preprocessing
+        if self.setup.program.frozen is not None:
+            here["frozen"] = frozen.fingerprint(self.setup.program.local_frozen)
         if (counts := self.setup.label_counts) is not None:
             here["label_counts"] = counts.tolist()
         self.provenance.append(here)
@@ -172,7 +176,8 @@ class Journal:
 
     def _read(self, epoch: int) -> tuple[Progress, dict[str, Any]]:
         program, path = self.setup.program, self.checkpoints.path / str(epoch)
-        notes = self.checkpoints.notes(epoch)
+        checkpoint = self.checkpoints.open(epoch)
+        notes = checkpoint.notes
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self.setup.config.settings() | numerics.unusual()
@@ -192,7 +197,7 @@ class Journal:
         of_all = jax.tree.map(
             lambda leaf: jax.ShapeDtypeStruct((num_workers, *leaf.shape[1:]), leaf.dtype), shapes
         )
-        state, _ = self.checkpoints.restore(epoch, of_all)
+        state = checkpoint.state(of_all)
         if not self.setup.are_all_there:
             state = jax.tree.map(lambda leaf: leaf[there], state)
         return progress._replace(state=program.placement.scatter(state)), notes

@@ -1,8 +1,7 @@
-"""A run's figures, as they come, for a program that shows them: TensorBoard, or Weights & Biases."""
+"""Sends a run's metrics to TensorBoard or Weights & Biases."""
 
 import contextlib
 import hashlib
-import importlib.util
 import json
 import logging
 import os
@@ -16,39 +15,40 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import in_utf8
 
 Write = Callable[[int, dict[str, float]], object]
-"""Keeps figures by name, of after so many updates."""
+"""Logs scalars, by name, at a step."""
 
 _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"}
 
 
 class Log:
-    """An observer of a run, which hands its figures on. If it fails, the run goes on without it.
+    """An observer of the training loop that logs metrics. If logging fails, training continues.
 
     Args:
-      kept: opens what keeps the figures.
-      say: is told, once, where that fails.
-      updates: to which the run has come.
-      seconds: of training until there.
+      writer: opens the logger.
+      say: prints a warning, at the first failure only.
+      step: the step at which the run starts or resumes.
+      seconds: the training time until that step.
     """
 
     def __init__(
         self,
-        kept: contextlib.AbstractContextManager[Write],
+        writer: contextlib.AbstractContextManager[Write],
         say: Callable[[str], object],
-        updates: int,
+        step: int,
         seconds: float,
     ):
-        self._kept, self._say, self._before = kept, say, (updates, seconds)
+        self._writer, self._say, self._previous = writer, say, (step, seconds)
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
         self._has_failed = False
 
     def __enter__(self) -> "Log":
         with self._guarded():
-            self._write = self._opened.enter_context(self._kept)
+            self._write = self._opened.enter_context(self._writer)
         return self
 
     def __exit__(self, *error: Any) -> None:
@@ -56,132 +56,132 @@ class Log:
             self._opened.__exit__(*error)
 
     def __call__(self, after: Sequence[Epoch]) -> None:
-        """Is told of an epoch."""
+        """Logs an epoch, if it was validated."""
         metrics = after[0].metrics
         if metrics is not None:
-            self._keep(metrics.updates, of_epoch(metrics, self._before))
-            self._before = metrics.updates, metrics.seconds
+            self._log(metrics.updates, epoch_scalars(metrics, self._previous))
+            self._previous = metrics.updates, metrics.seconds
 
     def end(self, result: Result) -> None:
-        """Is told of the run's result."""
-        self._keep(result.updates, of_result(result))
+        """Logs the test scores."""
+        self._log(result.updates, result_scalars(result))
 
-    def _keep(self, updates: int, figures: dict[str, float]) -> None:
+    def _log(self, step: int, scalars: dict[str, float]) -> None:
         if self._write is not None:
             with self._guarded():
-                self._write(updates, figures)
+                self._write(step, scalars)
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # of another package: whatever it raises
+        except Exception as error:  # a logger may raise anything
             self._write = None
             if not self._has_failed:
-                self._say(f"warning: the log failed, and the run goes on without it: {error}")
+                self._say(f"warning: logging failed, and training continues without it: {error}")
             self._has_failed = True
 
 
-def of_epoch(metrics: EpochMetrics, before: tuple[int, float]) -> dict[str, float]:
-    """The figures of an epoch by name; `before` are the updates and seconds at the one before."""
-    updates, seconds = metrics.updates - before[0], metrics.seconds - before[1]
+def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[str, float]:
+    """Returns an epoch's scalars by tag. `previous` is the step and time of the last logged epoch."""
+    steps, seconds = metrics.updates - previous[0], metrics.seconds - previous[1]
     return {
         "training/loss": metrics.training_loss,
         **{name.replace("_", "/", 1): score for name, score in metrics.scores.items()},
         "replicas/consensus_distance": metrics.consensus_distance,
         "traffic/exchanges": metrics.exchanges,
         "traffic/bytes_sent_per_worker": metrics.bytes_sent_per_worker,
-        "speed/updates_per_second": updates / seconds,
+        "speed/updates_per_second": steps / seconds,
     }
 
 
-def of_result(result: Result) -> dict[str, float]:
-    """The test scores by name: of worker 0, of the mean replica, and of each worker."""
-    found = {}
+def result_scalars(result: Result) -> dict[str, float]:
+    """Returns the test scores by tag: of worker 0, of the mean replica, and of each worker."""
+    scalars = {}
     for name, score in result.scores.items():
         if isinstance(score, list):
-            found |= {f"test/{name}/{worker}": of_worker for worker, of_worker in enumerate(score)}
+            scalars |= {f"test/{name}/{worker}": value for worker, value in enumerate(score)}
         else:
-            found[f"test/{name}"] = score
-    return found
+            scalars[f"test/{name}"] = score
+    return scalars
 
 
 def require_installed(name: LogName | None) -> None:
-    """Raises ValueError, and says how to install it, where a log's package is missing."""
-    if name is not None and importlib.util.find_spec(_PACKAGES[name]) is None:
-        raise ValueError(
-            f"--log {name} needs a package that is not installed: pip install {_PACKAGES[name]}"
-        )
+    """Raises ValueError, with the install command, if the logger's package is missing."""
+    if name is not None:
+        extras.require(_PACKAGES[name], name, f"--log {name}")
 
 
 def of_run(
     name: LogName | None,
-    course: Journal,
+    journal: Journal,
     progress: Progress,
     directory: Path,
     say: Callable[[str], object],
 ) -> Log:
-    """A log of a run; without a name, or in a process but the first, an idle one.
+    """Returns the log of a run. Without a name, and in all but the first process, it does nothing.
 
     Args:
-      name: which one.
-      course: the run.
-      progress: how far it has come.
-      directory: of the run; there will be a folder of the log's name in it.
-      say: is told where it fails.
+      name: the logger.
+      journal: the run.
+      progress: the point at which the run starts or resumes.
+      directory: the run's directory; the logger writes into a subfolder with its name.
+      say: prints a warning if logging fails.
     """
-    updates = course.setup.steps_after(progress.epoch)
+    step = journal.setup.steps_after(progress.epoch)
     if name is None or not is_first():
-        kept = contextlib.nullcontext(lambda updates, figures: None)
+        writer = contextlib.nullcontext(lambda step, scalars: None)
     elif name == "tensorboard":
-        kept = _tensorboard(directory / name, updates)
+        writer = _tensorboard(directory / name, step)
     else:
-        kept = _wandb(directory, course.setup.config.settings(), course.provenance[0])
-    return Log(kept, say, updates, progress.seconds)
+        writer = _wandb(directory, journal.setup.config.settings(), journal.provenance[0])
+    return Log(writer, say, step, progress.seconds)
 
 
 @contextlib.contextmanager
-def _tensorboard(directory: Path, updates: int) -> Iterator[Write]:
-    """Event files. What earlier ones say of later updates, TensorBoard then does not show."""
+def _tensorboard(directory: Path, first_step: int) -> Iterator[Write]:
+    """Writes an event file. TensorBoard hides the events after `first_step` in earlier files."""
     from tensorboardX import SummaryWriter
 
-    logging.getLogger("tensorboardX.x2num").setLevel(logging.ERROR)  # of each NaN, at each epoch
+    logging.getLogger("tensorboardX.x2num").setLevel(logging.ERROR)  # it warns of every NaN
     writer = SummaryWriter(
         str(directory),
-        purge_step=updates + 1,
-        filename_suffix=f".{updates}",  # names have but the second in which they were made
-        max_queue=10_000,  # a full one would wait for ever where its thread ended, as on a full disk
+        purge_step=first_step + 1,
+        filename_suffix=f".{first_step}",  # otherwise files of the same second have the same name
+        max_queue=10_000,  # a full queue blocks forever if its thread has died, as on a full disk
     )
     with writer:
 
-        def write(updates: int, figures: dict[str, float]) -> None:
-            for name, figure in figures.items():
-                writer.add_scalar(name, figure, updates)
+        def write(step: int, scalars: dict[str, float]) -> None:
+            for tag, value in scalars.items():
+                writer.add_scalar(tag, value, step)
             writer.flush()
 
         yield write
 
 
 @contextlib.contextmanager
-def _wandb(directory: Path, settings: dict[str, Any], began: dict[str, Any]) -> Iterator[Write]:
-    """A run in `directory`/wandb, for `wandb sync`; $WANDB_MODE is online where it is to be sent."""
+def _wandb(directory: Path, settings: dict[str, Any], start: dict[str, Any]) -> Iterator[Write]:
+    """Logs to Weights & Biases; by default offline, into `directory`/wandb, for `wandb sync`."""
     import wandb
 
-    # A run that goes on is the same one, also for longer, or with another --on-nan.
-    lasting = {name: settings[name] for name in settings.keys() - names_that_may_change()}
-    identity = hashlib.sha256(json.dumps([lasting, began], sort_keys=True).encode())
-    with (
-        in_utf8(directory) as here,
-        wandb.init(
-            project="gossip_jax",
-            name=os.fsencode(directory.name).decode(errors="replace"),
-            id=identity.hexdigest()[:16],
-            resume="allow",
-            dir=here,
-            config=settings,
-            mode="online" if os.environ.get("WANDB_MODE") == "online" else "offline",
-            settings=wandb.Settings(silent=True, console="off"),
-        ) as run,
-    ):
-        run.define_metric("*", step_metric="updates")
-        yield lambda updates, figures: run.log({"updates": updates} | figures)
+    # A resumed run keeps its ID, even with more epochs or another --on-nan.
+    fixed = {name: settings[name] for name in settings.keys() - names_that_may_change()}
+    identity = hashlib.sha256(json.dumps([fixed, start], sort_keys=True).encode())
+    with in_utf8(directory) as here:
+        defaults = {
+            "project": ("WANDB_PROJECT", "gossip_jax"),
+            "name": ("WANDB_NAME", os.fsencode(directory.name).decode(errors="replace")),
+            "id": ("WANDB_RUN_ID", identity.hexdigest()[:16]),
+            "resume": ("WANDB_RESUME", "allow"),
+            "dir": ("WANDB_DIR", here),
+            "mode": ("WANDB_MODE", "offline"),
+        }
+        # Arguments of `init` would override the user's environment.
+        arguments: dict[str, Any] = {
+            name: os.environ.get(variable) or default for name, (variable, default) in defaults.items()
+        }
+        quiet = wandb.Settings(silent=True, console="off")
+        with wandb.init(**arguments, config=settings, settings=quiet) as run:
+            run.define_metric("*", step_metric="updates")
+            yield lambda step, scalars: run.log({"updates": step} | scalars)

@@ -1,4 +1,4 @@
-"""Finished runs as files: what a run was, what came out, and on what it ran."""
+"""The record of a finished run: a JSON file with its settings, results, metrics and provenance."""
 
 import dataclasses
 import hashlib
@@ -10,39 +10,44 @@ from gossip_jax.runner.config import completed
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import write_whole
+from gossip_jax.runner.util.files import brief, write_whole
 
 FORMAT = 1
-"""Of the files: to be raised where their content changes its meaning."""
+"""Increase it whenever the content of a record changes its meaning."""
+
+_REMEDY = "move it elsewhere to have it run again"
 
 
 @dataclasses.dataclass(frozen=True)
 class Record:
-    """A finished run."""
+    """A finished run.
 
-    settings: dict[str, Any]  # of `Config.settings`, and what `numerics.unusual` adds
+    Attributes:
+      settings: `Config.settings()`, and JAX's numerical settings if they are not the standard ones.
+      result: the test scores and totals.
+      metrics: one entry for each validated epoch.
+      provenance: one entry for the start and for each resumption.
+    """
+
+    settings: dict[str, Any]
     result: Result
     metrics: tuple[EpochMetrics, ...]
-    provenance: list[dict[str, Any]]  # of each start and resumption: when, from which epoch, on what
+    provenance: list[dict[str, Any]]
 
     @property
     def gone(self) -> list[int]:
-        """The workers that the run ended without: lost, or isolated since they were sick."""
+        """The workers that were lost, or isolated as non-finite, at the end of the run."""
         last = self.provenance[-1]
         return [int(worker) for worker in last.get("lost", {}) | last.get("isolated", {})]
 
 
 def path_of(results: Path, group: str, name: str, seed: int) -> Path:
-    """Where a run's record is: every seed has its own file."""
+    """Returns the path of the record of one seed of a table's row."""
     return results / "runs" / group / name / f"seed-{seed}.json"
 
 
 def write(path: Path, record: Record) -> None:
-    """Writes a record: the file is there, whole, or not at all.
-
-    Raises:
-      OSError: it cannot be written; it names the file. What was there before is as it was.
-    """
+    """Writes a record atomically, with a checksum. Raises OSError if that fails."""
     content = {
         "format": FORMAT,
         "settings": record.settings,
@@ -59,30 +64,59 @@ def read(path: Path) -> Record:
     """Reads a record.
 
     Raises:
-      ValueError: it is of another format, damaged, or was edited; it names the file and the remedy.
+      ValueError: it is damaged, was edited, or has another format.
       OSError: it cannot be read.
     """
+    return from_json(path, read_json(path))
+
+
+def read_json(path: Path) -> Any:
+    """Returns the unchecked content of a record's file. Raises like `read`."""
     try:
-        content = json.loads(path.read_bytes())
+        return strict_json.read(path)
+    except ValueError as error:
+        raise ValueError(f"{path} is damaged: {brief(error)}; {_REMEDY}") from error
+
+
+def from_json(path: Path, content: Any) -> Record:
+    """Checks and converts the content of the file at `path`. Raises like `read`."""
+    try:
         if content["format"] != FORMAT:
             raise ValueError(
-                f"{path} has format {content['format']!r}, and this version reads {FORMAT}: use "
-                f"another directory, or move the file elsewhere to have it run again"
+                f"{path} has format {content['format']!r}, and this version reads {FORMAT}: upgrade "
+                f"gossip_jax, use another directory, or {_REMEDY}"
             )
         if content.pop("sha256") != _digest(content):
             raise ValueError(f"{path} was changed after it was written, or is damaged; {_REMEDY}")
         return Record(
             completed(content["settings"]),
-            Result.of(_with_nan(content["result"])),
+            result_from(content["result"]),
             tuple(metrics_from(metrics) for metrics in content["metrics"]),
             content["provenance"],
         )
-    except (KeyError, TypeError, UnicodeDecodeError, json.JSONDecodeError) as error:
+    except (KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"{path} is damaged; {_REMEDY}") from error
 
 
+def read_expected(path: Path, settings: dict[str, Any]) -> Record:
+    """Like `read`, but also raises ValueError if the run had other settings."""
+    record = read(path)
+    # A record serves every --on-nan; the report marks runs in which it took effect.
+    require_equal(path, record.settings, settings | {"on_nan": record.settings["on_nan"]})
+    return record
+
+
+def require_equal(path: Path, found: dict[str, Any], expected: dict[str, Any]) -> None:
+    """Raises a ValueError that lists the differences, if the settings in a file are not as expected."""
+    if differences := strict_json.differences(found, expected, "here"):
+        raise ValueError(
+            f"{path} belongs to a run with other settings: {'; '.join(differences)}. Use another "
+            f"directory, or {_REMEDY}"
+        )
+
+
 def require_scored(path: Path, record: Record, metric: Metric) -> None:
-    """Raises ValueError where a run was made before its task had this metric."""
+    """Raises ValueError if a record has no score of this metric, because its task has changed."""
     if f"rank0_{metric.name}" not in record.result.scores:
         raise ValueError(
             f"{path} has no score of the metric {metric.name}, which is now the first one of its "
@@ -90,34 +124,14 @@ def require_scored(path: Path, record: Record, metric: Metric) -> None:
         )
 
 
-def metrics_from(figures: dict[str, Any]) -> EpochMetrics:
-    """An epoch's metrics as they were written."""
-    return EpochMetrics.of(_with_nan(figures))
+def metrics_from(stored: dict[str, Any]) -> EpochMetrics:
+    """Converts an epoch's metrics from JSON."""
+    return EpochMetrics.of(_with_nan(stored))
 
 
-def read_expected(path: Path, settings: dict[str, Any]) -> Record:
-    """Reads the record of a run with these settings.
-
-    Raises:
-      ValueError: as `read`, or the record is of other settings, which it names.
-      OSError: it cannot be read.
-    """
-    record = read(path)
-    # What was done with workers that turned NaN is marked in the report.
-    require_equal(path, record.settings, settings | {"on_nan": record.settings["on_nan"]})
-    return record
-
-
-def require_equal(path: Path, found: dict[str, Any], expected: dict[str, Any]) -> None:
-    """Raises ValueError, and says where they differ, unless what is in a file has these settings."""
-    if differences := strict_json.differences(found, expected, "here"):
-        raise ValueError(
-            f"{path} is of a run with other settings: {'; '.join(differences)}. Use another "
-            f"directory, or move it elsewhere to have it run again"
-        )
-
-
-_REMEDY = "move it elsewhere to have it run again"
+def result_from(stored: dict[str, Any]) -> Result:
+    """Converts a run's result from JSON."""
+    return Result.of(_with_nan(stored))
 
 
 def _digest(content: dict[str, Any]) -> str:
@@ -125,12 +139,12 @@ def _digest(content: dict[str, Any]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def _with_nan(figures: dict[str, Any]) -> dict[str, Any]:
-    """A figure that JSON has no number for was written as null."""
+def _with_nan(stored: dict[str, Any]) -> dict[str, Any]:
+    """Replaces null, which stands for a non-finite number, by NaN."""
     nan = float("nan")
     return {
         key: [nan if item is None else item for item in value]
         if isinstance(value, list)
         else (nan if value is None else value)
-        for key, value in figures.items()
+        for key, value in stored.items()
     }

@@ -1,146 +1,193 @@
 """The files of a run: `config.json`, `metrics.jsonl`, `result.json`, `checkpoints/`, `shards.png`."""
 
-import json
+import contextlib
 import os
 import shlex
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from gossip_jax.runner.config import Config, from_stored, to_stored
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
-from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_whole
+from gossip_jax.runner.util.files import (
+    LOCK,
+    exists,
+    make_directory,
+    reason,
+    require_local,
+    write_whole,
+)
+
+if TYPE_CHECKING:
+    from gossip_jax.runner.storage.journal import Journal
+
+_LEFT_BY_A_KILLED_START = frozenset({LOCK, "config.json.partial"})
+_TAIL_BYTES = 2**18  # of metrics.jsonl: hundreds of lines
+_PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 
 
 def require_free(path: Path) -> None:
-    """Raises ValueError where there is something at `path`, or no directory can be made there."""
-    above = next(place for place in (path, *path.parents) if exists(place))
-    if not above.is_dir():
-        raise ValueError(f"--out {path} cannot be used: {above} is no directory")
-    if not os.access(above, os.W_OK):
-        raise ValueError(f"--out {path} cannot be used: {above} cannot be written to")
-    if path.is_dir() and any(file.name not in _BEFORE_A_RUN for file in path.iterdir()):
+    """Raises ValueError unless `path` is an empty directory, or one can be created there."""
+    require_local(path, "--out")
+    nearest = next(place for place in (path, *path.parents) if exists(place))
+    if not nearest.is_dir():
+        raise ValueError(f"--out {path} cannot be used: {nearest} is no directory")
+    if not os.access(nearest, os.W_OK):
+        raise ValueError(f"--out {path} cannot be used: {nearest} cannot be written to")
+    if path.is_dir() and any(file.name not in _LEFT_BY_A_KILLED_START for file in path.iterdir()):
         if exists(path / "config.json"):
-            how = f"or go on with it by --resume {shlex.quote(str(path))}"
-            raise ValueError(f"--out {path} holds another run; name a new directory, {how}")
+            resume = f"or resume it with --resume {shlex.quote(str(path))}"
+            raise ValueError(f"--out {path} holds another run; name a new directory, {resume}")
         raise ValueError(f"--out {path} holds other files; name a new or an empty directory")
 
 
 class RunDirectory:
-    """A directory that one run writes to. All files in it have fixed names."""
+    """The directory of one run. Its files have fixed names.
+
+    Args:
+      path: the directory, which need not exist yet.
+      writes: False in all but the first of several processes; nothing is then written.
+    """
 
     def __init__(self, path: Path, writes: bool = True):
-        """Names it; nothing is made yet. Of several processes, only the first `writes`."""
         self.path, self._writes = path, writes
-        self._is_behind = True  # its files are of the run as it was before it went on
-
-    def make(self) -> None:
-        """Makes the directory, for a new run.
-
-        Raises:
-          ValueError: there is something in it already.
-          OSError: it cannot be made.
-        """
-        if not self._writes:
-            return
-        require_free(self.path)
-        make_directory(self.path, "--out")
+        self._is_stale = True  # the files still describe the run as it was before it was resumed
 
     @property
     def checkpoints(self) -> Checkpoints:
-        """Finds those of the run."""
+        """A new handle on the run's checkpoints."""
         return Checkpoints(self.path / "checkpoints")
+
+    @property
+    def has_config(self) -> bool:
+        """Whether a run has started here."""
+        return exists(self.path / "config.json")
 
     @property
     def has_result(self) -> bool:
         """Whether the run has finished."""
         return exists(self.path / "result.json")
 
-    @property
-    def has_config(self) -> bool:
-        """Whether a run has begun here."""
-        return exists(self.path / "config.json")
-
     def read_config(self) -> Config:
-        """The settings of the run that is here.
+        """Returns the run's settings.
 
         Raises:
-          ValueError: there is no run here, or its file is damaged; it names it.
+          ValueError: there is no run here, or its file is damaged.
           OSError: the file cannot be read.
         """
+        require_local(self.path, "the run")
         path = self.path / "config.json"
         try:
-            return from_stored(json.loads(path.read_bytes())).checked()
+            config = from_stored(strict_json.read(path))
+            if config.data.task is not None and config.data.task_info is None:
+                raise KeyError("task_info")  # without it, checking would run the task's code
+            return config.checked()
         except (FileNotFoundError, NotADirectoryError) as error:
-            raise ValueError(f"--resume {self.path} holds no run: {reason(error)}") from error
+            raise ValueError(f"{self.path} holds no run: {reason(error)}") from error
         except OSError as error:
-            raise OSError(f"--resume {self.path} cannot be read: {reason(error)}") from error
+            raise OSError(f"the run in {self.path} cannot be read: {reason(error)}") from error
         except KeyError as error:
             raise ValueError(
-                f"{path} lacks the setting {error}: another version wrote it. Go on with that one, or "
-                f"begin a new run"
+                f"{path} lacks the setting {error}: another version wrote it. Use that version, or "
+                f"start a new run"
             ) from error
-        except (TypeError, ValueError, OverflowError, RecursionError) as error:
+        except (TypeError, ValueError, OverflowError) as error:
             raise ValueError(f"{path} is damaged: {error}") from error
 
-    def require_checkpoints(self) -> None:
-        """Of a run that goes on.
+    def read_result(self) -> Record:
+        """Returns the record of a finished run of any release.
 
         Raises:
-          ValueError: its checkpoints are not there, as where their file system is away.
-          OSError: whether they are is not known, since a file cannot be read.
+          ValueError: the run has not finished, or a file is damaged.
+          OSError: a file cannot be read.
+        """
+        require_local(self.path, "the run")
+        path = self.path / "result.json"
+        if not self.has_result:
+            raise ValueError(f"{self.path} holds no finished run: there is no {path}")
+        content = records.read_json(path)
+        if isinstance(content, dict) and "format" not in content and "rank0_accuracy" in content:
+            return self._record_of_0_1_0(content)
+        return records.from_json(path, content)
+
+    def last_metrics(self) -> list[EpochMetrics | None]:
+        """Returns the last two lines of `metrics.jsonl`, with None for an incomplete or damaged one.
+
+        Raises:
+          OSError: the file exists, but cannot be read.
+        """
+        try:
+            with (self.path / "metrics.jsonl").open("rb") as file:
+                file.seek(max(file.seek(0, os.SEEK_END) - _TAIL_BYTES, 0))
+                lines = file.read(_TAIL_BYTES).splitlines()
+        except FileNotFoundError:
+            return []
+        except OSError as error:
+            raise OSError(f"the run in {self.path} cannot be read: {reason(error)}") from error
+        return [_parse_metrics(line) for line in lines[-2:]]
+
+    def require_checkpoints(self) -> None:
+        """Checks that a run to be resumed has checkpoints, if it has trained long enough to have some.
+
+        Raises:
+          ValueError: they are missing, as when their file system is not mounted.
+          OSError: a file cannot be read.
         """
         if self.checkpoints.epochs():
             return
-        path, every = self.path / "metrics.jsonl", self.read_config().output.checkpoint_every
-        try:
-            epochs = [_epoch(line) for line in path.read_bytes().splitlines()]
-        except FileNotFoundError:
-            return
-        except OSError as error:
-            raise OSError(f"--resume {self.path} cannot be read: {reason(error)}") from error
-        # The first is there before a second line, or before the epoch after the one that has it.
+        every = self.read_config().output.checkpoint_every
+        epochs = [metrics.epoch if metrics else 0 for metrics in self.last_metrics()]
+        # The first checkpoint is complete before the next epoch's metrics are written.
         is_missing = len(epochs) > 1 if every is None else 0 < every < max(epochs, default=0)
         if is_missing:
             raise ValueError(
-                f"there is no checkpoint in {self.checkpoints.path}, though {path} tells of "
-                f"{epochs[-1]} epochs: is a disk not mounted? Nothing was changed; to begin anew, name "
-                f"another directory by --out"
+                f"there is no checkpoint in {self.checkpoints.path}, though "
+                f"{self.path / 'metrics.jsonl'} records {max(epochs)} epochs: is a disk not mounted? "
+                f"Nothing was changed; to start over, name another directory with --out"
             )
+
+    def make(self) -> None:
+        """Creates the directory for a new run.
+
+        Raises:
+          ValueError: it is not empty.
+          OSError: it cannot be created.
+        """
+        if self._writes:
+            require_free(self.path)
+            make_directory(self.path, "--out")
 
     def draw_shards(self, label_counts: np.ndarray) -> None:
-        """A picture of which classes each worker has, from int [W, classes]."""
+        """Plots each worker's number of examples of each class, from int [W, classes]."""
         if self._writes:
-            from gossip_jax.runner.storage.pictures import (
-                of_shards,  # matplotlib: it takes a second to import
-            )
+            from gossip_jax.runner.storage import pictures  # matplotlib takes a second to import
 
-            of_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
+            pictures.of_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
 
-    def catch_up(self, course: Journal) -> None:
-        """Brings the files of a run that went on to where it is, once that is safe in a checkpoint.
+    def catch_up(self, journal: "Journal") -> None:
+        """Rewrites the files from the journal, once after each start or resumption.
 
-        Epochs behind the checkpoint that it went on from are then as they were trained now.
+        This drops the result and any epochs after the checkpoint that was resumed, so call it only when
+        a new checkpoint is complete.
         """
-        if not (self._writes and self._is_behind):
+        if not (self._writes and self._is_stale):
             return
-        (self.path / "result.json").unlink(missing_ok=True)  # a run that goes on has none yet
-        content = to_stored(course.setup.config)
-        started, *resumed = course.provenance  # on what it started and went on
-        content |= started | {"resumed": resumed}
+        (self.path / "result.json").unlink(missing_ok=True)
+        started, *resumed = journal.provenance
+        content = to_stored(journal.setup.config) | started | {"resumed": resumed}
         write_whole(self.path / "config.json", strict_json.dumps(content, indent=2) + "\n")
-        lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in course.metrics]
+        lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in journal.metrics]
         write_whole(self.path / "metrics.jsonl", "".join(lines))
-        self._is_behind = False
+        self._is_stale = False
 
     def append_metrics(self, metrics: EpochMetrics) -> None:
-        """One line for an epoch; OSError where it cannot be written. None before `catch_up`."""
-        if self._is_behind or not self._writes:
+        """Appends a line to `metrics.jsonl`, or raises OSError. It does nothing before `catch_up`."""
+        if self._is_stale or not self._writes:
             return
         path = self.path / "metrics.jsonl"
         try:
@@ -150,17 +197,30 @@ class RunDirectory:
             raise OSError(f"{path} cannot be written: {error.strerror}") from error
 
     def write_result(self, record: Record) -> None:
-        """The run's record: the file is there, whole, only once the run has finished."""
+        """Writes `result.json` atomically, which marks the run as finished."""
         if self._writes:
             records.write(self.path / "result.json", record)
 
+    def _record_of_0_1_0(self, result: dict[str, Any]) -> Record:
+        """Release 0.1.0 wrote the bare result; the other two files hold the rest of the record."""
+        settings = self.read_config().settings()
+        stored = strict_json.read(self.path / "config.json")
+        try:
+            lines = strict_json.read_lines(self.path / "metrics.jsonl")
+            started = {name: stored[name] for name in _PROVENANCE_OF_0_1_0}
+            return Record(
+                settings,
+                records.result_from(result),
+                tuple(map(records.metrics_from, lines)),
+                [started, *stored["resumed"]],
+            )
+        except (KeyError, TypeError, AttributeError, ValueError) as error:
+            raise ValueError(f"the run of release 0.1.0 in {self.path} is damaged: {error}") from error
 
-def _epoch(line: bytes) -> int:
-    """Reads the epoch of a line of metrics; 0 where it is torn."""
-    try:
-        return int(json.loads(line)["epoch"])
-    except (ValueError, TypeError, KeyError, RecursionError):
-        return 0
 
-
-_BEFORE_A_RUN = frozenset({LOCK, "config.json.partial"})  # all that one killed at its start left
+def _parse_metrics(line: bytes) -> EpochMetrics | None:
+    with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
+        stored = strict_json.loads(line)
+        if all(value is None or isinstance(value, int | float) for value in stored.values()):
+            return records.metrics_from(stored)
+    return None

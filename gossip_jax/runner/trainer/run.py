@@ -44,6 +44,7 @@ class Setup(NamedTuple):
     about: dict[str, Any]  # identifies the data in records
     label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
     stream: Stream | None = None
+    preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -149,6 +150,7 @@ def set_up(
         test=test,
         updates_per_epoch=parts.updates_per_epoch,
         about=dataset.about,
+        preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         stream=parts.stream,
     )

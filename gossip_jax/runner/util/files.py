@@ -1,10 +1,11 @@
-"""Writing files, and saying what went wrong."""
+"""File operations: locks, atomic writes, checksums, and one-line descriptions of their errors."""
 
 import contextlib
 import errno
 import fcntl
 import hashlib
 import os
+import re
 import tempfile
 import time
 from collections.abc import Iterator
@@ -12,76 +13,86 @@ from pathlib import Path
 from typing import TextIO
 
 LOCK = ".lock"
-"""The file that a process at work in a directory holds locked."""
+"""The name of the file that a process locks while it writes to a directory."""
 
-_RETRY = 0.1  # seconds
-_NO_LOCKS = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK}
+_RETRY_SECONDS = 0.1
+_LOCKS_UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK}
+_URL_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+._:-]*:")
 
 
 def user_cache() -> Path:
-    """Where this user's commands keep what later ones find again; it may be deleted at any time."""
+    """Returns the user's cache directory, which may be deleted at any time."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gossip_jax"
+
+
+def require_local(path: Path, flag: str) -> None:
+    """Raises ValueError if `path` is a URL; `Path` would take gs://bucket for a local folder `gs:`."""
+    scheme, *rest = path.parts or [""]
+    if _URL_SCHEME.fullmatch(scheme):
+        raise ValueError(
+            f"{flag} {scheme}//{'/'.join(rest)} is a URL, and only local paths are supported. Mount "
+            f"the storage as a file system, or write to a local path and copy the result"
+        )
 
 
 @contextlib.contextmanager
 def only_one_process(directory: Path, patience: float | None = None) -> Iterator[bool]:
-    """Two processes at once would write each other's files. Makes the directory where there is none.
+    """Creates and locks a directory, so that two processes do not overwrite each other's files.
 
-    Some file systems of clusters have no locks: there, nobody is kept away.
+    Some cluster file systems have no locks; on those, this excludes nobody.
 
     Args:
-      directory: where this one is to be at work.
-      patience: seconds that another one has to go, after which this one begins all the same. Where it
-        is None, there must be no other.
+      directory: the directory to write to.
+      patience: seconds to wait for another process's lock before continuing without it. With None, a
+        held lock is an error.
 
     Yields:
-      Whether no other process is known to be at work there.
+      False if another process still holds the lock.
 
     Raises:
-      ValueError: another process is at work there, and must not be.
-      OSError: it cannot be made, or not be written to.
+      ValueError: another process holds the lock and `patience` is None, or `directory` is a URL.
+      OSError: the directory cannot be created or written to.
     """
+    require_local(directory, "--out")
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        # Were it a link, this would empty the file to which that leads.
-        lock = os.fdopen(
-            os.open(directory / LOCK, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o666), "w"
-        )
+        flags = os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW  # a link must not lead to another file
+        lock = os.fdopen(os.open(directory / LOCK, flags, 0o666), "w")
     except OSError as error:
         raise OSError(f"--out {directory} cannot be used: {error.strerror}") from error
     with lock:
         deadline = time.monotonic() + (patience or 0.0)
-        while not (is_alone := _takes(lock, directory)) and time.monotonic() < deadline:
-            time.sleep(_RETRY)
-        if patience is None and not is_alone:
+        while not (is_acquired := _try_lock(lock, directory)) and time.monotonic() < deadline:
+            time.sleep(_RETRY_SECONDS)
+        if patience is None and not is_acquired:
             raise ValueError(
                 f"another process is writing to {directory}; name another directory, or wait until it "
                 f"has ended"
             )
-        yield is_alone
+        yield is_acquired
 
 
-def _takes(lock: TextIO, directory: Path) -> bool:
-    """Whether this process now has the lock, or there can be none; OSError where that is not known."""
+def _try_lock(lock: TextIO, directory: Path) -> bool:
+    """Returns True if the lock was acquired, or if the file system has no locks."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError as error:
-        if error.errno not in _NO_LOCKS:
+        if error.errno not in _LOCKS_UNSUPPORTED:
             raise OSError(f"{directory / LOCK} cannot be locked: {error.strerror}") from error
     return True
 
 
 @contextlib.contextmanager
 def in_utf8(directory: Path) -> Iterator[Path]:
-    """The directory by a name in UTF-8, which the native code of libraries needs."""
+    """Yields a path to the directory that is valid UTF-8, which native libraries require."""
     directory = directory.absolute()
     try:
         str(directory).encode()
     except UnicodeEncodeError:
-        with tempfile.TemporaryDirectory() as elsewhere:
-            link = Path(elsewhere, "directory")
+        with tempfile.TemporaryDirectory() as temporary:
+            link = Path(temporary, "directory")
             link.symlink_to(directory)
             yield link
     else:
@@ -89,15 +100,17 @@ def in_utf8(directory: Path) -> Iterator[Path]:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """Writes a file, in UTF-8: it is there, whole, or as it was before.
+    """Writes a UTF-8 file atomically.
 
     Raises:
-      OSError: it cannot be written; it names the file.
+      ValueError: `path` is a URL.
+      OSError: the file cannot be written. Its previous content is unchanged.
     """
+    require_local(path, "the output")
     partial = path.with_name(path.name + ".partial")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial.unlink(missing_ok=True)  # were it a link, the text would go to where that leads
+        partial.unlink(missing_ok=True)  # it could be a link to another file
         partial.write_text(text, encoding="utf-8")
         sync(partial)
         os.replace(partial, path)
@@ -108,7 +121,8 @@ def write_whole(path: Path, text: str) -> None:
 
 
 def make_directory(path: Path, flag: str) -> None:
-    """Makes a directory, unless there is one; OSError, which names the flag that says where."""
+    """Creates a directory if it is missing. Errors (OSError; ValueError for a URL) name `flag`."""
+    require_local(path, flag)
     try:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -116,25 +130,25 @@ def make_directory(path: Path, flag: str) -> None:
 
 
 def exists(path: Path) -> bool:
-    """Whether there is something; OSError, unlike with `Path.exists`, where that is not known."""
+    """Like `Path.exists`, but raises OSError if the answer is unknown, as for a dangling link."""
     try:
         path.stat()
     except (FileNotFoundError, NotADirectoryError):
-        if path.is_symlink():  # what it leads to is away
+        if path.is_symlink():  # its target may be on a file system that is not mounted
             raise
         return False
     return True
 
 
 def files_below(directory: Path, follows_links: bool = False) -> list[Path]:
-    """All files in a directory, at any depth, in a fixed order.
+    """Returns all files under a directory, sorted.
 
     Args:
-      directory: where they are.
-      follows_links: whether a link to a directory counts as one.
+      directory: the root.
+      follows_links: whether to enter links to directories.
 
     Raises:
-      OSError: a directory cannot be read, which `Path.rglob` passes over in silence.
+      OSError: a directory cannot be read. `Path.rglob` would skip it silently.
     """
 
     def stop(error: OSError) -> None:
@@ -145,26 +159,26 @@ def files_below(directory: Path, follows_links: bool = False) -> list[Path]:
 
 
 def checksum(file: Path) -> str:
-    """SHA-256 of a file; OSError, which names it, where it cannot be read."""
+    """Returns the SHA-256 of a file, or raises an OSError that names it."""
     try:
         with file.open("rb") as opened:
             return hashlib.file_digest(opened, "sha256").hexdigest()
     except OSError as error:
-        error.filename = str(file)  # an error of reading has none
+        error.filename = str(file)  # read errors carry no name
         raise
 
 
 def sync(path: Path, is_deep: bool = True) -> None:
-    """Waits until a file, or a directory and all below, is on the disk.
+    """Flushes a file or a directory to disk, and with `is_deep`, everything under it.
 
     Raises:
-      OSError: it is not, since the disk is full, or broken.
+      OSError: the disk is full or broken.
     """
     for one in [path, *path.rglob("*")] if is_deep else [path]:
         opened = os.open(one, os.O_RDONLY)
         try:
             os.fsync(opened)
-        except OSError as error:  # some file systems can do so with files only
+        except OSError as error:  # some file systems cannot sync directories
             if error.errno != errno.EINVAL or not one.is_dir():
                 raise
         finally:
@@ -172,12 +186,12 @@ def sync(path: Path, is_deep: bool = True) -> None:
 
 
 def reason(error: OSError) -> str:
-    """Which file an error is about, and what the system said."""
+    """Returns the file name and the system's message of an error."""
     if error.strerror is None:
         return brief(error)
     return f"{os.fsdecode(error.filename)}: {error.strerror}" if error.filename else error.strerror
 
 
 def brief(error: BaseException) -> str:
-    """The first line of an error's message, without its full stop."""
+    """Returns the first line of an error's message, without its full stop."""
     return (str(error).strip() or type(error).__name__).splitlines()[0].rstrip(".:")

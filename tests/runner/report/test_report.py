@@ -355,7 +355,9 @@ def test_a_record_under_another_row_s_name_is_refused(results):
         return results / "runs" / "mnist" / row.name(row.config) / "seed-0.json"
 
     record_of("AR-4").write_bytes(record_of("NC-4").read_bytes())
-    with pytest.raises(ValueError, match=r"all_reduce.*seed-0\.json is of a run with other settings"):
+    with pytest.raises(
+        ValueError, match=r"all_reduce.*seed-0\.json belongs to a run with other settings"
+    ):
         read(results)
 
 

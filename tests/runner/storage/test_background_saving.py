@@ -78,7 +78,7 @@ def test_a_state_that_is_trained_on_while_it_is_saved_is_saved_as_it_was(tmp_pat
     state += 1
     begun.set()
     assert checkpoints.epochs() == [1]  # waits
-    np.testing.assert_array_equal(checkpoints.restore(1, {"x": state})[0]["x"], np.zeros(1_000))
+    np.testing.assert_array_equal(checkpoints.open(1).state({"x": state})["x"], np.zeros(1_000))
 
 
 def test_what_cannot_be_written_beside_is_said_at_the_next_step(tmp_path):

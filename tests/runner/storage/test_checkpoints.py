@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 
 ROOT = Path(__file__).parents[3]
@@ -48,6 +49,11 @@ def require_same(found: Any, expected: Any) -> None:
         assert np.asarray(ours).tobytes() == np.asarray(theirs).tobytes()
 
 
+def restore(checkpoints, epoch, like):
+    checkpoint = checkpoints.open(epoch)
+    return checkpoint.state(like), checkpoint.notes
+
+
 @pytest.fixture
 def checkpoints(tmp_path) -> Checkpoints:
     return Checkpoints(tmp_path / "a run" / "seed-0")
@@ -55,14 +61,14 @@ def checkpoints(tmp_path) -> Checkpoints:
 
 def test_a_state_is_restored_to_the_bit_with_its_notes(checkpoints):
     checkpoints.save(3, state(), NOTES)
-    found, notes = checkpoints.restore(3, state(seed=1))
+    found, notes = restore(checkpoints, 3, state(seed=1))
     require_same(found, state())
     assert notes == NOTES
 
 
 def test_shapes_and_types_are_all_that_restoring_needs_to_know(checkpoints):
     checkpoints.save(3, state(), NOTES)
-    require_same(checkpoints.restore(3, jax.eval_shape(state))[0], state())
+    require_same(restore(checkpoints, 3, jax.eval_shape(state))[0], state())
 
 
 def test_a_state_on_several_devices_is_restored(checkpoints):
@@ -70,7 +76,7 @@ def test_a_state_on_several_devices_is_restored(checkpoints):
     sharding = jax.sharding.NamedSharding(mesh, jax.sharding.PartitionSpec("workers"))
     values = np.arange(12, dtype=np.float32).reshape(4, 3)
     checkpoints.save(1, {"x": jax.device_put(values, sharding)}, {})
-    require_same(checkpoints.restore(1, {"x": values})[0], {"x": values})
+    require_same(restore(checkpoints, 1, {"x": values})[0], {"x": values})
 
 
 def test_the_last_two_are_kept(checkpoints):
@@ -79,7 +85,7 @@ def test_the_last_two_are_kept(checkpoints):
         checkpoints.save(epoch, state(epoch), {"epoch": epoch})
     assert checkpoints.epochs() == [10, 11]
     for epoch in (10, 11):
-        found, notes = checkpoints.restore(epoch, state())
+        found, notes = restore(checkpoints, epoch, state())
         require_same(found, state(epoch))
         assert notes == {"epoch": epoch}
     checkpoints.delete()
@@ -100,7 +106,7 @@ def test_an_old_one_that_cannot_be_deleted_now_goes_with_the_next_save(checkpoin
 def test_an_epoch_that_is_saved_again_is_replaced(checkpoints):
     checkpoints.save(1, state(1), {"try": 1})
     checkpoints.save(1, state(2), {"try": 2})
-    found, notes = checkpoints.restore(1, state())
+    found, notes = restore(checkpoints, 1, state())
     require_same(found, state(2))
     assert notes == {"try": 2}
 
@@ -158,10 +164,10 @@ def test_a_damaged_checkpoint_is_refused_whichever_file_it_is(damage, checkpoint
         shutil.copytree(whole, path)
         damage(path / file)
         with pytest.raises(DamagedCheckpointError, match=r"is (damaged|missing)$") as error:
-            checkpoints.restore(3, state())
+            restore(checkpoints, 3, state())
         assert f"the checkpoint {path} is damaged: its file " in str(error.value)
     shutil.rmtree(path)
-    require_same(checkpoints.restore(2, state())[0], state(2))
+    require_same(restore(checkpoints, 2, state())[0], state(2))
     assert capfd.readouterr() == ("", "")
 
 
@@ -171,7 +177,7 @@ def test_files_that_a_copy_added_are_no_damage(checkpoints):
     for file in files_of(checkpoints.path / "3"):
         path = checkpoints.path / "3" / file
         path.with_name(f"._{path.name}").write_bytes(b"attributes")
-    require_same(checkpoints.restore(3, state())[0], state(3))
+    require_same(restore(checkpoints, 3, state())[0], state(3))
 
 
 def run_program(program: str, path: Path) -> subprocess.CompletedProcess[str]:
@@ -187,7 +193,7 @@ def test_a_damaged_checkpoint_leaves_no_traceback_on_the_terminal(checkpoints):
     program = (
         "import sys, numpy as np; from pathlib import Path;"
         "from gossip_jax.runner.storage.checkpoints import Checkpoints\n"
-        "try: Checkpoints(Path(sys.argv[1])).restore(3, {'x': np.zeros(10), 'y': np.zeros(3)})\n"
+        "try: Checkpoints(Path(sys.argv[1])).open(3)\n"
         "except ValueError as error: sys.exit(str(error))"
     )
     done = run_program(program, checkpoints.path)
@@ -213,10 +219,10 @@ def test_what_an_unfinished_save_left_is_ignored_and_removed(checkpoints, monkey
     (orbax_s_own / "d").mkdir(parents=True)
     assert len(list(checkpoints.path.iterdir())) == 3
     assert checkpoints.epochs() == [1]
-    require_same(checkpoints.restore(1, state())[0], state(1))
+    require_same(restore(checkpoints, 1, state())[0], state(1))
     checkpoints.save(2, state(2), NOTES)
     assert sorted(path.name for path in checkpoints.path.iterdir()) == ["1", "2"]
-    require_same(checkpoints.restore(2, state())[0], state(2))
+    require_same(restore(checkpoints, 2, state())[0], state(2))
 
 
 def test_a_save_that_fails_is_named_and_leaves_those_before(checkpoints, monkeypatch):
@@ -225,7 +231,7 @@ def test_a_save_that_fails_is_named_and_leaves_those_before(checkpoints, monkeyp
     with pytest.raises(OSError, match=r"the checkpoint .*/2 cannot be written: .*Input/output error"):
         checkpoints.save(2, state(2), NOTES)
     assert [path.name for path in checkpoints.path.iterdir()] == ["1"]
-    require_same(checkpoints.restore(1, state())[0], state(1))
+    require_same(restore(checkpoints, 1, state())[0], state(1))
 
 
 def test_a_place_that_cannot_be_written_is_named(tmp_path):
@@ -263,10 +269,37 @@ OTHERS = {
 def test_a_state_of_another_structure_is_refused(like, words, checkpoints, capfd):
     checkpoints.save(1, other(), NOTES)
     with pytest.raises(ValueError, match="cannot be used") as error:
-        checkpoints.restore(1, like)
-    for word in (str(checkpoints.path / "1"), "It is whole", *words):
+        restore(checkpoints, 1, like)
+    for word in (str(checkpoints.path / "1"), "intact", *words):
         assert word in str(error.value)
     assert capfd.readouterr() == ("", "")
+
+
+def test_random_keys_and_empty_arrays_are_restored(checkpoints):
+    saved = {"key": jax.random.key(3), "empty": jnp.zeros((2, 0)), "x": jnp.ones(2)}
+    checkpoints.save(1, saved, {})
+    found, _ = restore(checkpoints, 1, jax.eval_shape(lambda: saved))
+    assert found["key"] == saved["key"]
+    assert found["empty"].shape == (2, 0)
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+def test_a_newer_format_is_refused_and_not_taken_for_damage(has_checksums, checkpoints, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(checkpoint_files, "FORMAT", 99)
+        checkpoints.save(1, other(), NOTES)
+    (checkpoints.path / "1/_METADATA").unlink()
+    if not has_checksums:
+        (checkpoints.path / "1/sha256.json").unlink()
+    with pytest.raises(ValueError, match=r"has format 99.*upgrade"):
+        checkpoints.open(1)
+
+
+def test_a_changed_format_number_is_damage(checkpoints):
+    checkpoints.save(1, other(), NOTES)
+    (checkpoints.path / "1/format.json").write_text('{"format": 6}')
+    with pytest.raises(DamagedCheckpointError, match=r"format\.json is damaged"):
+        checkpoints.open(1)
 
 
 def test_on_a_full_disk_a_save_fails_in_a_sentence_and_those_before_stay(small_disk, capfd):
@@ -280,10 +313,10 @@ def test_on_a_full_disk_a_save_fails_in_a_sentence_and_those_before_stay(small_d
     assert "\n" not in str(error.value)
     assert capfd.readouterr() == ("", "")
     assert [path.name for path in checkpoints.path.iterdir()] == ["1"]
-    require_same(checkpoints.restore(1, state(0, large))[0], state(1, large))
+    require_same(restore(checkpoints, 1, state(0, large))[0], state(1, large))
     (small_disk / "ballast").unlink()
     checkpoints.save(2, state(2, large), NOTES)
-    require_same(checkpoints.restore(2, state(0, large))[0], state(2, large))
+    require_same(restore(checkpoints, 2, state(0, large))[0], state(2, large))
 
 
 def test_a_disk_that_fills_up_during_a_save_leaves_those_before(small_disk):
@@ -304,4 +337,4 @@ def test_a_disk_that_fills_up_during_a_save_leaves_those_before(small_disk):
     assert done.stdout.startswith(f"the checkpoint {checkpoints.path / '2'} cannot be written: ")
     assert "No space left" in done.stdout
     assert checkpoints.epochs() == [1]
-    require_same(checkpoints.restore(1, state(0, large))[0], state(1, large))
+    require_same(restore(checkpoints, 1, state(0, large))[0], state(1, large))

@@ -219,7 +219,7 @@ def test_nothing_is_cut_or_deleted_where_no_newer_checkpoint_can_be_written(
     def fail(*_: Any, **__: Any) -> None:
         raise full
 
-    monkeypatch.setattr("gossip_jax.runner.storage.checkpoints._require_space", fail)
+    monkeypatch.setattr("gossip_jax.runner.storage.checkpoint_files._require_space", fail)
     code, _, message = train_cli("--resume", str(stopped), "--epochs", "4")
     assert code == 2
     assert "cannot be written" in message

@@ -5,8 +5,10 @@ import importlib
 import importlib.util
 import json
 import struct
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -142,17 +144,47 @@ def test_in_wandb_a_run_that_goes_on_for_longer_is_the_same_one(train_cli, monke
     assert len({name.split("-")[3] for name in names}) == 1
 
 
+@pytest.mark.parametrize(
+    ("variable", "argument", "default", "value"),
+    [
+        ("WANDB_PROJECT", "project", "gossip_jax", "mine"),
+        ("WANDB_MODE", "mode", "offline", "disabled"),
+        ("WANDB_NAME", "name", "run", "first try"),
+        ("WANDB_RESUME", "resume", "allow", "never"),
+    ],
+)
+def test_wandb_environment_variables_override_the_defaults(
+    variable, argument, default, value, monkeypatch
+):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := mock.MagicMock())
+    for setting, expected in (("", default), (value, value)):
+        monkeypatch.setenv(variable, setting)
+        with logs._wandb(Path("run"), {}, {}):
+            assert wandb.init.call_args.kwargs[argument] == expected
+
+
+@pytest.mark.slow
+def test_disabled_wandb_writes_nothing(train_cli, monkeypatch):
+    pytest.importorskip("wandb", reason="needs the extra wandb")
+    monkeypatch.setenv("WANDB_MODE", "disabled")
+    code, shown, _ = train_cli(*RUN, "--out", "run", "--log", "wandb")
+    assert code == 0
+    assert "warning" not in shown
+    assert not list(Path().rglob("*.wandb"))
+
+
 @pytest.mark.parametrize(("name", "package"), [("tensorboard", "tensorboardX"), ("wandb", "wandb")])
 def test_a_log_whose_package_is_missing_says_how_to_install_it(name, package, train_cli, monkeypatch):
     find = importlib.util.find_spec
     monkeypatch.setattr(
-        logs.importlib.util,
+        importlib.util,
         "find_spec",
         lambda package: None if package in ("tensorboardX", "wandb") else find(package),
     )
     code, _, message = train_cli(*RUN, "--out", "run", "--log", name)
     assert code == 2
-    assert f"--log {name} needs a package that is not installed: pip install {package}\n" in message
+    assert f"--log {name} needs {package}" in message
+    assert f"pip install '.[{name}]'" in message
     assert not Path("run").exists()
 
 
@@ -175,7 +207,7 @@ def test_a_log_that_fails_is_said_once_and_the_run_goes_on(fails, train_cli, mon
     monkeypatch.setattr(logs, "_tensorboard", log)
     code, shown, message = train_cli(*RUN, "--out", "run", "--log", "tensorboard")
     assert (code, message) == (0, "")
-    assert shown.count("warning: the log failed, and the run goes on without it: no network\n") == 1
+    assert shown.count("no network\n") == 1
     assert len(measured()) == 3
     assert bool(ended) == (fails != "to begin")
 
@@ -183,7 +215,7 @@ def test_a_log_that_fails_is_said_once_and_the_run_goes_on(fails, train_cli, mon
 def test_figures_are_named_by_what_they_are_of():
     scores = {"validation_perplexity_mean": 3.0}
     metrics = EpochMetrics(2, 20, 0.5, scores, 1.0, 4, 8.0, seconds=6.0)
-    assert logs.of_epoch(metrics, (10, 1.0)) == {
+    assert logs.epoch_scalars(metrics, (10, 1.0)) == {
         "training/loss": 0.5,
         "validation/perplexity_mean": 3.0,
         "replicas/consensus_distance": 1.0,
@@ -192,7 +224,7 @@ def test_figures_are_named_by_what_they_are_of():
         "speed/updates_per_second": 2.0,
     }
     found = Result({"rank0_loss": 1.0, "worker_loss": [1.0, 2.0]}, 1.0, 4, 8.0, 0.5, 20, 2.0)
-    assert logs.of_result(found) == {
+    assert logs.result_scalars(found) == {
         "test/rank0_loss": 1.0,
         "test/worker_loss/0": 1.0,
         "test/worker_loss/1": 2.0,

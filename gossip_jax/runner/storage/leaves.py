@@ -1,0 +1,107 @@
+"""Converts between a pytree and its leaves by name, the form in which checkpoints store it.
+
+A leaf's name is `jax.tree_util.keystr` of its path, such as `.params['Dense_0']['kernel']`.
+"""
+
+import ast
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import numpy as np
+
+_STRING = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
+_PATH_ENTRY = re.compile(
+    rf"\[(?P<literal>{_STRING}|-?\d+)\]|\[<flat index (?P<index>\d+)>\]|\.(?P<field>[^.\[]+)"
+    r"|\[(?P<other>[^\]]+)\]|(?P<custom>[^.\[]+)"
+)
+
+
+def by_name(tree: Any) -> dict[str, Any]:
+    """Returns the leaves of a tree by name, in the tree's order."""
+    return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
+
+
+def to_host(tree: Any) -> dict[str, np.ndarray]:
+    """Returns copies of the leaves as NumPy arrays, by name. Random keys become their raw data.
+
+    Empty arrays are left out, since orbax refuses them; `to_tree` puts them back.
+    """
+    raw = {name: _without_key_type(leaf) for name, leaf in by_name(tree).items() if np.size(leaf)}
+    # On CPU, NumPy views the device's buffer, which training overwrites.
+    return {
+        name: leaf if isinstance(leaf, np.ndarray) and leaf.flags.owndata else np.array(leaf)
+        for name, leaf in jax.device_get(raw).items()
+    }
+
+
+def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
+    """Inverts `to_host`.
+
+    Args:
+      leaves: arrays by name.
+      like: a tree with the wanted structure, of arrays or of their shapes and dtypes.
+
+    Raises:
+      ValueError: the names, shapes or dtypes differ from those of `like`.
+    """
+    expected = by_name(like)
+    empty = {name: np.zeros(one.shape, one.dtype) for name, one in expected.items() if 0 in one.shape}
+    found: dict[str, Any] = empty | dict(leaves)
+    if missing := sorted(expected.keys() - found.keys()):
+        raise ValueError(f"the structures do not match: {missing[0]} is missing")
+    if unexpected := sorted(found.keys() - expected.keys()):
+        raise ValueError(f"the structures do not match: {unexpected[0]} is unexpected")
+    for name, wanted in expected.items():
+        leaf = found[name]
+        if _is_key(wanted) and leaf.dtype == np.uint32:
+            leaf = found[name] = jax.random.wrap_key_data(leaf)
+        if (leaf.shape, leaf.dtype) != (wanted.shape, wanted.dtype):
+            raise ValueError(
+                f"{name} is {leaf.dtype}{list(leaf.shape)} there, "
+                f"{wanted.dtype}{list(wanted.shape)} here"
+            )
+    return jax.tree.unflatten(jax.tree.structure(like), [found[name] for name in expected])
+
+
+def has_only_string_keys(name: str) -> bool:
+    """Returns whether a leaf of a `WorkerState` lies in nested dicts with string keys."""
+    return re.fullmatch(rf"\.\w+(\[(?:{_STRING})\])*", name) is not None
+
+
+def path_of(name: str) -> tuple[str | int, ...]:
+    """Returns the keys, field names and indices in a leaf's name.
+
+    Examples:
+      >>> path_of(".params['block.1'][0].weight")
+      ('params', 'block.1', 0, 'weight')
+    """
+    convert = {"literal": ast.literal_eval, "index": int}
+    entries = ((match.lastgroup or "", match) for match in _PATH_ENTRY.finditer(name))
+    return tuple(convert.get(kind, str)(match[kind]) for kind, match in entries)
+
+
+def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> Any:
+    """Returns leaves, given by path, as nested dicts; the indices 0 to n - 1 become a list.
+
+    Examples:
+      >>> nested({("layers", 0): 1.0, ("layers", 1): 2.0, ("scale",): 3.0})
+      {'layers': [1.0, 2.0], 'scale': 3.0}
+    """
+    if () in leaves:
+        return leaves[()]
+    children: dict[str | int, dict[tuple[str | int, ...], Any]] = {}
+    for (key, *rest), leaf in leaves.items():
+        children.setdefault(key, {})[*rest] = leaf
+    if children and children.keys() == set(range(len(children))):
+        return [nested(children[index]) for index in range(len(children))]
+    return {key: nested(child) for key, child in children.items()}
+
+
+def _is_key(leaf: Any) -> bool:
+    return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def _without_key_type(leaf: Any) -> Any:
+    return jax.random.key_data(leaf) if _is_key(leaf) else leaf

@@ -1,0 +1,323 @@
+"""Reads one replica from a run's checkpoints, without the dataset and without setting up training."""
+
+import functools
+import os
+import warnings
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from gossip_jax.metrics import mean_replica
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.storage import leaves, records
+from gossip_jax.runner.storage.checkpoints import Checkpoint, Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.storage.frozen import are_same, fingerprint
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.files import brief
+from gossip_jax.training import WorkerState
+
+_PARAMS, _STATE = ".params", ".model_state"  # the fields of `WorkerState` that make up a model
+
+
+def load_model(
+    run: str | os.PathLike[str],
+    *,
+    worker: int | None = None,
+    best: bool = False,
+    frozen: bool = True,
+    task: Task | str | None = None,
+    task_dir: str | os.PathLike[str] | None = None,
+) -> dict[str, Any]:
+    """Returns the trained model of a run, as a pytree of NumPy arrays.
+
+    For a built-in task, these are the Flax variables: `{"params": ...}`, and `"batch_stats"` if the
+    model has them. For your own task it is `{"params": ...}`, with `"state"` and `"frozen"` if the task
+    has them. The task's file is imported to restore the types of its pytrees. If the task was passed
+    from Python and is not passed again, they are nested dicts and lists instead.
+
+    A warning is issued if the checkpoint is not that of the run's last epoch, or if workers are missing
+    from the mean.
+
+    Args:
+      run: the run's directory.
+      worker: return this worker's replica. Default: the mean replica, as the run scored it.
+      best: use the checkpoint with the best validation score instead of the last one.
+      frozen: include the frozen parameters. Checkpoints lack them, so the task's `frozen` is called.
+      task: the run's task, or its FILE.py:NAME, if it was passed from Python or was renamed.
+      task_dir: the directory in which to look up `--task`, if the file has moved.
+
+    Raises:
+      ValueError: there is no usable checkpoint, no such worker, or the task cannot be loaded.
+      OSError: a file cannot be read.
+    """
+    directory = None if task_dir is None else Path(task_dir)
+    model = TrainedModel(Path(run), worker, best, task=task, task_dir=directory)
+    variables = model.variables(frozen)
+    for warning in model.warnings:
+        warnings.warn(warning, stacklevel=2)
+    return variables
+
+
+def best_epoch(metrics: Iterable[EpochMetrics], epochs: Collection[int], metric: Metric) -> int | None:
+    """Returns the first of `epochs` with the best mean validation score; None if none has a score."""
+    key = f"validation_{metric.name}_mean"
+    scores = {one.epoch: metric.or_worst(one.scores[key]) for one in metrics if one.epoch in epochs}
+    return metric.best(scores, key=scores.get, default=None)
+
+
+class TrainedModel:
+    """One replica at one checkpoint of a run. The arguments and errors are those of `load_model`.
+
+    Attributes:
+      config: the run's settings.
+      epoch: the epoch of the checkpoint.
+      worker: the worker whose replica this is, or None for the mean replica.
+      workers: the workers in the mean replica.
+      validation: the metrics of the checkpoint's epoch, if it was validated.
+      provenance: describes the last start or resumption before the checkpoint.
+      warnings: ways in which this model may not be the expected one.
+    """
+
+    def __init__(
+        self,
+        run: Path,
+        worker: int | None = None,
+        best: bool = False,
+        task: Task | str | None = None,
+        task_dir: Path | None = None,
+    ):
+        self._directory = RunDirectory(run, writes=False)
+        self.config = self._directory.read_config()
+        self.worker = worker
+        self.warnings: list[str] = []
+        self._source = _task_source(self.config, task, task_dir)
+        try:
+            self._checkpoint = self._select_checkpoint(best)
+            notes = self._checkpoint.notes
+            self.epoch = self._checkpoint.epoch
+            self.provenance: dict[str, Any] = dict(notes["provenance"][-1])
+            self.validation = next((m for m in _metrics(notes) if m.epoch == self.epoch), None)
+            self.workers = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
+        except (KeyError, IndexError, TypeError, AttributeError) as error:
+            raise ValueError(f"the checkpoints of {run} have incomplete notes: {error}") from error
+
+    @property
+    def task(self) -> Task | None:
+        """The user's task, imported. None if it is built in, or is from Python and was not given."""
+        return None if self._source is None else self._source.load()
+
+    @property
+    def has_frozen(self) -> bool:
+        """Whether the run had frozen parameters."""
+        return "frozen" in self.provenance
+
+    @functools.cached_property
+    def test_scores(self) -> dict[str, float]:
+        """This replica's test score by metric; empty unless the run finished at this epoch."""
+        if not self._directory.has_result:
+            return {}
+        try:
+            record = self._directory.read_result()
+        except ValueError as error:
+            self.warnings.append(f"the test scores are unknown: {error}")
+            return {}
+        if not record.metrics or record.metrics[-1].epoch != self.epoch:
+            return {}
+        prefix = "aggregate_" if self.worker is None else "worker_"
+        return {
+            name.removeprefix(prefix): score if self.worker is None else score[self.worker]
+            for name, score in record.result.scores.items()
+            if name.startswith(prefix)
+        }
+
+    def variables(self, frozen: bool = True) -> dict[str, Any]:
+        """Returns the model as `load_model` does."""
+        extra = {"frozen": self._frozen} if frozen and self.has_frozen else {}
+        if self._source is None:
+            return (
+                leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()}) | extra
+            )
+        params, state = self._trees(self._source, may_skip_init=not extra)
+        return {"params": params} | ({"state": state} if jax.tree.leaves(state) else {}) | extra
+
+    def arrays(self, frozen: bool = True) -> list[tuple[tuple[str | int, ...], np.ndarray]]:
+        """Returns each leaf of `variables` with its path. It imports the task only for frozen ones."""
+        found = [(self._path(name), leaf) for name, leaf in self._arrays.items()]
+        if frozen and self.has_frozen:
+            named = leaves.by_name(self._frozen)
+            found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
+        return found
+
+    def _select_checkpoint(self, best: bool) -> Checkpoint:
+        checkpoints = self._directory.checkpoints
+        epochs = checkpoints.epochs()
+        while epochs:
+            try:
+                last = checkpoints.open(epochs[-1])
+                if not best:
+                    self._warn_if_not_final(last.epoch)
+                    return last
+                wanted = self._best_epoch(_metrics(last.notes), epochs)
+                return last if wanted == last.epoch else checkpoints.open(wanted)
+            except DamagedCheckpointError as error:
+                self.warnings.append(f"{brief(error)}; it is skipped")
+                epochs.remove(error.epoch)
+        raise ValueError(self._why_no_checkpoint(checkpoints))
+
+    def _why_no_checkpoint(self, checkpoints: Checkpoints) -> str:
+        if self.warnings:
+            return f"there is no intact checkpoint in {checkpoints.path}: {'; '.join(self.warnings)}"
+        why = "the run has not saved one yet, or they were removed"
+        if self.config.output.checkpoint_every == 0:
+            why = "the run had --checkpoint-every 0"
+        return f"there is no checkpoint in {checkpoints.path}: {why}"
+
+    def _warn_if_not_final(self, epoch: int) -> None:
+        if epoch < self.config.training.epochs:
+            state = "has finished" if self._directory.has_result else "has not finished"
+            self.warnings.append(
+                f"this is not the final model: the last checkpoint is at {self.position(epoch)}, and "
+                f"the run {state}"
+            )
+
+    def position(self, epoch: int) -> str:
+        """Returns "epoch 3 of 20", or for a run with --steps, "step 300 of 2000"."""
+        training = self.config.training
+        if training.steps is None or training.eval_every is None:
+            return f"epoch {epoch} of {training.epochs}"
+        return f"step {min(epoch * training.eval_every, training.steps)} of {training.steps}"
+
+    def _best_epoch(self, metrics: list[EpochMetrics], saved: Collection[int]) -> int:
+        metric = self.config.task.metric
+        best = best_epoch(metrics, saved, metric)
+        if best is None:
+            raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")
+        overall = best_epoch(metrics, {one.epoch for one in metrics}, metric)
+        scores = {one.epoch: one.scores[f"validation_{metric.name}_mean"] for one in metrics}
+        if overall is not None and metric.or_worst(scores[overall]) != metric.or_worst(scores[best]):
+            self.warnings.append(
+                f"validation was better at {self.position(overall)}, which has no checkpoint; "
+                f"--checkpoint-every 1 always keeps the best one"
+            )
+        return best
+
+    def _select_workers(self, lost: Mapping[str, int], isolated: Mapping[str, int]) -> list[int]:
+        total, worker = self.config.training.workers, self.worker
+        active = [one for one in range(total) if str(one) not in {*lost, *isolated}]
+        if worker is None:
+            for how, since in (("lost", lost), ("isolated", isolated)):
+                self.warnings += [
+                    f"worker {one} is not in the mean replica: it was {how} at step {step}"
+                    for one, step in since.items()
+                ]
+        elif not 0 <= worker < total:
+            raise ValueError(f"the worker must be from 0 to {total - 1}; got {worker}")
+        elif str(worker) in lost:  # its row holds a copy of another worker's
+            raise ValueError(
+                f"worker {worker} was lost at step {lost[str(worker)]}, and its replica with it; the "
+                f"active workers are {', '.join(map(str, active))}"
+            )
+        elif str(worker) in isolated:
+            self.warnings.append(
+                f"worker {worker} was isolated at step {isolated[str(worker)]}; this is its last "
+                f"finite replica"
+            )
+        return active
+
+    @functools.cached_property
+    def _arrays(self) -> dict[str, np.ndarray]:
+        """The replica's leaves, by their names in the checkpoint."""
+        stacked = self._checkpoint.arrays(_PARAMS, _STATE)
+        total = self.config.training.workers
+        if not stacked or any(leaf.shape[:1] != (total,) for leaf in stacked.values()):
+            raise ValueError(f"the checkpoint {self._checkpoint.path} does not hold {total} replicas")
+        averaged: tuple[str, ...] = ()
+        if self.worker is None:
+            is_mean = self.config.training.aggregate_statistics == "mean"
+            averaged = (_PARAMS, _STATE) if is_mean else (_PARAMS,)
+        row = self.workers[0] if self.worker is None else self.worker
+        replica = {}
+        for name in list(stacked):
+            leaf = stacked.pop(name)  # frees the other replicas as it goes
+            is_averaged = name.startswith(averaged)
+            replica[name] = _mean(leaf[self.workers]) if is_averaged else np.array(leaf[row])
+        if any(np.isnan(leaf).any() for leaf in replica.values()):
+            self.warnings.append("the model holds NaN: training diverged")
+        return replica
+
+    @functools.cached_property
+    def _frozen(self) -> Any:
+        if self._source is None:
+            raise ValueError(
+                f"the frozen parameters of {self._directory.path} are not in its checkpoints, and its "
+                f"task was passed from Python: pass it again (--task FILE.py:NAME, or task=), or leave "
+                f"them out (--no-frozen, or frozen=False)"
+            )
+        frozen = jax.tree.map(np.asarray, custom.spec(self._source, None).frozen())
+        if not are_same(fingerprint(frozen), self.provenance["frozen"]):
+            self.warnings.append("the task's frozen parameters differ from those used in training")
+        return frozen
+
+    def _path(self, name: str) -> tuple[str | int, ...]:
+        """Returns the path in `variables` of a checkpoint's leaf."""
+        field, *rest = leaves.path_of(name)
+        if field == "params":
+            return ("params", *rest)
+        return tuple(rest) if self.config.data.task is None else ("state", *rest)
+
+    def _trees(self, source: Source, may_skip_init: bool) -> tuple[Any, Any]:
+        """Returns the parameters and the state in the structure that the task's `init` gives them."""
+        needs_frozen = self.has_frozen and keywords.takes(source.load().init, "frozen")
+        if needs_frozen and may_skip_init and all(map(leaves.has_only_string_keys, self._arrays)):
+            # Loading a pretrained model just to learn that these are nested dicts would be slow.
+            trees = leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()})
+            return trees["params"], trees.get("state", {})
+
+        def init(key: jax.Array, frozen: Any) -> WorkerState:
+            params, state = custom.spec(source, None).make(None, frozen=frozen).init(key)
+            return WorkerState(params, (), state)
+
+        has_x64 = bool(self._checkpoint.notes["settings"].get("jax_enable_x64"))
+        with jax.enable_x64(has_x64):
+            like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
+        try:
+            found = leaves.to_tree(self._arrays, like)
+        except ValueError as error:
+            raise ValueError(
+                f"the task {source.reference} has changed since {self._checkpoint.path} was written: "
+                f"{error}"
+            ) from error
+        return found.params, found.model_state
+
+
+def _task_source(config: Config, task: Task | str | None, task_dir: Path | None) -> Source | None:
+    """Returns the source of a user's task, or None if there is none or it cannot be imported."""
+    data = config.data
+    if data.task is None:
+        if task is not None or task_dir is not None:
+            raise ValueError(f"the run has the built-in task {data.dataset}, so it takes no other task")
+        return None
+    if isinstance(task, str):
+        return Source(task, data.task_args, task_dir)
+    if task is None and ":" not in data.task:  # it was passed from Python
+        return None
+    return Source(data.task, data.task_args, task_dir or data.task_dir, task)
+
+
+def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:
+    return [records.metrics_from(stored) for stored in notes["metrics"]]
+
+
+def _mean(stacked: np.ndarray) -> np.ndarray:
+    """Returns the mean over workers, rounded as in the run's own evaluation."""
+    with jax.enable_x64(stacked.dtype.itemsize >= 8):
+        return np.array(mean_replica(stacked))

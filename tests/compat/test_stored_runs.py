@@ -1,0 +1,112 @@
+"""Runs of every release are read, exported and resumed to the results that the release got."""
+
+import json
+import shutil
+import tarfile
+
+import jax
+import numpy as np
+import pytest
+
+from gossip_jax import runner
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.storage import checkpoint_files
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.trainer import program, run
+from tests.compat.conftest import ARCHIVES
+
+
+def names(version):
+    with tarfile.open(ARCHIVES / f"{version}.tar.xz") as archive:
+        return [name for name in archive.getnames() if "/" not in name]
+
+
+VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("*.tar.xz"))
+ALL = [(version, name) for version in VERSIONS for name in names(version)]
+QUICK = [("0.1.0", "momentum_0_halved"), ("0.2.0", "streaming_diloco")]
+MIGRATED = [*QUICK, ("0.1.0", "momentum_0_all_reduce"), ("0.1.0", "elastic_averaging")]
+
+
+def marked(cases):
+    return [pytest.param(*case, marks=() if case in QUICK else pytest.mark.slow) for case in cases]
+
+
+def last_metrics(directory):
+    return json.loads((directory / "metrics.jsonl").read_text().splitlines()[-1])
+
+
+def assert_resumes(directory, epochs, expected, train_cli):
+    with jax.numpy_dtype_promotion("standard"):  # optax's schedules mix int32 and float
+        code, shown, message = train_cli("--resume", directory, "--epochs", epochs)
+    assert code == 0, message
+    assert f"resumed at epoch {epochs // 2}" in shown
+    assert "warning" not in shown
+    found = last_metrics(directory)
+    for name in ("training_loss", "consensus_distance", "exchanges", "bytes_sent_per_worker"):
+        assert found[name] == pytest.approx(expected[name], rel=1e-5, abs=1e-6), name
+
+
+def test_every_protocol_of_0_2_0_is_stored():
+    assert len(set(names("0.2.0")) & set(SPECS)) == 20
+
+
+@pytest.mark.parametrize(("version", "name"), marked(ALL))
+def test_a_stored_state_loads(version, name, stored):
+    directory = RunDirectory(stored(version, name))
+    config = directory.read_config()
+    setup = run.set_up(config, config.load())
+    progress = Journal(setup, directory.checkpoints).restore(1)
+    like = jax.eval_shape(setup.program.init, setup.key, setup.traced)
+    assert jax.tree.structure(progress.state) == jax.tree.structure(like)
+    arrays = directory.checkpoints.open(1).arrays(".params")
+    kernel = arrays[".params['Dense_0']['kernel']"]
+    np.testing.assert_array_equal(progress.state.params["Dense_0"]["kernel"], kernel)
+
+
+@pytest.mark.parametrize(
+    ("version", "name"),
+    marked([*MIGRATED, ("0.2.0", "adamw_warmup"), ("0.2.0", "quasi_global_momentum")]),
+)
+def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, train_cli):
+    directory = stored(version, name)
+    assert_resumes(directory, 2, json.loads((directory / "expected.json").read_text()), train_cli)
+    assert RunDirectory(directory).checkpoints.open(2).format == checkpoint_files.FORMAT
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_finished_run_is_read(version, stored):
+    directory = stored(version, "elastic_gossip")
+    record = RunDirectory(directory).read_result()
+    written = json.loads((directory / "result.json").read_text())
+    assert record.result.flat() == written.get("result", written)
+    assert [metrics.flat() for metrics in record.metrics] == [last_metrics(directory)]
+    assert record.settings == RunDirectory(directory).read_config().settings()
+    assert record.provenance[0]["versions"]["gossip_jax"] == version
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_stored_model_gives_its_test_score(version, stored):
+    directory = RunDirectory(stored(version, "elastic_gossip"))
+    config, model = directory.read_config(), runner.load_model(directory.path)
+    dataset = config.load()
+    correct = program.make_learner(config, dataset).score(model["params"], {}, dataset.test)
+    expected = directory.read_result().result.scores["aggregate_accuracy"]
+    assert correct["accuracy"] / len(dataset.test.label) == pytest.approx(expected)
+    replicas = directory.checkpoints.open(1).arrays(".params")[".params['Dense_0']['kernel']"]
+    np.testing.assert_allclose(model["params"]["Dense_0"]["kernel"], replicas.mean(axis=0), atol=1e-7)
+
+
+LARGER_RUNS = {
+    "elastic_gossip": (2.29927396774292, 0.11959810554981232, 37, 55796.0),
+    "diloco": (2.309469223022461, 2.947400545849632e-09, 9, 40716.0),
+    "push_sum_delayed": (2.3025107383728027, 0.10562866181135178, 144, 217440.0),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LARGER_RUNS)
+def test_four_worker_runs_of_0_2_0_resume(name, shared, train_cli, tmp_path):
+    directory = shutil.copytree(shared / "compat/stored_dd224de" / name, tmp_path / name)
+    keys = ("training_loss", "consensus_distance", "exchanges", "bytes_sent_per_worker")
+    assert_resumes(directory, 4, dict(zip(keys, LARGER_RUNS[name], strict=True)), train_cli)
