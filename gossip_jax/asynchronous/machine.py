@@ -35,7 +35,8 @@ from gossip_jax.asynchronous.messages import (
 
 logger = logging.getLogger("gossip_jax.asynchronous")
 
-_STEP_EVENT_SECONDS = 0.1
+# The time between two step events: at least so many seconds, and this share of the time since joining.
+_STEP_EVENT_SECONDS, _STEP_EVENT_SHARE = 0.1, 0.002
 # The share of the timeout for which the last chunks of a partner that has left may still arrive.
 _DEPARTURE_GRACE = 0.1
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
@@ -149,7 +150,8 @@ class Machine:
         self._aborted = collections.deque[str](maxlen=16)  # an Abort can overtake its Request
         self._warned: set[tuple[str, Reason]] = set()
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
-        self._last_step_event = self._requested_at = self._backoff_until = -math.inf
+        self._next_step_event = self._requested_at = self._backoff_until = -math.inf
+        self._joined_at = self.clock()
         self.record("join")
 
     # Events of the training loop.
@@ -158,12 +160,13 @@ class Machine:
         """Handles a step boundary, and returns what to do with the parameters."""
         self.stats.steps += 1
         self._is_training = True
-        if self.clock() >= self._last_step_event + _STEP_EVENT_SECONDS:
-            self._last_step_event = self.clock()
+        if (now := self.clock()) >= self._next_step_event:
+            interval = max(_STEP_EVENT_SECONDS, _STEP_EVENT_SHARE * (now - self._joined_at))
+            self._next_step_event = now + interval
             self.record("step")
         self._answer_pings()
         action = self.due()
-        if not self.open and self.rng.random() < self.p and self.clock() >= self._backoff_until:
+        if not self.open and self.rng.random() < self.p and now >= self._backoff_until:
             candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
             if candidates:
                 self._request(self.rng.choice(candidates), Role.SWAP)

@@ -69,6 +69,8 @@ def run(config: Config, processes: Processes) -> Record:
             processes = detected(processes.checked())
             config = training.configure(config, make_console(quiet=bool(processes.process_id)))
             local_workers = processes.share_of(config.training.workers)
+            if processes.are_several and config.asynchrony.asynchronous:
+                raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
             if processes.are_several:
                 make_cpu_devices(1)
             else:

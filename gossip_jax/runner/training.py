@@ -12,6 +12,7 @@ import numpy as np
 from rich.console import Console
 
 from gossip_jax.runner import resume
+from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic.processes import (
     from_first,
@@ -66,8 +67,12 @@ def configure(given: Config, console: Console) -> Config:
 def make_devices(config: Config, local_workers: int) -> None:
     """On CPU, creates the devices of each local worker if the settings need them."""
     settings = config.training
-    if settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
+    if config.asynchrony.ray is not None:
+        pool.connect(config)
+    elif settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
         make_cpu_devices(local_workers * settings.devices_per_worker)
+    elif config.asynchrony.asynchronous and settings.backend == "auto":
+        make_cpu_devices(local_workers)
 
 
 def directory_of(config: Config) -> Path:
@@ -224,7 +229,12 @@ def train(
 
         observers = append_metrics, log, saving, snapshot, shown.update, lambda _: saving.stop(hint)
         try:
-            (progress,) = loop.train([setup], [progress], observers, Treatment([journal], say), show)
+            if config.asynchrony.asynchronous:
+                progress = driver.train(journal, progress, directory.path, observers, say, show)
+            else:
+                (progress,) = loop.train(
+                    [setup], [progress], observers, Treatment([journal], say), show
+                )
             on_phase("scoring")
             record = journal.record(progress)
             log.end(record.result)
@@ -233,6 +243,7 @@ def train(
             wait_for_all("the last checkpoint")
         except Diverged as diverged:
             can_isolate = config.spec.may_miss_workers and config.faults.on_nan == "stop"
+            can_isolate &= not config.asynchrony.asynchronous
             remedy = resume.hint(
                 directory.path, config, on_nan="isolate" if can_isolate else "continue"
             )

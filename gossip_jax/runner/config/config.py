@@ -14,6 +14,7 @@ from gossip_jax.draws import Draw
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import defaults, validation
 from gossip_jax.runner.config.groups import (
+    AsynchronousConfig,
     CommunicationConfig,
     DataConfig,
     FaultConfig,
@@ -54,6 +55,9 @@ class Config:
     communication: CommunicationConfig = field(default_factory=CommunicationConfig)
     options: Annotated[ProtocolOptions, tyro.conf.arg(name="protocol")] = field(
         default_factory=ProtocolOptions
+    )
+    asynchrony: Annotated[AsynchronousConfig, tyro.conf.arg(name="asynchronous")] = field(
+        default_factory=AsynchronousConfig
     )
     faults: FaultConfig = field(default_factory=FaultConfig)
     output: OutputConfig = field(default_factory=OutputConfig)

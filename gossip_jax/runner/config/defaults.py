@@ -67,6 +67,8 @@ def filled(config: "Config") -> "Config":
     ):
         defaults["task_dir"] = Path.cwd()
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    if config.asynchrony.ray is not None:
+        config = config.replace(asynchronous=True)
     if (steps := config.training.steps) is None:
         return config
     every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)

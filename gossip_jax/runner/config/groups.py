@@ -239,6 +239,28 @@ class CommunicationConfig:
 
 
 @dataclasses.dataclass(frozen=True)
+class AsynchronousConfig:
+    """Asynchronous Elastic Gossip: no worker waits for another."""
+
+    asynchronous: bool = field(default=False, metadata=RESULT | ADDED)
+    """Run each worker at its own speed, in a thread or with --ray on a cluster. The run ends when the
+    steps of all workers add up to those of the synchronous run. Only with --protocol elastic_gossip."""
+
+    ray: Annotated[str | None, tyro.conf.arg(metavar="ADDRESS")] = field(
+        default=None, metadata=PLACE | MAY_CHANGE
+    )
+    """Run the workers on this Ray cluster: HOST:PORT of its head node, or auto. Start it with `ray
+    start`, and run this command on one of its nodes. Implies --asynchronous; needs the extra ray."""
+
+    straggler: float = field(default=1.0, metadata=RESULT | MAY_CHANGE | ADDED)
+    """With --asynchronous: make the steps of the last worker take so many times as long."""
+
+    exchange_timeout: float = field(default=30.0, metadata=PLACE | MAY_CHANGE)
+    """With --asynchronous: seconds after which a silent peer is avoided. It must exceed the step time
+    of the slowest worker."""
+
+
+@dataclasses.dataclass(frozen=True)
 class FaultConfig:
     """Workers that drop out, are slow, or diverge."""
 

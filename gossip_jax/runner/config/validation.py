@@ -1,5 +1,6 @@
 """Checks of settings. Each error names the flag, the allowed values and the value given."""
 
+import dataclasses
 import math
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -8,7 +9,7 @@ from gossip_jax import checks
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.defaults import DEPENDS_ON
-from gossip_jax.runner.config.groups import OptimizerConfig, OutputConfig
+from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import require_local
 
@@ -34,6 +35,18 @@ memory.
 
 _COUNTS = ("epochs", "validate_every", "text_bytes", "period", "validation_examples", "train_examples")
 _MILESTONES = ("halve_after", "tenth_after")
+_WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
+    "protocol": ("elastic_gossip",),
+    "peers": ("uniform",),
+    "routes": (None,),
+    "period": (1,),
+    "delayed": (None, False),
+    "drop_rate": (0,),
+    "pace": ((),),
+    "on_nan": ("stop", "continue"),
+    "profile": (None,),
+    "devices_per_worker": (1,),
+}
 
 
 def check_ranges(config: "Config") -> None:
@@ -64,6 +77,7 @@ def check_ranges(config: "Config") -> None:
 def check_compatible(config: "Config") -> None:
     """Raises ValueError if settings contradict each other. Defaults must be filled in."""
     _check_task(config)
+    _check_asynchronous(config)
     training, faults, spec = config.training, config.faults, config.spec
     one_each = f"a number for each of the {training.workers} workers"
     _require(len(faults.pace) in (0, training.workers), "pace", one_each, _listed(faults.pace))
@@ -117,6 +131,20 @@ def _check_task(config: "Config") -> None:
         _require(data.shards == "iid", "shards", f"iid {named}", data.shards)
     allowed = " or ".join(task.models) or "left out"
     _require(model in (None, *task.models), "model", f"{allowed} {named}", model)
+
+
+def _check_asynchronous(config: "Config") -> None:
+    settings = config.asynchrony
+    slowdown, timeout = settings.straggler, settings.exchange_timeout
+    _require(1 <= slowdown <= 1000, "straggler", "from 1 to 1000", slowdown)
+    _require(0 < timeout <= 1e6, "exchange_timeout", "positive, and at most 1e6", timeout)
+    if not settings.asynchronous:
+        for name, default in dataclasses.asdict(AsynchronousConfig()).items():
+            _require(config[name] == default, name, "left out without --asynchronous", config[name])
+        return
+    for name, allowed in _WITH_ASYNCHRONOUS.items():
+        named = " or ".join(map(str, allowed)) if all(allowed) else "left out"
+        _require(config[name] in allowed, name, f"{named} with --asynchronous", config[name])
 
 
 def _check_optimizer_ranges(settings: OptimizerConfig) -> None:

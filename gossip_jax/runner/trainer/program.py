@@ -209,6 +209,10 @@ class Program:
         settings = {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
         return make_optimizer(self._config, settings, self._updates_per_epoch, key)
 
+    def learner(self, frozen: Any) -> Learner:
+        """Returns the task's functions for a step other than this program's own."""
+        return self._with(frozen)
+
     def _with(self, frozen: Any) -> Learner:
         """Returns the task's functions, reading these (usually traced) frozen parameters."""
         return self._learner if frozen is None else make_learner(self._config, None, frozen)

@@ -1,0 +1,247 @@
+"""Collects the reports of asynchronous workers into epochs.
+
+An epoch ends when the steps of all workers add up to as many as a synchronous epoch has. Each worker
+then copies its state at its own next step boundary and continues: there is no barrier. The driver
+stacks these copies, so that evaluation, checkpoints and export treat them like the state of a
+synchronous run.
+"""
+
+import dataclasses
+import math
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import jax
+import numpy as np
+
+from gossip_jax.asynchronous import Event
+from gossip_jax.runner.asynchronous.pool import Pool, RayPool, ThreadPool
+from gossip_jax.runner.asynchronous.timeline import EventLog
+from gossip_jax.runner.asynchronous.worker import Order, Report, Status
+from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.loop import Epoch, Observer
+from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.traffic import Traffic
+
+COUNTERS = "worker_counters"
+"""The key, in a run's provenance, of each worker's steps, exchanges, failures, bytes and staleness."""
+
+_LEAD = 2  # epochs that may be trained but not yet collected; each holds a copy of all states
+_GRACE_SECONDS = 0.5  # for a missing report, once another worker has finished the next epoch too
+_MAX_FRUITLESS_STARTS = 3
+Say = Callable[[str], object]
+
+
+def train(
+    journal: Journal,
+    progress: Progress,
+    out: Path,
+    observers: Sequence[Observer],
+    say: Say,
+    enter: Callable[[str], object],
+) -> Progress:
+    """Trains to the last epoch, like `loop.train`. Also writes `events.jsonl` and `timeline.png`.
+
+    Args:
+      journal: the run's journal. Its last provenance entry gets the workers' counters.
+      progress: the state to start from.
+      out: the run directory.
+      observers: called after each epoch. They end the training by raising.
+      say: prints a line.
+      enter: called with the name of each phase.
+
+    Raises:
+      Diverged: a worker became NaN or infinite, and --on-nan is stop.
+      OSError: a worker failed, or the Ray head node was lost.
+    """
+    setup, log = journal.setup, EventLog(out / "events.jsonl")
+    counters = _stored_counters(journal)
+    journal.provenance[-1][COUNTERS] = counters
+    if progress.epoch == setup.config.training.epochs:  # stopped between its checkpoint and its result
+        return progress
+    enter("compiling")
+    pool = RayPool(setup, say) if setup.config.asynchrony.ray else ThreadPool(setup)
+    with _Driver(setup, pool, _checkpoints(setup, progress, counters), log, say) as driver:
+        driver.release()
+        seconds_before = progress.seconds
+        for epoch in range(progress.epoch + 1, setup.config.training.epochs + 1):
+            enter("training")
+            reports = driver.collect(epoch)
+            enter("scoring")
+            after = _evaluate(setup, epoch, reports, seconds_before)
+            counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
+            enter("saving")
+            for observe in observers:
+                observe([after])
+            progress = after.progress
+    log.draw(out / "timeline.png")
+    for name in ("steps", "exchanges", "failures"):
+        say(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
+    return progress
+
+
+def _stored_counters(journal: Journal) -> list[dict[str, int]]:
+    stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
+    return stored[-1] if stored else [{} for _ in journal.setup.workers]
+
+
+def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
+    """Splits a stacked state. A worker that was missing at the checkpoint gets another's replica."""
+    stacked = setup.program.placement.gather(progress.state)
+    states = [jax.tree.map(lambda leaf, i=i: np.array(leaf[i]), stacked) for i in setup.workers]
+    for worker in progress.isolated:
+        states[worker] = states[worker]._replace(params=states[progress.workers[0]].params)
+    return [Report(progress.epoch, state, own) for state, own in zip(states, counters, strict=True)]
+
+
+def _evaluate(setup: Setup, epoch: int, reports: list[Report], seconds_before: float) -> Epoch:
+    """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
+    present = [report for report in reports if report.epoch >= epoch]
+    if setup.config.faults.on_nan == "stop":
+        for worker, report in enumerate(reports):
+            if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(report.state.params)):
+                raise Diverged(
+                    f"worker {worker} diverged: its parameters are not finite in epoch {epoch}"
+                )
+    state = jax.tree.map(lambda *leaves: np.stack(leaves), *(report.state for report in reports))
+    scatter = setup.program.placement.scatter  # the optimizer's state is only saved
+    progress = Progress(
+        state._replace(params=scatter(state.params), model_state=scatter(state.model_state)),
+        epoch,
+        Traffic(
+            sum(report.counters.get("exchanges", 0) for report in reports) // 2,
+            np.array([report.counters.get("bytes_sent", 0) for report in reports], np.float64),
+        ),
+        seconds_before + float(np.median([report.seconds for report in present])),
+        {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
+    )
+    steps = sum(report.loss_count for report in present)
+    loss = sum(report.loss_sum for report in present) / steps if steps else math.nan
+    losses = scatter(np.full(len(reports), loss, np.float32))
+    return Epoch(progress, evaluation.measure(setup, progress, losses))
+
+
+@dataclasses.dataclass
+class _Link:
+    """What the driver knows of one worker."""
+
+    reports: list[Report]  # in order of their epochs; the first may be one that was evaluated
+    is_ready: bool = False
+    must_fetch: bool = False
+
+
+class _Driver:
+    """Polls each worker from a thread of its own, so that a frozen one holds up nothing else."""
+
+    def __init__(
+        self, setup: Setup, pool: Pool, start: list[Report], log: Callable[[Event], object], say: Say
+    ):
+        self._pool, self._log, self._say = pool, log, say
+        self._timeout = setup.config.asynchrony.exchange_timeout
+        self._links = [_Link([report]) for report in start]
+        self._steps = [report.counters.get("steps", 0) for report in start]
+        self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
+        self._last_epoch, self._seconds = 0, 0.0  # for the orders
+        self._error: Exception | None = None
+        self._changed, self._closed = threading.Condition(), threading.Event()
+
+    def __enter__(self) -> "_Driver":
+        for worker in range(len(self._links)):
+            threading.Thread(target=self._poll, args=(worker,), daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closed.set()
+        self._pool.close()
+
+    def release(self) -> None:
+        """Waits until all workers are ready, or one timeout after the first; the others join later."""
+        with self._changed:
+            self._wait_for(lambda: any(link.is_ready for link in self._links))
+            deadline = time.monotonic() + self._timeout
+            self._wait_for(
+                lambda: all(link.is_ready for link in self._links) or time.monotonic() > deadline
+            )
+            for link in self._links:
+                link.must_fetch = not link.is_ready
+
+    def collect(self, epoch: int) -> list[Report]:
+        """Returns each worker's first report from `epoch` on, or its latest if that does not come."""
+        # In the last epoch, a worker's report follows `Peer.leave`, which may take a timeout itself.
+        patience = {epoch: 2 * self._timeout, epoch + 1: _GRACE_SECONDS}
+
+        def is_complete() -> bool:
+            if epoch not in self._arrived:
+                return False
+            has_all = all(link.reports[-1].epoch >= epoch for link in self._links if link.is_ready)
+            waited = {one: time.monotonic() - self._arrived.get(one, math.inf) for one in patience}
+            return has_all or any(waited[one] > patience[one] for one in patience)
+
+        with self._changed:
+            self._last_epoch = epoch + _LEAD - 1
+            self._wait_for(is_complete)
+            reports = []
+            for link in self._links:
+                link.reports = [one for one in link.reports if one.epoch >= epoch] or link.reports[-1:]
+                reports.append(link.reports[0])
+            del self._arrived[epoch]
+            return reports
+
+    def _wait_for(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            if self._error is not None:
+                raise self._error
+            self._pool.check()
+            self._changed.wait(0.1)
+
+    def _poll(self, worker: int) -> None:
+        link, starts, steps_at_start = self._links[worker], 0, -1
+        try:
+            while not self._closed.is_set():
+                order = Order(
+                    self._steps,
+                    self._last_epoch,
+                    self._seconds,
+                    link.must_fetch,
+                    link.reports[-1].epoch,
+                )
+                try:
+                    if (status := self._pool.call(worker, "poll", order)) is not None:
+                        self._receive(worker, status)
+                        continue
+                    starts = starts + 1 if self._steps[worker] == steps_at_start else 1
+                    if starts > _MAX_FRUITLESS_STARTS:
+                        raise OSError(f"worker {worker} died {starts - 1} times without making a step")
+                    if steps_at_start >= 0:
+                        self._say(f"worker {worker} was restarted")
+                    link.is_ready, link.must_fetch = False, self._last_epoch > 0
+                    steps_at_start = self._steps[worker]
+                    self._pool.call(worker, "start", link.reports[-1], steps_at_start)
+                except ConnectionError:  # Ray is restarting it, or its node is cut off
+                    link.is_ready = False
+                    self._closed.wait(0.5)
+        except Exception as error:
+            with self._changed:
+                self._error = self._error or error
+                self._changed.notify_all()
+
+    def _receive(self, worker: int, status: Status) -> None:
+        link = self._links[worker]
+        with self._changed:
+            for event in status.events:
+                self._log(event)
+            self._steps[worker] = max(self._steps[worker], status.steps)
+            link.is_ready = status.is_ready
+            for report in status.reports:
+                for epoch in range(link.reports[-1].epoch + 1, report.epoch + 1):
+                    self._arrived.setdefault(epoch, time.monotonic())
+                self._seconds = max(self._seconds, report.seconds)
+                link.reports.append(report)
+            if status.reports:
+                self._changed.notify_all()
+        if status.error is not None:
+            raise status.error

@@ -1,0 +1,161 @@
+"""Where the workers run: in threads of this process, or in actors of a Ray cluster."""
+
+import atexit
+import contextlib
+import functools
+import logging
+import os
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from typing import Any, Protocol
+
+import jax
+
+from gossip_jax.asynchronous import LocalGroup, RayGroup
+from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
+from gossip_jax.runner.asynchronous.step import LocalTraining
+from gossip_jax.runner.asynchronous.worker import Worker
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.util import cache, extras, xla
+
+_HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
+
+
+class Pool(Protocol):
+    """The workers of a run."""
+
+    def call(self, worker: int, method: str, *arguments: Any) -> Any:
+        """Calls a method of a `Worker`. Raises ConnectionError while it is down; blocks if it hangs."""
+        ...
+
+    def check(self) -> None:
+        """Raises ConnectionError if the run cannot continue."""
+        ...
+
+    def close(self) -> None:
+        """Ends the workers."""
+        ...
+
+
+def connect(config: Config) -> None:
+    """Connects this process to the cluster of `--ray`. Call it before JAX creates devices.
+
+    Raises:
+      ValueError: Ray is not installed, or the address is malformed.
+      ConnectionError: no cluster answers.
+    """
+    extras.require("ray", "ray", "--ray")
+    connect_to_ray(config.asynchrony.ray, logging_level=logging.ERROR)
+    if "JAX_PLATFORMS" not in os.environ:
+        jax.config.update("jax_platforms", "cpu")  # this machine's accelerators are for the workers
+
+
+def _epoch_ends(setup: Setup) -> Callable[[int], int]:
+    """Returns `epoch -> the total of steps at its end`, without a reference to the data."""
+    settings, length = setup.config.training, setup.updates_per_epoch
+    last = setup.steps_after(settings.epochs)
+    return lambda epoch: settings.workers * min(epoch * length, last)
+
+
+class ThreadPool:
+    """A thread for each worker, on the device that the run's placement gives it."""
+
+    def __init__(self, setup: Setup):
+        group, local, placement = LocalGroup(), LocalTraining.of_setup(setup), setup.program.placement
+        devices = [placement.devices[i // placement.workers_per_device] for i in setup.workers]
+        self._workers = [
+            Worker(index, lambda: local, group, _epoch_ends(setup), device)
+            for index, device in enumerate(devices)
+        ]
+
+    def call(self, worker: int, method: str, *arguments: Any) -> Any:
+        """See `Pool`."""
+        return getattr(self._workers[worker], method)(*arguments)
+
+    def check(self) -> None:
+        """Threads cannot be lost."""
+
+    def close(self) -> None:
+        """See `Pool`."""
+        for worker in self._workers:
+            worker.stop()
+
+
+class RayPool:
+    """An actor for each worker, with one CPU and, if the cluster has any, one GPU or TPU chip.
+
+    Ray places the actors, keeps them pending while resources are missing, and restarts those that die.
+    """
+
+    def __init__(self, setup: Setup, say: Callable[[str], object]):
+        ray = self._ray = import_ray()
+        available = ray.cluster_resources()
+        kind = next((kind for kind in ("GPU", "TPU") if kind in available), "CPU")
+        if available.get(kind, 0) < len(setup.workers):
+            say(
+                f"warning: the cluster has {available.get(kind, 0):.0f} {kind}s for "
+                f"{len(setup.workers)} workers; the others start when more nodes join"
+            )
+        actor = ray.remote(Worker).options(
+            num_cpus=1,
+            num_gpus=int(kind == "GPU"),
+            resources={"TPU": 1} if kind == "TPU" else {},
+            max_restarts=-1,
+            scheduling_strategy="SPREAD",
+            enable_task_events=False,
+        )
+        load = functools.partial(_load, setup.config, {} if setup.is_streamed else setup.about)
+        group = RayGroup(f"run-{uuid.uuid4().hex}")
+        self._actors = [actor.remote(index, load, group, _epoch_ends(setup)) for index in setup.workers]
+        self._address, self._head_answered = setup.config.asynchrony.ray, time.monotonic()
+        self._closed = threading.Event()
+        threading.Thread(target=self._watch_head, daemon=True).start()
+
+    def call(self, worker: int, method: str, *arguments: Any) -> Any:
+        """See `Pool`."""
+        if self._closed.is_set():  # after ray.shutdown(), a call would start a new cluster
+            raise ConnectionError("the run has ended")
+        try:
+            return self._ray.get(getattr(self._actors[worker], method).remote(*arguments))
+        except self._ray.exceptions.RayError as error:
+            if getattr(error, "_actor_init_failed", False):  # Ray does not restart such an actor
+                raise OSError(f"worker {worker} cannot start: {str(error).splitlines()[-1]}") from error
+            raise ConnectionError(str(error)) from error
+
+    def check(self) -> None:
+        """See `Pool`."""
+        if self._is_head_lost:
+            raise ConnectionError(
+                f"the Ray head node at {self._address} has not answered for {_HEAD_SECONDS:.0f} s. "
+                f"Start the cluster again (with another address, add --ray HOST:PORT below)"
+            )
+
+    def close(self) -> None:
+        """See `Pool`."""
+        self._closed.set()
+        if self._is_head_lost:
+            atexit.unregister(self._ray.shutdown)  # it would wait for the head
+            return
+        for actor in self._actors:
+            self._ray.kill(actor)
+
+    @property
+    def _is_head_lost(self) -> bool:
+        return time.monotonic() - self._head_answered > _HEAD_SECONDS
+
+    def _watch_head(self) -> None:
+        while not self._closed.wait(1):
+            with contextlib.suppress(self._ray.exceptions.RayError, OSError):
+                self._ray.util.list_named_actors()
+                self._head_answered = time.monotonic()
+
+
+def _load(config: Config, about: dict[str, Any]) -> LocalTraining:
+    """Sets up an actor's process like that of the command, and loads the task."""
+    xla.configure()
+    if config.output.cache:
+        cache.use()
+    return LocalTraining.load(config, about)

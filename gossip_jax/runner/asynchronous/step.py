@@ -1,0 +1,100 @@
+"""One worker's local training step, and the batches that it reads."""
+
+import itertools
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax import Array
+
+from gossip_jax import keys, training
+from gossip_jax.keys import Purpose
+from gossip_jax.rounds import silent_round
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.trainer import run, streams
+from gossip_jax.runner.trainer.accumulation import accumulated
+from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.util import xla
+from gossip_jax.training import WorkerState
+
+_STEPS_PER_READ = 32
+
+
+class LocalTraining(NamedTuple):
+    """The task as a worker sees it."""
+
+    config: Config
+    step: Callable[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
+    """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, loss)"""
+    frozen: Any
+    stream: Stream
+
+    @classmethod
+    def of_setup(cls, setup: Setup) -> "LocalTraining":
+        """Shares the data and the model that this process has loaded."""
+        program = setup.program
+        stream = setup.stream or streams.ShardStream(program.placement.gather(setup.shards))
+        step = _make_step(setup.config, program.learner, setup.updates_per_epoch)
+        return cls(setup.config, step, program.frozen, stream)
+
+    @classmethod
+    def load(cls, config: Config, about: dict[str, Any]) -> "LocalTraining":
+        """Loads the task on this machine.
+
+        Args:
+          config: the checked settings.
+          about: identifies the data that the driver has read; empty to skip the comparison.
+
+        Raises:
+          ValueError: this machine has other data.
+          OSError: a file cannot be read.
+        """
+        dataset, frozen = config.load(), config.task.frozen()
+        if about and identity(dataset.about) != identity(about):
+            raise ValueError(f"the driver has read {about}, but this machine has {dataset.about}")
+        parts = run.partition(config, dataset, keys.run_key(config.training.seed))
+        fixed = make_learner(config, dataset) if frozen is None else None
+        step = _make_step(
+            config, lambda frozen: fixed or make_learner(config, None, frozen), parts.updates_per_epoch
+        )
+        return cls(config, step, frozen, parts.stream or streams.ShardStream(parts.shards))
+
+    def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
+        """Yields a worker's batches after `steps_done` of its own steps, without end."""
+        settings = self.config.training
+        block, skipped = divmod(steps_done, _STEPS_PER_READ)
+        for first in itertools.count(block * _STEPS_PER_READ + 1, _STEPS_PER_READ):
+            examples = streams.read(
+                self.stream, settings, worker, range(first, first + _STEPS_PER_READ)
+            )
+            rng = np.random.default_rng([settings.seed, worker, first])
+            order = rng.permutation(len(jax.tree.leaves(examples)[0])).reshape(_STEPS_PER_READ, -1)
+            for chosen in order[skipped:]:
+                yield jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], examples)
+            skipped = 0
+
+
+def _make_step(config: Config, learner: Callable[[Any], Learner], updates_per_epoch: int) -> Any:
+    """Returns the synchronous trainer's step in a round without communication.
+
+    The optimizer's state therefore has the same structure, and checkpoints the same format.
+    """
+
+    def step(state: WorkerState, frozen: Any, batch: Any, worker: Any, own: Any, shared: Any) -> Any:
+        key = keys.run_key(config.training.seed)
+        loss = accumulated(learner(frozen).loss, config.training.accumulate)
+        update = training.train_update(
+            loss, make_optimizer(config, config.traced, updates_per_epoch, key)
+        )
+        inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
+        # The protocol needs a worker axis, even one of size 1.
+        return jax.vmap(lambda: update(*inputs), out_axes=None, axis_size=1, axis_name="workers")()
+
+    options = xla.compiler_options(jax.default_backend())
+    return jax.jit(step, donate_argnums=0, compiler_options=options)

@@ -1,0 +1,231 @@
+"""One asynchronous worker: a training loop in a thread, which the driver polls."""
+
+import collections
+import dataclasses
+import itertools
+import math
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from gossip_jax.asynchronous import Event, Group, Peer
+from gossip_jax.runner.asynchronous.step import LocalTraining
+from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.util.files import brief
+from gossip_jax.training import WorkerState
+
+_POLL_SECONDS = 0.05
+
+
+class Report(NamedTuple):
+    """A worker's checkpoint, taken at its first step boundary after the end of an epoch."""
+
+    epoch: int
+    state: WorkerState  # on the host
+    counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
+    loss_sum: float = 0.0  # over the steps since its previous report
+    loss_count: int = 0
+    seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
+
+
+class Order(NamedTuple):
+    """What the driver tells a worker at each poll."""
+
+    steps: list[int]  # of each worker; threads share the list, so that they see the total at once
+    last_epoch: int  # after which to wait: for the start, or for a slow evaluation
+    seconds: float  # the run's clock, for a worker that starts late
+    must_fetch: bool  # whether the others started without this worker
+    received: int  # the epoch of the last report that has arrived
+
+
+class Status(NamedTuple):
+    """A worker's answer to a poll."""
+
+    is_ready: bool  # it has compiled its step and joined the group
+    steps: int
+    reports: list[Report]
+    events: list[Event]
+    error: Exception | None
+
+
+class Worker:
+    """Trains one replica until the steps of all workers add up to the run's total."""
+
+    def __init__(
+        self,
+        index: int,
+        load: Callable[[], LocalTraining],
+        group: Group,
+        epoch_ends: Callable[[int], int],
+        device: Any = None,
+    ):
+        """Does nothing until `start`.
+
+        Args:
+          index: the worker's number.
+          load: returns the task. It is called in the worker's thread.
+          group: the group to join.
+          epoch_ends: `epoch -> the total of steps at its end`.
+          device: where to train. Default: the first device of this process.
+        """
+        self._index, self._load, self._group = index, load, group
+        self._epoch_ends, self._device = epoch_ends, device
+        self._changed = threading.Condition()
+        self._thread: threading.Thread | None = None
+        self._order: Order | None = None
+        self._steps, self._is_ready, self._is_stopped = 0, False, False
+        self._reports: list[Report] = []
+        self._events = collections.deque[Event]()
+        self._error: Exception | None = None
+
+    def start(self, checkpoint: Report, steps: int) -> None:
+        """Starts the loop from a checkpoint, with the batch that follows `steps` of its own steps."""
+        if self._thread is None:
+            self._steps = steps
+            self._thread = threading.Thread(target=self._run, args=([checkpoint],), daemon=True)
+            self._thread.start()
+
+    def poll(self, order: Order) -> Status | None:
+        """Takes an order and returns the status: at once if there is news, else after a short wait.
+
+        Returns None if the worker has not been started, as after a restart of its process.
+        """
+        if self._thread is None:
+            return None
+        with self._changed:
+            self._order = order
+            self._reports = [report for report in self._reports if report.epoch > order.received]
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: self._reports or self._error, _POLL_SECONDS)
+            events = [self._events.popleft() for _ in range(len(self._events))]
+            return Status(self._is_ready, self._steps, list(self._reports), events, self._error)
+
+    def stop(self) -> None:
+        """Ends the loop after its current step."""
+        with self._changed:
+            self._is_stopped = True
+            self._changed.notify_all()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self, checkpoint: list[Report]) -> None:
+        try:
+            local, device = self._load(), self._device or jax.local_devices()[0]
+            epoch, counters = checkpoint[0].epoch, checkpoint[0].counters
+            # Popped, so that the thread's arguments do not keep the host copy.
+            state, frozen = jax.device_put((checkpoint.pop().state, local.frozen), device)
+            local = local._replace(frozen=frozen)
+            self._train(local, state, epoch, counters | {"steps": self._steps})
+        except Exception as error:
+            with self._changed:
+                self._error = _for_driver(error, self._index)
+                self._changed.notify_all()
+
+    def _train(
+        self, local: LocalTraining, state: WorkerState, epoch: int, before: dict[str, int]
+    ) -> None:
+        config, index = local.config, self._index
+        workers, last_epoch = config.training.workers, config.training.epochs
+        slowdown = config.asynchrony.straggler if index == workers - 1 else 1
+        batches = local.batches(index, self._steps)
+        first_batch = next(batches)
+        step = local.step.lower(state, local.frozen, first_batch, index, 1, 1).compile()  # type: ignore
+        with self._join(config, state.params) as peer:
+            self._is_ready = True
+            self._wait_for_permission(epoch)
+            if self._order is None or self._is_stopped:
+                return
+            clock, losses = time.monotonic() - self._order.seconds, list[float]()
+            if self._order.must_fetch:
+                state = state._replace(params=peer.fetch(state.params))
+            for batch in itertools.chain([first_batch], batches):
+                total, reached = self._total(), epoch
+                while reached < last_epoch and total >= self._epoch_ends(reached + 1):
+                    reached += 1
+                if reached == last_epoch:
+                    state = state._replace(params=peer.leave(state.params))
+                if reached > epoch:
+                    seconds, counters = time.monotonic() - clock, _added(before, peer)
+                    self._send(
+                        Report(reached, _on_host(state), counters, sum(losses), len(losses), seconds)
+                    )
+                    epoch, losses = reached, []
+                if epoch == last_epoch:
+                    return
+                clock += self._wait_for_permission(epoch)
+                if self._is_stopped:
+                    return
+                began = time.monotonic()
+                state, loss = step(
+                    state, local.frozen, batch, index, self._steps + 1, total // workers + 1
+                )
+                losses.append(float(loss))
+                self._steps += 1
+                if config.faults.on_nan == "stop" and not math.isfinite(losses[-1]):
+                    raise Diverged(
+                        f"worker {index} diverged: its loss is {loss} at its step {self._steps}"
+                    )
+                if slowdown > 1:
+                    time.sleep((slowdown - 1) * (time.monotonic() - began))
+                state = state._replace(params=peer.exchange(state.params))
+
+    def _join(self, config: Any, params: Any) -> Peer:
+        return self._group.join(
+            params,
+            config["p"],
+            config["alpha"],
+            wire_dtype=config["wire_dtype"],
+            seed=config.training.seed + self._steps,  # a resumed run draws new contacts
+            timeout=config.asynchrony.exchange_timeout,
+            name=f"worker-{self._index}",
+            log=self._events.append,
+        )
+
+    def _total(self) -> int:
+        """Publishes this worker's steps, and returns the total as far as it is known here."""
+        assert self._order is not None
+        steps = self._order.steps
+        steps[self._index] = self._steps
+        return sum(steps)
+
+    def _wait_for_permission(self, epoch: int) -> float:
+        """Waits until the driver allows the epoch after this one; returns the seconds that took."""
+        began = time.monotonic()
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._is_stopped or (self._order and epoch < self._order.last_epoch)
+            )
+        return time.monotonic() - began
+
+    def _send(self, report: Report) -> None:
+        with self._changed:
+            self._reports.append(report)
+            self._changed.notify_all()
+
+
+def _on_host(state: WorkerState) -> WorkerState:
+    """Returns a copy: on CPU, a view would not survive the next step's donation."""
+    return jax.tree.map(np.array, state)
+
+
+def _added(before: dict[str, int], peer: Peer) -> dict[str, int]:
+    counters = dataclasses.asdict(peer.stats)
+    del counters["max_staleness"]  # no sum
+    return {name: before.get(name, 0) + count for name, count in counters.items()}
+
+
+def _for_driver(error: Exception, worker: int) -> Exception:
+    """Returns an error that can be pickled, and that the command reports like its own."""
+    if isinstance(error, Diverged):
+        return error
+    if isinstance(error, MemoryError) or "RESOURCE_EXHAUSTED" in str(error):
+        return MemoryError(f"worker {worker}: {brief(error)}")
+    if isinstance(error, OSError | ValueError | UserCodeError):
+        return OSError(f"worker {worker}: {error}")
+    return RuntimeError(f"worker {worker} failed:\n{''.join(traceback.format_exception(error))}")
