@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 ADDRESS = f"{namespaces.address(0)}:6379"
 """The address of the head node, which is host 0."""
 # With 0, Ray does not look for a route to a public address to learn its own. Only `ray start` on the
-# other hosts needs 1, and that looks for the route to the head.
+# other hosts needs 1; its two lookups fail at once, since there is no such route.
 _MULTI_NODE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
 
 
@@ -62,6 +62,17 @@ class Cluster:
             f"--object-store-memory={2**29}",
             host=host,
         )
+
+    def pids(self, title: str, host: int = 0) -> list[int]:
+        """Returns the processes of a host whose command line contains `title`."""
+        found = []
+        for pid in subprocess.check_output(
+            ["ip", "netns", "pids", self.hosts[host]], text=True
+        ).split():
+            with contextlib.suppress(OSError):  # it has ended
+                if title.encode() in Path("/proc", pid, "cmdline").read_bytes():
+                    found.append(int(pid))
+        return found
 
     def unroutable_packets(self) -> int:
         """Counts the attempts of all hosts to reach an address outside the cluster."""

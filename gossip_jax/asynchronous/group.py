@@ -63,4 +63,5 @@ class Group(abc.ABC):
         if log is not None and not callable(log):
             raise ValueError(f"join: log must be a function, such as EventFile(path); got {log!r}")
         layout = Layout(params, mask, checks.wire_dtype("join", wire_dtype))
+        layout.compile(params)
         return Peer(self.connect(name), layout, p=p, alpha=alpha, seed=seed, timeout=timeout, log=log)

@@ -95,7 +95,7 @@ class Peer:
           RuntimeError: the peer has left.
         """
         self._check_open()
-        if not self._is_compiled:
+        if not self._is_compiled:  # again, if the step has placed the parameters otherwise
             self._layout.compile(params)
             self._is_compiled = True
         with self._changed:

@@ -1,12 +1,18 @@
 """Everything that needs Ray. It runs in a network namespace without a route to the outside."""
 
 import importlib.util
+import json
+import os
+import signal
+import time
 from pathlib import Path
 
 import pytest
 
-from experiments.asynchronous.cluster import ROOT, ray_cluster
+from experiments.asynchronous.cluster import ADDRESS, ROOT, ray_cluster
 from experiments.links import namespaces
+from gossip_jax.asynchronous import read_events
+from gossip_jax.runner.storage import records
 
 pytestmark = pytest.mark.slow
 
@@ -33,3 +39,33 @@ def test_peers_exchange_and_survive_a_frozen_and_a_killed_one(cluster):
 def test_the_example_learns(cluster):
     output = cluster.run(ROOT / "examples" / "asynchronous_ray.py")
     assert float(output.split()[-1]) < 0.05
+
+
+def test_a_run_replaces_a_killed_worker_and_resumes_after_all_were_lost(cluster, tmp_path):
+    out, train = tmp_path / "run", ("-m", "gossip_jax", "train")
+    task = f"{ROOT}/tests/runner/asynchronous/line.py:task"
+    flags = ("--task", task, "--workers", "2", "--batch-size", "8", "--steps", "100000000")
+    flags += ("--eval-every", "2000", "--straggler", "2", "--out", out, "--ray", ADDRESS)
+    command = cluster.start(*train, *flags)
+
+    def wait_for(kind):
+        deadline, log = time.monotonic() + 300, out / "events.jsonl"
+        while not (log.exists() and any(event.kind == kind for event in read_events(log))):
+            assert command.poll() is None
+            assert time.monotonic() < deadline
+            time.sleep(0.2)
+
+    try:
+        wait_for("apply")
+        os.kill(cluster.pids("ray::Worker")[0], signal.SIGKILL)
+        wait_for("fetch")
+        command.send_signal(signal.SIGTERM)
+        assert command.wait(300) == 128 + signal.SIGTERM
+    finally:
+        command.kill()
+
+    settings = json.loads((out / "config.json").read_text())
+    steps = 2000 * (max(int(path.name) for path in (out / "checkpoints").iterdir()) + 1)
+    (out / "config.json").write_text(json.dumps(settings | {"steps": steps}))  # to end it soon
+    assert "resumed at" in cluster.run(*train, "--resume", out)
+    assert records.read(out / "result.json").result.scores["aggregate_loss"] < 0.1

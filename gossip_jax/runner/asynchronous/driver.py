@@ -234,7 +234,8 @@ class _Driver:
         with self._changed:
             for event in status.events:
                 self._log(event)
-            self._steps[worker] = max(self._steps[worker], status.steps)
+            if status.steps > self._steps[worker]:  # a thread has written a newer number already
+                self._steps[worker] = status.steps
             link.is_ready = status.is_ready
             for report in status.reports:
                 for epoch in range(link.reports[-1].epoch + 1, report.epoch + 1):

@@ -166,6 +166,7 @@ class Worker:
                     state, local.frozen, batch, index, self._steps + 1, total // workers + 1
                 )
                 losses.append(float(loss))
+                self._order.steps[index] = self._steps + 1
                 self._steps += 1
                 if config.faults.on_nan == "stop" and not math.isfinite(losses[-1]):
                     raise Diverged(
@@ -188,11 +189,9 @@ class Worker:
         )
 
     def _total(self) -> int:
-        """Publishes this worker's steps, and returns the total as far as it is known here."""
+        """Returns the steps of all workers, as far as they are known here."""
         assert self._order is not None
-        steps = self._order.steps
-        steps[self._index] = self._steps
-        return sum(steps)
+        return self._steps + sum(n for i, n in enumerate(self._order.steps) if i != self._index)
 
     def _wait_for_permission(self, epoch: int) -> float:
         """Waits until the driver allows the epoch after this one; returns the seconds that took."""
