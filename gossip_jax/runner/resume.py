@@ -69,7 +69,7 @@ def hint(out: Path, config: Config, **changed: Any) -> str:
         return f"resume with: train(task, Config(resume={str(out)!r}))"
     directory, command = RunDirectory(out), ["gossip-jax train --resume", shlex.quote(str(out))]
     stored = directory.read_config() if directory.has_config else config
-    shown = {*names_of("result"), "data_dir", "task_dir"}
+    shown = {*names_of("result"), "data_dir", "task_dir", "ray"}
     if config.training.steps is not None:
         shown.remove("epochs")  # derived
     for name in names_that_may_change():

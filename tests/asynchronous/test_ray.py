@@ -67,5 +67,5 @@ def test_a_run_replaces_a_killed_worker_and_resumes_after_all_were_lost(cluster,
     settings = json.loads((out / "config.json").read_text())
     steps = 2000 * (max(int(path.name) for path in (out / "checkpoints").iterdir()) + 1)
     (out / "config.json").write_text(json.dumps(settings | {"steps": steps}))  # to end it soon
-    assert "resumed at" in cluster.run(*train, "--resume", out)
+    assert "resumed at" in cluster.run(*train, "--resume", out, "--ray", ADDRESS)
     assert records.read(out / "result.json").result.scores["aggregate_loss"] < 0.1

@@ -130,7 +130,7 @@ class RayPool:
         if self._is_head_lost:
             raise ConnectionError(
                 f"the Ray head node at {self._address} has not answered for {_HEAD_SECONDS:.0f} s. "
-                f"Start the cluster again (with another address, add --ray HOST:PORT below)"
+                f"Start the cluster again"
             )
 
     def close(self) -> None:

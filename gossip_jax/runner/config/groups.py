@@ -247,12 +247,13 @@ class AsynchronousConfig:
     steps of all workers add up to those of the synchronous run. Only with --protocol elastic_gossip."""
 
     ray: Annotated[str | None, tyro.conf.arg(metavar="ADDRESS")] = field(
-        default=None, metadata=PLACE | MAY_CHANGE
+        default=None, metadata=PLACE | MAY_CHANGE | NOT_STORED
     )
     """Run the workers on this Ray cluster: HOST:PORT of its head node, or auto. Start it with `ray
-    start`, and run this command on one of its nodes. Implies --asynchronous; needs the extra ray."""
+    start`, and run this command on one of its nodes. Implies --asynchronous; needs the extra ray.
+    Give it again with --resume."""
 
-    straggler: float = field(default=1.0, metadata=RESULT | MAY_CHANGE | ADDED)
+    straggler: float = field(default=1.0, metadata=PLACE | MAY_CHANGE)
     """With --asynchronous: make the steps of the last worker take so many times as long."""
 
     exchange_timeout: float = field(default=30.0, metadata=PLACE | MAY_CHANGE)
