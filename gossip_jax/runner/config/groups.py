@@ -288,8 +288,7 @@ class OutputConfig:
 
     resume: Path | None = field(default=None, metadata=PLACE | NOT_STORED)
     """Resume the run in this directory, with its stored settings. You may raise --epochs or --steps,
-    and change --backend, --cache, --checkpoint-every, --checkpoint-seconds, --data-dir,
-    --devices-per-worker, --log, --on-nan, --profile, --task-dir and --text-file."""
+    and change --on-nan, the devices, the paths of inputs, and the flags for checkpoints and logs."""
 
     checkpoint_every: int | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. By default they
