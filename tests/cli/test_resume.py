@@ -1,4 +1,4 @@
-"""A run that goes on ends as an unbroken one; what would make it another run is refused."""
+"""A resumed run equals an uninterrupted one, and settings that would change it are refused."""
 
 import io
 import json
@@ -40,7 +40,7 @@ def digits():
 
 
 def metrics_of(directory: Path) -> list[dict[str, Any]]:
-    """Of each epoch, without the time that it took."""
+    """The metrics of each epoch, without its time."""
     lines = (directory / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
     return [{k: v for k, v in json.loads(line).items() if k != "seconds"} for line in lines]
 
@@ -52,7 +52,7 @@ def result_of(directory: Path) -> dict[str, Any]:
 
 
 def last_state(directory: Path) -> list[bytes]:
-    """Every leaf of the last checkpoint, to the bit."""
+    """The bytes of every leaf of the last checkpoint."""
     config = RunDirectory(directory).read_config()
     setup = run.set_up(config, load("digits"))
     (progress,) = journal.begin([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
@@ -60,8 +60,8 @@ def last_state(directory: Path) -> list[bytes]:
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
 
 
-def forget_the_end(directory: Path, epoch: int) -> None:
-    """As a kill after that epoch would have left it, with a line of metrics too many."""
+def rewind(directory: Path, epoch: int) -> None:
+    """Leaves the run as a kill after `epoch` would, with one more line of metrics."""
     (directory / "result.json").unlink(missing_ok=True)
     lines = (directory / "metrics.jsonl").read_text(encoding="utf-8").splitlines(keepends=True)
     (directory / "metrics.jsonl").write_text("".join(lines[: epoch + 1]), encoding="utf-8")
@@ -72,14 +72,14 @@ def forget_the_end(directory: Path, epoch: int) -> None:
 
 @pytest.fixture(scope="module")
 def unbroken(tmp_path_factory, digits) -> Path:
-    """A finished run, every checkpoint of which is still there."""
+    """A finished run that has kept all its checkpoints."""
     out = tmp_path_factory.mktemp("unbroken") / "run"
     go(SMALL, out, digits, keep_all=True)
     return out
 
 
 def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
-    """Trains from where the directory is to the end: what it showed."""
+    """Trains the run in `out` to its end, and returns the output."""
     shown = io.StringIO()
     console = Console(file=shown, width=300)
     directory = RunDirectory(out)
@@ -101,7 +101,7 @@ def stopped(unbroken, tmp_path):
     def copy(epoch: int) -> Path:
         out = tmp_path / "stopped"
         shutil.copytree(unbroken, out)
-        forget_the_end(out, epoch)
+        rewind(out, epoch)
         return out
 
     return copy
@@ -110,7 +110,7 @@ def stopped(unbroken, tmp_path):
 @pytest.mark.parametrize(
     "epoch", [0, pytest.param(1, marks=pytest.mark.slow), 3, pytest.param(4, marks=pytest.mark.slow)]
 )
-def test_a_run_goes_on_to_the_bit(epoch, stopped, unbroken, train_cli):
+def test_a_run_resumes_bit_exactly(epoch, stopped, unbroken, train_cli):
     out = stopped(epoch)
     code, shown, _ = train_cli("--resume", str(out))
     assert code == 0
@@ -123,7 +123,7 @@ def test_a_run_goes_on_to_the_bit(epoch, stopped, unbroken, train_cli):
 
 
 @pytest.mark.slow
-def test_a_run_goes_on_elsewhere_to_rounding(stopped, unbroken, train_cli):
+def test_a_run_resumes_on_another_backend_up_to_rounding(stopped, unbroken, train_cli):
     out = stopped(2)
     assert train_cli("--resume", str(out), "--backend", "pmap")[0] == 0
     assert json.loads((out / "config.json").read_text())["backend"] == "pmap"
@@ -139,7 +139,7 @@ def test_a_run_goes_on_elsewhere_to_rounding(stopped, unbroken, train_cli):
             np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
 
 
-def test_a_longer_run_is_what_it_would_have_been_at_once(stopped, digits, train_cli, tmp_path):
+def test_an_extended_run_equals_a_long_one(stopped, digits, train_cli, tmp_path):
     out = stopped(4)
     assert train_cli("--resume", str(out), "--epochs", "6")[0] == 0
     whole = tmp_path / "whole"
@@ -160,7 +160,7 @@ def test_the_last_two_checkpoints_are_kept_and_the_best(train_cli, tmp_path):
         assert kept == sorted({max(epochs - 1, 1), epochs, best})
 
 
-def test_checkpoints_come_as_often_as_was_asked_for_and_last(train_cli, tmp_path):
+def test_checkpoints_are_saved_at_the_interval_and_at_the_end(train_cli, tmp_path):
     assert train_cli(*FLAGS, "--epochs", "5", "--checkpoint-every", "3", "--out", "run")[0] == 0
     assert Checkpoints(tmp_path / "run" / "checkpoints").epochs() == [3, 5]
     assert train_cli(*FLAGS, "--checkpoint-every", "0", "--out", "none")[0] == 0
@@ -170,7 +170,7 @@ def test_checkpoints_come_as_often_as_was_asked_for_and_last(train_cli, tmp_path
     assert "there is no checkpoint to resume from: the run begins again at epoch 0" in shown
 
 
-def test_a_torn_checkpoint_is_named_and_the_one_before_taken(stopped, unbroken, train_cli):
+def test_a_truncated_checkpoint_falls_back_to_the_previous_one(stopped, unbroken, train_cli):
     out = stopped(3)
     file = max((out / "checkpoints" / "3").rglob("*"), key=lambda path: path.stat().st_size)
     file.write_bytes(file.read_bytes()[:-1])
@@ -195,7 +195,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize(("arguments", "words"), REFUSED.values(), ids=REFUSED.keys())
-def test_what_makes_it_another_run_is_refused_by_name(arguments, words, stopped, train_cli):
+def test_changing_a_fixed_setting_is_refused(arguments, words, stopped, train_cli):
     out = stopped(2)
     before = {path: path.read_bytes() for path in out.rglob("*") if path.is_file()}
     code, _, message = train_cli("--resume", str(out), *arguments)
@@ -205,7 +205,7 @@ def test_what_makes_it_another_run_is_refused_by_name(arguments, words, stopped,
     assert {path: path.read_bytes() for path in out.rglob("*") if path.is_file()} == before
 
 
-def test_a_run_of_a_version_with_fewer_settings_goes_on(stopped, train_cli):
+def test_a_config_without_later_settings_resumes(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
     later = [name for name, f in FIELDS.items() if "added" in f.metadata or name in names_of("place")]
@@ -225,7 +225,7 @@ HOW_OFTEN = ("checkpoint_every", "checkpoint_seconds")
         ("checkpoint_every", ["--checkpoint-seconds", "9"]),
     ],
 )
-def test_how_often_it_is_saved_can_be_said_in_another_way(before, flags, stopped, train_cli):
+def test_one_checkpoint_interval_replaces_the_other(before, flags, stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
     (out / "config.json").write_text(json.dumps(config | dict.fromkeys(HOW_OFTEN) | {before: 2}))
@@ -234,7 +234,7 @@ def test_how_often_it_is_saved_can_be_said_in_another_way(before, flags, stopped
     assert json.loads((out / "config.json").read_text())[before] is None
 
 
-def test_a_finished_run_does_not_go_on_by_itself(stopped, unbroken, train_cli):
+def test_a_finished_run_needs_more_epochs_to_resume(stopped, unbroken, train_cli):
     code, _, message = train_cli("--resume", str(unbroken))
     assert code == 2
     assert "has finished; give it more --epochs than 4 to continue it" in message
@@ -263,7 +263,9 @@ def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
     ("number", "code"),
     [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.slow)],
 )
-def test_a_signal_ends_the_epoch_saves_and_says_how_to_go_on(number, code, train_cli, tmp_path):
+def test_a_signal_saves_after_the_epoch_and_prints_the_resume_command(
+    number, code, train_cli, tmp_path
+):
     out = tmp_path / "a run"
     found, shown, message = stop_module(
         "train",
@@ -328,7 +330,7 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_whose_disk_fills_up_stops_with_a_message_and_goes_on_once_there_is_room(
+def test_a_run_stops_on_a_full_disk_and_resumes_when_there_is_room(
     small_disk, train_cli, monkeypatch, tmp_path
 ):
     out, ballast, update = small_disk / "run", small_disk / "ballast", training.EpochProgress.update

@@ -49,7 +49,7 @@ class Clock:
         pass
 
 
-def test_checkpoints_take_a_twentieth_of_the_time(monkeypatch):
+def test_checkpoints_take_five_percent_of_the_time(monkeypatch):
     clock = Clock(monkeypatch, cost=0.5)
     assert clock.saved == [1, *range(11, 200, 10), 200]
     assert len(clock.saved) * clock.cost < 0.06 * clock.now
@@ -63,7 +63,7 @@ def test_checkpoints_come_as_often_as_asked(monkeypatch):
     assert Clock(monkeypatch, 30.0, checkpoint_seconds=1.0).saved[:3] == [1, 31, 61]
 
 
-def test_a_state_that_is_trained_on_while_it_is_saved_is_saved_as_it_was(tmp_path, monkeypatch):
+def test_a_background_save_is_unaffected_by_later_training(tmp_path, monkeypatch):
     checkpoints, begun = Checkpoints(tmp_path), threading.Event()
     write = Checkpoints._write
 
@@ -81,7 +81,7 @@ def test_a_state_that_is_trained_on_while_it_is_saved_is_saved_as_it_was(tmp_pat
     np.testing.assert_array_equal(checkpoints.open(1).state({"x": state})["x"], np.zeros(1_000))
 
 
-def test_what_cannot_be_written_beside_is_said_at_the_next_step(tmp_path):
+def test_a_failed_background_save_raises_at_the_next_save(tmp_path):
     (tmp_path / "file").write_text("in the way")
     checkpoints = Checkpoints(tmp_path / "file" / "below")
     checkpoints.begin_to_save(1, {"x": np.zeros(3)}, {})

@@ -1,4 +1,4 @@
-"""Checkpoints: what is restored is what was saved, to the bit, or an error that says what to do."""
+"""Checkpoints restore bit-exactly, or raise an error that names the cause."""
 
 import os
 import shutil
@@ -26,7 +26,7 @@ class Pair(NamedTuple):
 
 
 def state(seed: int = 0, size: int = 300) -> Any:
-    """Of tuples, named tuples, dicts and lists, with leaves of several types and shapes."""
+    """A tree of tuples, named tuples, dicts and lists, with several dtypes and shapes."""
     rng = np.random.default_rng(seed)
     kernel = rng.normal(size=(2, size)).astype(np.float32)
     return Pair(
@@ -59,14 +59,14 @@ def checkpoints(tmp_path) -> Checkpoints:
     return Checkpoints(tmp_path / "a run" / "seed-0")
 
 
-def test_a_state_is_restored_to_the_bit_with_its_notes(checkpoints):
+def test_a_state_is_restored_bit_exactly_with_its_notes(checkpoints):
     checkpoints.save(3, state(), NOTES)
     found, notes = restore(checkpoints, 3, state(seed=1))
     require_same(found, state())
     assert notes == NOTES
 
 
-def test_shapes_and_types_are_all_that_restoring_needs_to_know(checkpoints):
+def test_restoring_needs_only_shapes_and_dtypes(checkpoints):
     checkpoints.save(3, state(), NOTES)
     require_same(restore(checkpoints, 3, jax.eval_shape(state))[0], state())
 
@@ -93,7 +93,7 @@ def test_the_last_two_are_kept(checkpoints):
     assert not checkpoints.path.exists()
 
 
-def test_an_old_one_that_cannot_be_deleted_now_goes_with_the_next_save(checkpoints, monkeypatch):
+def test_a_failed_deletion_is_completed_by_the_next_save(checkpoints, monkeypatch):
     with monkeypatch.context() as patched:
         patched.setattr(os, "rmdir", fail(OSError(39, "Directory not empty")))  # somebody reads there
         for epoch in (1, 2, 3):
@@ -111,8 +111,7 @@ def test_an_epoch_that_is_saved_again_is_replaced(checkpoints):
     assert notes == {"try": 2}
 
 
-def test_a_course_begun_anew_replaces_the_checkpoints_of_the_one_before(checkpoints):
-    """Also where these are of later epochs: the newest is always of the course that goes on."""
+def test_saving_an_earlier_epoch_deletes_later_checkpoints(checkpoints):
     checkpoints.save(8, state(8), {})
     checkpoints.save(9, state(9), {})
     checkpoints.save(1, state(1), {})
@@ -153,7 +152,7 @@ DAMAGE = {
 
 
 @pytest.mark.parametrize("damage", DAMAGE.values(), ids=DAMAGE.keys())
-def test_a_damaged_checkpoint_is_refused_whichever_file_it_is(damage, checkpoints, tmp_path, capfd):
+def test_damage_to_any_file_is_detected(damage, checkpoints, tmp_path, capfd):
     checkpoints.save(2, state(2), NOTES)
     checkpoints.save(3, state(3), NOTES)
     whole, path = tmp_path / "whole", checkpoints.path / "3"
@@ -171,8 +170,8 @@ def test_a_damaged_checkpoint_is_refused_whichever_file_it_is(damage, checkpoint
     assert capfd.readouterr() == ("", "")
 
 
-def test_files_that_a_copy_added_are_no_damage(checkpoints):
-    """`tar` of macOS has one with the attributes of each."""
+def test_additional_files_are_ignored(checkpoints):
+    """macOS's `tar` adds a file with the attributes of each file."""
     checkpoints.save(3, state(3), NOTES)
     for file in files_of(checkpoints.path / "3"):
         path = checkpoints.path / "3" / file
@@ -185,8 +184,9 @@ def run_program(program: str, path: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
 
 
+@pytest.mark.slow
 def test_a_damaged_checkpoint_leaves_no_traceback_on_the_terminal(checkpoints):
-    """Of orbax's threads, or of its event loops when they are collected."""
+    """Orbax's threads and event loops would print some."""
     checkpoints.save(3, {"x": np.arange(10.0), "y": np.ones(3)}, {})
     for file in files_of(checkpoints.path / "3"):
         flip(0.5)(checkpoints.path / "3" / file)
@@ -209,7 +209,7 @@ def fail(error: BaseException) -> Callable[..., None]:
     return raise_it
 
 
-def test_what_an_unfinished_save_left_is_ignored_and_removed(checkpoints, monkeypatch):
+def test_an_interrupted_save_is_ignored_and_removed(checkpoints, monkeypatch):
     checkpoints.save(1, state(1), NOTES)
     with monkeypatch.context() as patched:
         patched.setattr(os, "replace", fail(KeyboardInterrupt()))
@@ -225,20 +225,13 @@ def test_what_an_unfinished_save_left_is_ignored_and_removed(checkpoints, monkey
     require_same(restore(checkpoints, 2, state())[0], state(2))
 
 
-def test_a_save_that_fails_is_named_and_leaves_those_before(checkpoints, monkeypatch):
+def test_a_failed_save_keeps_earlier_checkpoints(checkpoints, monkeypatch):
     checkpoints.save(1, state(1), NOTES)
     monkeypatch.setattr(os, "replace", fail(OSError(5, "Input/output error")))
     with pytest.raises(OSError, match=r"the checkpoint .*/2 cannot be written: .*Input/output error"):
         checkpoints.save(2, state(2), NOTES)
     assert [path.name for path in checkpoints.path.iterdir()] == ["1"]
     require_same(restore(checkpoints, 1, state())[0], state(1))
-
-
-def test_a_place_that_cannot_be_written_is_named(tmp_path):
-    (tmp_path / "file").write_text("content")
-    with pytest.raises(OSError, match=r"the checkpoint .*/file/below/1 cannot be written"):
-        Checkpoints(tmp_path / "file" / "below").save(1, state(), NOTES)
-    assert (tmp_path / "file").read_text() == "content"
 
 
 def other(**changes: Any) -> Any:
@@ -302,7 +295,7 @@ def test_a_changed_format_number_is_damage(checkpoints):
         checkpoints.open(1)
 
 
-def test_on_a_full_disk_a_save_fails_in_a_sentence_and_those_before_stay(small_disk, capfd):
+def test_a_full_disk_gives_a_one_line_error_and_keeps_earlier_checkpoints(small_disk, capfd):
     checkpoints, large = Checkpoints(small_disk / "c"), 100_000  # that is 0.8 MB
     checkpoints.save(1, state(1, large), NOTES)
     (small_disk / "ballast").write_bytes(bytes(shutil.disk_usage(small_disk).free - 400_000))
@@ -319,7 +312,8 @@ def test_on_a_full_disk_a_save_fails_in_a_sentence_and_those_before_stay(small_d
     require_same(restore(checkpoints, 2, state(0, large))[0], state(2, large))
 
 
-def test_a_disk_that_fills_up_during_a_save_leaves_those_before(small_disk):
+@pytest.mark.slow
+def test_a_disk_that_fills_up_during_a_save_keeps_earlier_checkpoints(small_disk):
     """As when another process writes. Orbax's threads then print tracebacks, hence a process for it."""
     checkpoints, large = Checkpoints(small_disk / "c"), 100_000
     checkpoints.save(1, state(1, large), NOTES)

@@ -1,4 +1,4 @@
-"""Runs killed at random moments, also while they write a checkpoint, end as an unbroken one."""
+"""Runs killed at random moments, also during a save, resume to the uninterrupted result."""
 
 import signal
 import time
@@ -25,7 +25,7 @@ def unbroken(tmp_path_factory) -> tuple[Any, ...]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(KILLS))
-def test_a_run_killed_at_a_random_moment_goes_on_to_the_bit(seed, unbroken, tmp_path):
+def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, tmp_path):
     """Every other kill is while a checkpoint is being written, the others at any time."""
     rng, path = np.random.default_rng(seed), tmp_path / "run"
     epoch, delay = int(rng.integers(1, EPOCHS - 4)), float(rng.uniform(0, 0.05))

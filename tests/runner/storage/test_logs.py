@@ -1,4 +1,4 @@
-"""What a run's log keeps is what the run measured, read back by the programs that show it."""
+"""Logs hold the run's metrics, as read back by TensorBoard's and wandb's own code."""
 
 import contextlib
 import importlib
@@ -37,7 +37,7 @@ def result() -> dict:
 
 
 def shown_by_tensorboard() -> dict[str, list[tuple[int, float]]]:
-    """Every figure that TensorBoard's own reader finds: (updates, figure)."""
+    """The (step, value) pairs of every tag that TensorBoard's reader finds."""
     pytest.importorskip("tensorboardX", reason="needs the extra tensorboard")
     accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
     found = accumulator.EventAccumulator("run/tensorboard").Reload()
@@ -74,7 +74,7 @@ def test_tensorboard_shows_what_a_run_measured():
 
 
 @pytest.mark.usefixtures("tensorboard")
-def test_tensorboard_shows_a_run_that_went_on_once(train_cli):
+def test_tensorboard_shows_each_step_of_a_resumed_run_once(train_cli):
     assert train_cli("--resume", "run", "--epochs", "5")[0] == 0  # with the same log
     losses = shown_by_tensorboard()["training/loss"]
     assert losses == [(line["updates"], pytest.approx(line["training_loss"])) for line in measured()]
@@ -82,8 +82,8 @@ def test_tensorboard_shows_a_run_that_went_on_once(train_cli):
 
 
 @pytest.mark.usefixtures("tensorboard")
-def test_tensorboard_forgets_updates_that_were_trained_once_more(train_cli):
-    """As after a kill: the last checkpoints are behind what was shown."""
+def test_tensorboard_drops_steps_that_were_trained_again(train_cli):
+    """After a kill, the last checkpoint is older than the last logged step."""
     for epoch in ("2", "3"):
         Path("run", "checkpoints", epoch).rename(f"away-{epoch}")
     Path("away-2").rename(Path("run", "checkpoints", "2"))
@@ -93,7 +93,7 @@ def test_tensorboard_forgets_updates_that_were_trained_once_more(train_cli):
 
 
 def records_of_wandb(file: Path) -> Iterator[bytes]:
-    """The records of its file, which is a log of LevelDB with a head of seven bytes."""
+    """The records of a wandb file, a LevelDB log with a header of seven bytes."""
     content, at = file.read_bytes(), 7
     while at + 7 <= len(content):
         _, length, kind = struct.unpack_from("<IHB", content, at)
@@ -116,7 +116,7 @@ def shown_by_wandb() -> list[dict[str, float]]:
     return found
 
 
-def test_wandb_keeps_what_a_run_measured_and_needs_no_network(train_cli, monkeypatch):
+def test_wandb_logs_the_metrics_offline(train_cli, monkeypatch):
     pytest.importorskip("wandb", reason="needs the extra wandb")
     monkeypatch.delenv("WANDB_MODE", raising=False)
     odd = Path("\udcff")  # a name that is not UTF-8
@@ -132,7 +132,7 @@ def test_wandb_keeps_what_a_run_measured_and_needs_no_network(train_cli, monkeyp
     assert end["test/rank0_accuracy"] == result()["rank0_accuracy"]
 
 
-def test_in_wandb_a_run_that_goes_on_for_longer_is_the_same_one(train_cli, monkeypatch):
+def test_a_resumed_run_keeps_its_wandb_id(train_cli, monkeypatch):
     pytest.importorskip("wandb", reason="needs the extra wandb")
     monkeypatch.delenv("WANDB_MODE", raising=False)
     assert train_cli(*RUN, "--out", "run", "--log", "wandb")[0] == 0
@@ -174,7 +174,7 @@ def test_disabled_wandb_writes_nothing(train_cli, monkeypatch):
 
 
 @pytest.mark.parametrize(("name", "package"), [("tensorboard", "tensorboardX"), ("wandb", "wandb")])
-def test_a_log_whose_package_is_missing_says_how_to_install_it(name, package, train_cli, monkeypatch):
+def test_a_missing_logger_is_named_with_its_install_command(name, package, train_cli, monkeypatch):
     find = importlib.util.find_spec
     monkeypatch.setattr(
         importlib.util,
@@ -189,7 +189,7 @@ def test_a_log_whose_package_is_missing_says_how_to_install_it(name, package, tr
 
 
 @pytest.mark.parametrize("fails", ["to begin", "to write", "to end"])
-def test_a_log_that_fails_is_said_once_and_the_run_goes_on(fails, train_cli, monkeypatch):
+def test_a_failing_logger_warns_once_and_training_continues(fails, train_cli, monkeypatch):
     ended = []
 
     @contextlib.contextmanager
@@ -212,7 +212,7 @@ def test_a_log_that_fails_is_said_once_and_the_run_goes_on(fails, train_cli, mon
     assert bool(ended) == (fails != "to begin")
 
 
-def test_figures_are_named_by_what_they_are_of():
+def test_scalars_are_tagged_by_group():
     scores = {"validation_perplexity_mean": 3.0}
     metrics = EpochMetrics(2, 20, 0.5, scores, 1.0, 4, 8.0, seconds=6.0)
     assert logs.epoch_scalars(metrics, (10, 1.0)) == {

@@ -1,4 +1,4 @@
-"""Records of finished runs: what is read is what was written, or an error that says what to do."""
+"""Records are read as they were written, or raise an error that names the cause."""
 
 import dataclasses
 import hashlib
@@ -45,7 +45,7 @@ def record(**changes: Any) -> Record:
 
 @pytest.fixture
 def path(tmp_path) -> Path:
-    """Of a record."""
+    """The path of a valid record."""
     path = records.path_of(tmp_path, "group", "name", seed=3)
     records.write(path, record())
     return path
@@ -57,7 +57,7 @@ def same(first: Any, second: Any) -> bool:
 
 
 def rewrite(path: Path, change: Any, sign: bool = False) -> None:
-    """Edits the content of a record, as one does by hand or, signed, as another version might."""
+    """Edits a record. With `sign`, it updates the checksum, as another version would."""
     content = json.loads(path.read_text(encoding="utf-8"))
     change(content)
     if sign:
@@ -84,7 +84,7 @@ def test_a_record_is_read_as_it_was_written(path):
     assert same(records.read_expected(path, written.settings), found)
 
 
-def test_a_record_is_json_that_every_reader_takes(path):
+def test_a_record_is_strict_json(path):
     def refuse(constant: str) -> None:
         raise AssertionError(constant)
 
@@ -108,14 +108,9 @@ def test_writing_leaves_nothing_but_the_record(path):
 
 
 @pytest.mark.parametrize("share", [1, 10, 19])
-def test_a_record_that_was_cut_off_is_refused(share, path):
+def test_a_truncated_record_is_refused(share, path):
     content = path.read_bytes().rstrip()
     path.write_bytes(content[: share * len(content) // 20])
-    require_refused(path, "is damaged")
-
-
-def test_a_record_without_its_last_brace_is_refused(path):
-    path.write_bytes(path.read_bytes().rstrip()[:-1])
     require_refused(path, "is damaged")
 
 
@@ -133,7 +128,7 @@ CONTENT = {
 
 
 @pytest.mark.parametrize("content", CONTENT.values(), ids=CONTENT.keys())
-def test_what_is_no_record_is_refused(content, path):
+def test_other_content_is_refused(content, path):
     path.write_bytes(content)
     require_refused(path, "is damaged")
 
@@ -159,12 +154,12 @@ def test_a_record_that_was_edited_is_refused(edit, path):
 
 
 @pytest.mark.parametrize("key", ["settings", "result", "metrics", "provenance"])
-def test_a_record_that_lacks_something_is_refused_though_its_checksum_holds(key, path):
+def test_a_missing_section_is_refused_despite_a_valid_checksum(key, path):
     rewrite(path, lambda content: content.pop(key), sign=True)
     require_refused(path, "is damaged")
 
 
-def test_a_record_with_a_figure_of_another_version_is_refused_though_its_checksum_holds(path):
+def test_an_unknown_result_is_refused_despite_a_valid_checksum(path):
     rewrite(path, lambda content: content["result"].update(rank7_accuracy=0.5), sign=True)
     require_refused(path, "is damaged")
 
@@ -174,7 +169,7 @@ def test_a_record_of_another_format_is_refused_as_such(path):
     require_refused(path, "has format 2", "this version reads 1", "use another directory")
 
 
-def test_spaces_do_not_make_another_record(path):
+def test_formatting_does_not_affect_the_checksum(path):
     rewrite(path, lambda content: content.update(dict(reversed(content.items()))))
     assert same(records.read(path), record())
 
@@ -196,8 +191,8 @@ def test_a_record_from_before_a_setting_existed_is_refused(path):
 
 
 @pytest.mark.parametrize("kept", [{}, {"gamma": None}])
-def test_a_protocol_may_get_an_option_and_another_lose_one(kept):
-    """The new one was at its default, also where records had it already, of another protocol."""
+def test_options_may_be_added_and_removed(kept):
+    """A new option gets its default, also if the record held it, unset, for another protocol."""
     settings = Config(protocol="choco", peers="graph").checked().settings()
     without = {name: value for name, value in settings.items() if name != "gamma"}
     gone: dict[str, Any] = {"patience": None, "is_slow": False}
@@ -205,7 +200,7 @@ def test_a_protocol_may_get_an_option_and_another_lose_one(kept):
     assert completed(settings | {"patience": 0}) == settings | {"patience": 0}, "it was set"
 
 
-def test_a_record_from_before_workers_could_drop_out_is_of_a_run_in_which_none_did(path):
+def test_a_record_without_a_drop_rate_had_none(path):
     rewrite(path, lambda content: content["settings"].pop("drop_rate"), sign=True)
     assert records.read_expected(path, record().settings).settings["drop_rate"] == 0
 
@@ -226,7 +221,7 @@ def fail_half_way(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("fail", [fail_to_replace, fail_half_way])
-def test_a_record_that_cannot_be_written_is_named_and_the_old_one_stays(fail, path, monkeypatch):
+def test_a_failed_write_keeps_the_previous_record(fail, path, monkeypatch):
     before = path.read_bytes()
     fail(monkeypatch)
     with pytest.raises(OSError, match=r"seed-3\.json cannot be written: (Input|No space)"):

@@ -1,4 +1,4 @@
-"""A run that is stopped in the middle of a period, or with a message in flight, goes on to the bit."""
+"""A run resumes bit-exactly in the middle of a period, or with a message in flight."""
 
 import json
 
@@ -9,7 +9,7 @@ import pytest
 
 from gossip_jax.protocols import SPECS
 
-# Nine updates an epoch: periods of four, and delays of one, are cut by the end of an epoch.
+# An epoch has nine steps, so it ends inside a period of four, and inside a delay of one.
 SMALL = ["--width", "8", "--p", "0.5", "--backend", "vmap"]
 OPTIONS = {"period": "4", "fragments": "2", "delay": "1", "merge": "0.3", "phase": "staggered"}
 OPTIONS |= {"compressor": "quantise", "bits": "4"}
@@ -34,7 +34,7 @@ STATEFUL = [spec.name for spec in SPECS.values() if spec.can_be_late or has_stat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", STATEFUL)
-def test_a_run_goes_on_to_the_bit(protocol, train_cli, tmp_path):
+def test_a_run_resumes_bit_exactly(protocol, train_cli, tmp_path):
     settings = [*SMALL, *arguments_of(SPECS[protocol])]
     whole, parts = tmp_path / "whole", tmp_path / "parts"
     for arguments in (

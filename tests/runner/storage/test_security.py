@@ -1,4 +1,4 @@
-"""Files of a user are read as data: no pickle is loaded, and no name in them leads elsewhere."""
+"""Stored files are read as data: nothing is unpickled, and no path or link leads outside."""
 
 import json
 import pickle
@@ -18,7 +18,7 @@ RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
 
 
 class Bomb:
-    """Makes a file where it is unpickled."""
+    """Creates a file when it is unpickled."""
 
     def __init__(self, path: Path):
         self.path = path
@@ -32,7 +32,7 @@ def finished(trained, tmp_path) -> Path:
     return trained(tmp_path / "run", *RUN)
 
 
-def test_a_bomb_goes_off_where_it_is_unpickled(tmp_path):
+def test_unpickling_the_payload_creates_its_file(tmp_path):
     pickle.loads(pickle.dumps(Bomb(tmp_path / "exploded")))
     assert (tmp_path / "exploded").exists()
 
@@ -75,7 +75,7 @@ def test_no_record_table_or_dataset_is_unpickled(tmp_path):
     assert not exploded.exists()
 
 
-def test_names_in_a_config_lead_nowhere(finished, train_cli, tmp_path):
+def test_paths_in_a_config_cannot_redirect_the_output(finished, train_cli, tmp_path):
     before = set(tmp_path.iterdir())
     config = json.loads((finished / "config.json").read_text())
     elsewhere = {"out": "../escaped", "resume": "../escaped", "path": "../escaped"}
