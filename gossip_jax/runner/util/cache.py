@@ -1,6 +1,6 @@
-"""What later commands find of this one in the user's cache: compiled programs, and datasets decoded.
+"""The user's cache of compiled programs and decoded datasets.
 
-What is there may be deleted at any time. Where it cannot be written, nothing is kept.
+It may be deleted at any time. If it cannot be written, nothing is cached.
 """
 
 import contextlib
@@ -18,11 +18,11 @@ from gossip_jax.runner.util.files import sync, user_cache
 
 Arrays = Mapping[str, np.ndarray]
 
-_place: Path | None = None  # none before `use`, nor where it cannot be written
+_place: Path | None = None  # None before `use`, or if the cache cannot be written
 
 
 def use() -> None:
-    """Has this process keep there what it decodes and, unless JAX has another place, compiles."""
+    """Turns the cache on. A compilation cache that the user has configured is left as it is."""
     global _place
     place = user_cache()
     programs = place / "programs"
@@ -34,11 +34,11 @@ def use() -> None:
     if jax.config.values["jax_compilation_cache_dir"] is not None:
         return
     jax.config.update("jax_compilation_cache_dir", str(programs))
-    # XLA's own cache, of what it tries out on GPUs: where it cannot be written, nothing is compiled.
+    # Off, because compilation fails if XLA's GPU autotuning cache cannot be written.
     jax.config.update("jax_persistent_cache_enable_xla_caches", "")
     jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
     jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
-    # One that another process is writing, or that a kill has torn, is compiled anew.
+    # An entry that is being written, or that a kill has truncated, is just compiled again.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation cache entry")
 
 
@@ -52,12 +52,12 @@ def directory(name: str) -> Path | None:
 
 
 def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
-    """Those that `make` gives, from the cache where they are: then they are read as they are used.
+    """Returns the result of `make`, memory-mapped from the cache if it is there.
 
     Args:
-      name: of what is kept, as a file may be called.
-      source: what it was made of, as JSON holds it; made of anything else, it is made anew.
-      make: gives the arrays by name. Its errors are raised.
+      name: the name of the entry, a valid file name.
+      source: a JSON value that identifies the input. If it changes, the entry is made again.
+      make: returns the arrays by name. Its exceptions propagate.
     """
     if _place is None:
         return make()
@@ -71,15 +71,15 @@ def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
 
 
 def _read(path: Path, source: object) -> Arrays:
-    """OSError, ValueError or EOFError where they are not there, damaged, or of another source."""
+    """Raises OSError, ValueError or EOFError if the entry is missing, damaged or stale."""
     content = json.loads((path / "source.json").read_bytes())
     if not isinstance(content, dict) or content.get("source") != json.loads(json.dumps(source)):
-        raise ValueError(f"{path} is of another source")
+        raise ValueError(f"{path} is stale")
     return {name: np.load(path / f"{name}.npy", mmap_mode="r") for name in content["arrays"]}
 
 
 def _write(path: Path, source: object, made: Arrays) -> None:
-    """Puts them there at once, whole: several processes may do so, and read what was there before."""
+    """Replaces an entry atomically, since other processes may read or write it meanwhile."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as unfinished:
         new = Path(unfinished, "new")

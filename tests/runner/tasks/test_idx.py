@@ -84,7 +84,7 @@ def test_mnist_is_the_same_from_either_source(shared, tmp_path):
     assert (found.num_classes, found.num_validation) == (10, prepared.num_validation)
 
 
-def test_gzipped_files_and_such_with_a_dot_are_the_same(arrays, files, tmp_path):
+def test_gzipped_files_and_dotted_names_give_the_same_data(arrays, files, tmp_path):
     plain = datasets.load("mnist", files)
     for ending, rename in ((".gz", str), ("", lambda name: name.replace("-idx", ".idx"))):
         directory = tmp_path / f"as{ending}"
@@ -97,7 +97,7 @@ def test_gzipped_files_and_such_with_a_dot_are_the_same(arrays, files, tmp_path)
         np.testing.assert_array_equal(again.test.label, plain.test.label)
 
 
-def test_a_folder_that_is_called_as_a_file_is_not_taken_for_it(files):
+def test_a_folder_with_the_name_of_a_file_is_ignored(files):
     """As in the archive from Kaggle."""
     for file in list(files.iterdir()):
         file.rename(files / file.name.replace("-idx", ".idx"))
@@ -105,7 +105,7 @@ def test_a_folder_that_is_called_as_a_file_is_not_taken_for_it(files):
     assert len(datasets.load("mnist", files).train.label) == SIZES["train"]
 
 
-def test_what_a_browser_unpacked_and_still_calls_gz_is_read(files):
+def test_an_unpacked_file_that_is_still_named_gz_is_read(files):
     for file in list(files.iterdir()):
         file.rename(f"{file}.gz")
     assert len(datasets.load("mnist", files).train.label) == SIZES["train"]
@@ -133,7 +133,7 @@ IMAGES, LABELS = idx.FILES["train"]
     # Not the content: a gzipped one has the time in it, and xdist's workers must name tests alike.
     ids=lambda value: "content" if isinstance(value, bytes) else None,
 )
-def test_a_file_that_is_wrong_is_named_with_what_is_wrong(name, content, says, files):
+def test_a_bad_file_is_named_with_the_cause(name, content, says, files):
     (files / name).write_bytes(content)
     wanted = f"the dataset mnist in {files} cannot be read: .*{says}"
     with pytest.raises(ValueError, match=wanted) as error:
@@ -170,7 +170,7 @@ def test_files_of_mnist_are_not_taken_where_another_dataset_is_asked_for(files):
 
 
 @pytest.mark.slow
-def test_the_command_trains_on_them(files, train_cli):
+def test_the_command_trains_on_idx_files(files, train_cli):
     run = ("--width", "8", "--epochs", "1", "--batch-size", "8", "--validation-examples", "12")
     code, _, message = train_cli(
         "--dataset", "mnist", "--data-dir", str(files), *run, "--backend", "vmap", "--out", "run"

@@ -88,13 +88,13 @@ def test_each_variant_gives_the_plain_text(name, chunk_bytes, read, monkeypatch,
     assert reader.is_plain(tmp_path / name) == (VARIANTS[name] == PLAIN)
 
 
-def test_a_folder_is_read_in_natural_order_without_hidden_and_binary_files(tmp_path, caplog):
+def test_a_folder_is_read_in_natural_order_without_hidden_and_binary_files(tmp_path, capsys):
     for name, content in {**PARTS, ".notes": b"no", "part3.txt~": b"no", "logo.png": NOISE}.items():
         (tmp_path / name).write_bytes(content)
     (tmp_path / "part2.txt").write_bytes(gzip.compress(PARTS["part2.txt"].decode().encode("utf-16")))
     (tmp_path / "loop").symlink_to(tmp_path)
     assert b"".join(reader.read(tmp_path)) == PLAIN
-    assert "logo.png" in caplog.text
+    assert "logo.png" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -133,9 +133,9 @@ def test_a_legacy_encoding_is_found_after_a_long_ascii_start(read, monkeypatch):
     assert read("a.txt", b"ascii\n" * 999 + TEXT.encode("cp1252")) == b"ascii\n" * 999 + PLAIN
 
 
-def test_a_broken_utf8_character_is_replaced_with_a_warning(read, caplog):
+def test_a_broken_utf8_character_is_replaced_with_a_warning(read, capsys):
     assert read("a.txt", PLAIN + "€".encode()[:2]) == PLAIN + "\ufffd".encode()
-    assert f"at byte {len(PLAIN):,}" in caplog.text
+    assert f"at byte {len(PLAIN):,}" in capsys.readouterr().err
 
 
 def test_ambiguous_json_fields_are_listed_and_can_be_named(read):
@@ -164,6 +164,8 @@ REFUSED = {
     "deeper.json": (b"[" * 50_000, "nested more than 100"),
     "long.jsonl": (b'{"text": "' + b"a" * 200_000 + b'"}', "more than 100,000 characters"),
     "bomb.gz": (gzip.compress(b"a" * 2**21), "expands to more than"),
+    "bomb.zip": (zipped({"a": b"a" * 2**21}), "expands to more than"),
+    "bomb.jsonl.gz": (gzip.compress(b"\n" * 2**19), "expands to more than"),
     "bomb.zst": (zstandard.compress(b"a" * 2**21), "expands to more than"),
     "nested.zip": (
         zipped({"a": gzip.compress(gzip.compress(VARIANTS["parts.tar.gz"]))}),

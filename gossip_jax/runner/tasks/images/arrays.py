@@ -5,13 +5,12 @@ missing; labels as numbers, strings or one-hot rows.
 """
 
 import hashlib
-import logging
 import math
 from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from gossip_jax.runner.tasks import data, paths
+from gossip_jax.runner.tasks import data, paths, progress
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.util import memory
 
@@ -22,8 +21,6 @@ MAX_CLASSES = 100_000
 
 _TEST_SHARE = 5  # without a test set, one example in five is held out
 _BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
-
-_log = logging.getLogger(__name__)
 
 
 def check_size(num_bytes: int, remedy: str) -> None:
@@ -67,13 +64,13 @@ def to_dataset(name: str, splits: Mapping[str, Examples]) -> Images:
     if len(train.label) < 2:
         raise ValueError("it has too few examples to train and validate on")
     if (unseen := np.setdiff1d(test.label, train.label)).size:
-        _log.warning("warning: %s has no training example of the class %r", name, classes[unseen[0]])
+        progress.warn(f"{name} has no training example of the class {classes[unseen[0]]!r}")
     mean, std = _statistics(train.image, white)
     digest = hashlib.sha256()
     for array in (*train, *test, *(validation or ())):
         digest.update(repr(array.shape).encode())
         for block in _blocks(array):
-            digest.update(np.ascontiguousarray(block))
+            digest.update(block.tobytes())
     about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
     about |= {"classes": len(classes), "sha256": digest.hexdigest()}
     return Images(

@@ -3,7 +3,6 @@
 import contextlib
 import difflib
 import importlib.util
-import logging
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,7 +12,7 @@ import jax
 import numpy as np
 
 from gossip_jax import keys
-from gossip_jax.runner.tasks import data, paths, tfds
+from gossip_jax.runner.tasks import data, paths, progress, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import arrays, folder, idx, npz, prepared
 from gossip_jax.runner.util.files import exists, reason
@@ -35,8 +34,6 @@ _STANDARD = {
 
 NAMES = ("digits", *_STANDARD)
 """The built-in image datasets."""
-
-_log = logging.getLogger(__name__)
 
 
 def load(name: str, data_dir: Path | None = None) -> Images:
@@ -115,7 +112,7 @@ def load_own(
         if not is_there:
             raise ValueError(_not_found(dataset, data_dir, built_in))
         if is_name and data_dir:
-            _log.warning("warning: --data-dir has no effect: the dataset is read from %s", path)
+            progress.warn(f"--data-dir has no effect: the dataset is read from {path}")
     splits = version and prepared.read(dataset, where, version, image_size)
     with _errors_named(dataset):
         splits = splits or (folder.read(path, image_size) if path.is_dir() else npz.read(path))
@@ -166,4 +163,5 @@ def _digits_table() -> np.ndarray:
             return np.loadtxt(path, np.uint8, delimiter=",")
     from sklearn.datasets import load_digits
 
-    return np.column_stack(load_digits(return_X_y=True)).astype(np.uint8)
+    images, labels = load_digits(return_X_y=True)
+    return np.column_stack([np.asarray(images), np.asarray(labels)]).astype(np.uint8)

@@ -3,7 +3,6 @@
 import concurrent.futures
 import contextlib
 import hashlib
-import logging
 import os
 import unicodedata
 import warnings
@@ -35,8 +34,6 @@ _SUFFIXES = {
 }
 _DECODED_AT_ONCE = 256
 _REVISION = 1  # of the decoding: a new one invalidates cached arrays
-
-_log = logging.getLogger(__name__)
 
 
 def read(folder: Path, image_size: int | None) -> dict[str, Examples]:
@@ -86,9 +83,7 @@ def _splits(folder: Path) -> dict[str, list[tuple[Path, str]]]:
         )
     for root in roots.values():
         if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
-            _log.warning(
-                "warning: skipped %d image(s) without a class, such as %s", len(loose), loose[0]
-            )
+            progress.warn(f"skipped {len(loose)} image(s) without a class, such as {loose[0]}")
     return {split: found for split, found in splits.items() if found}
 
 
@@ -121,7 +116,8 @@ def _decode(files: list[Path], image_size: int | None) -> np.ndarray:
 
         def decode(index: int) -> None:
             with _opened(files[index]) as image:
-                image.draft(None, (2 * max(size),) * 2)  # a JPEG decodes faster at a lower resolution
+                # A JPEG decodes faster at a lower resolution.
+                image.draft(None, (2 * max(size), 2 * max(size)))
                 ImageOps.exif_transpose(image, in_place=True)
                 images[index] = pixels.to_array(image, size, channels)
 

@@ -1,12 +1,13 @@
 """Brings images of mixed sizes and colour modes into one uint8 array."""
 
 import collections
-import logging
 import statistics
 from collections.abc import Sequence
 
 import numpy as np
 from PIL import Image, ImageOps
+
+from gossip_jax.runner.tasks import progress
 
 MAX_KEPT_SIDE = 128
 """Larger images are scaled down by default, because the built-in models are made for small ones."""
@@ -14,8 +15,6 @@ MAX_KEPT_SIDE = 128
 DEFAULT_SIDE = 64
 
 Size = tuple[int, int]  # width, height
-
-_log = logging.getLogger(__name__)
 
 
 def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
@@ -27,9 +26,7 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
         side = min(statistics.median_low(map(min, sizes)), DEFAULT_SIDE)
         size = side, side
     if any(other != size for other in sizes):
-        _log.warning(
-            "images are scaled and cropped to %d × %d pixels; --image-size changes that", *size
-        )
+        progress.note(f"images are scaled and cropped to {size[0]} × {size[1]}; see --image-size")
     return size
 
 

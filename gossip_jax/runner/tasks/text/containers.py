@@ -6,12 +6,14 @@ import dataclasses
 import gzip
 import itertools
 import lzma
+import os
 import re
 import tarfile
 import tempfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
 
@@ -25,11 +27,13 @@ CHUNK_BYTES = 2**20
 MAX_NESTING = 4
 """Layers of compression and archives around a text; a .tar.gz has two."""
 
-MAX_EXPANSION = 200
+MAX_EXPANSION = 500
 """The largest compression ratio of a file that expands to more than `ALWAYS_ALLOWED_BYTES`."""
 
 ALWAYS_ALLOWED_BYTES = 2**29
+"""For a file named like JSON, which takes longer to read, it is a sixteenth of this."""
 
+_COUNTED_BYTES = 2**14  # small, so that the ratio is known early
 _OFFICE_MEMBERS = {"[Content_Types].xml", "mimetype"}  # .docx, .odt and .epub are zip files
 _DAMAGE = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, tarfile.TarError)
 
@@ -47,16 +51,29 @@ class _Budget:
     """Counts the bytes that one file expands to, to stop a decompression bomb."""
 
     name: str
-    stored: int = 0
+    stored: int = 0  # bytes read from the file so far
     expanded: int = 0
 
-    def spend(self, size: int) -> None:
-        self.expanded += size
-        if self.expanded > max(ALWAYS_ALLOWED_BYTES, MAX_EXPANSION * self.stored):
+    def counted(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
+        for chunk in chunks:
+            for start in range(0, len(chunk), _COUNTED_BYTES):
+                self.stored += len(piece := chunk[start : start + _COUNTED_BYTES])
+                yield piece
+
+    def require(self, size: int) -> None:
+        allowed = ALWAYS_ALLOWED_BYTES // (16 if "json" in Path(self.name).name else 1)
+        if self.expanded + size > max(allowed, MAX_EXPANSION * self.stored):
             raise ValueError(
-                f"{self.name} expands to more than {ALWAYS_ALLOWED_BYTES >> 20} MiB and "
-                f"{MAX_EXPANSION} times its size, which is the limit; if that is right, unpack it first"
+                f"{self.name} expands to more than {allowed >> 20} MiB and {MAX_EXPANSION} times its "
+                f"size, which is the limit; if that is right, unpack it first"
             )
+
+
+class _Entry(NamedTuple):
+    """A file in an archive."""
+
+    size: int
+    open: Callable[[], Any]
 
 
 class _Reader:
@@ -82,9 +99,9 @@ def members(path: Path) -> Iterator[Member]:
     is_folder = path.is_dir()
     for file in paths.files(path) if is_folder else [path]:
         with file.open("rb") as stream:
-            budget = _Budget(str(file), file.stat().st_size)
+            budget, chunks = _Budget(str(file)), _chunks(stream)
             seekable = stream if file.is_file() else None
-            yield from _unpack(Member(str(file), _chunks(stream), not is_folder), budget, 0, seekable)
+            yield from _unpack(Member(str(file), chunks, not is_folder), budget, 0, seekable)
 
 
 def is_container(head: bytes) -> bool:
@@ -100,6 +117,7 @@ def _unpack(
     if depth == MAX_NESTING and is_container(head):
         raise ValueError(f"{member.name} is packed more than {MAX_NESTING} times, which is the limit")
     if decompress := _decompressor(head):
+        chunks = chunks if depth else budget.counted(chunks)
         expanded = _guarded(decompress(chunks), member.name, budget)
         yield from _unpack(member._replace(chunks=expanded), budget, depth + 1)
     elif read_archive := _archive_reader(head):
@@ -107,16 +125,19 @@ def _unpack(
             if seekable is None:  # members are read in sorted order, which needs random access
                 seekable = stack.enter_context(tempfile.TemporaryFile())
                 seekable.writelines(chunks)
+            if depth == 0:
+                budget.stored = seekable.seek(0, os.SEEK_END)
             seekable.seek(0)
             with _damage_reported(member.name):
                 inner = read_archive(seekable)
             if _OFFICE_MEMBERS & inner.keys():
                 yield member._replace(chunks=iter([head]))  # the caller finds that it is binary
                 return
+            budget.require(sum(entry.size for entry in inner.values()))
             visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
             for name in sorted(visible, key=lambda name: [*map(paths.natural_key, name.split("/"))]):
                 full_name = f"{member.name}/{name}"
-                expanded = _guarded(_opened(inner[name]), full_name, budget)
+                expanded = _guarded(_opened(inner[name].open), full_name, budget)
                 yield from _unpack(Member(full_name, expanded, False), budget, depth + 1)
     else:
         yield member._replace(chunks=chunks)
@@ -152,21 +173,25 @@ def _zstd(chunks: Iterator[bytes]) -> Iterator[bytes]:
         yield bytes(pending)
 
 
-def _archive_reader(head: bytes) -> Callable[[IO[bytes]], dict[str, Callable[[], Any]]] | None:
+def _archive_reader(head: bytes) -> Callable[[IO[bytes]], dict[str, _Entry]] | None:
     if head.startswith((b"PK\x03\x04", b"PK\x05\x06")):
         return _zip_members
     return _tar_members if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257] else None
 
 
-def _zip_members(stream: IO[bytes]) -> dict[str, Callable[[], Any]]:
+def _zip_members(stream: IO[bytes]) -> dict[str, _Entry]:
     archive = zipfile.ZipFile(stream)
     files = (info for info in archive.infolist() if not info.is_dir())
-    return {info.filename: lambda info=info: archive.open(info) for info in files}
+    return {info.filename: _Entry(info.file_size, partial(archive.open, info)) for info in files}
 
 
-def _tar_members(stream: IO[bytes]) -> dict[str, Callable[[], Any]]:
+def _tar_members(stream: IO[bytes]) -> dict[str, _Entry]:
     archive = tarfile.TarFile(fileobj=stream)
-    return {info.name: lambda info=info: archive.extractfile(info) for info in archive if info.isfile()}
+    return {
+        info.name: _Entry(info.size, partial(archive.extractfile, info))
+        for info in archive
+        if info.isfile()
+    }
 
 
 def _chunks(stream: IO[bytes]) -> Iterator[bytes]:
@@ -182,7 +207,8 @@ def _opened(open_stream: Callable[[], IO[bytes]]) -> Iterator[bytes]:
 def _guarded(chunks: Iterator[bytes], name: str, budget: _Budget) -> Iterator[bytes]:
     with _damage_reported(name):
         for chunk in chunks:
-            budget.spend(len(chunk))
+            budget.require(len(chunk))
+            budget.expanded += len(chunk)
             yield chunk
 
 

@@ -161,7 +161,7 @@ def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
     report, size = progress.Reporter(), 0
     for chunk in chunks:
         size += len(chunk)
-        report("%s: %d MB read", action, size // 10**6)
+        report(f"{action}: {size // 10**6:,} MB read")
         yield chunk
 
 

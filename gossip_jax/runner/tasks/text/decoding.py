@@ -2,9 +2,10 @@
 
 import codecs
 import itertools
-import logging
 import re
 from collections.abc import Iterator
+
+from gossip_jax.runner.tasks import progress
 
 _BOMS = {  # UTF-32-LE first: its mark starts with that of UTF-16-LE
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -23,8 +24,6 @@ _LEGACY = (
 )
 _SAMPLE_BYTES = 2**16
 _CONTROL = re.compile(rb"[\x00-\x08\x0e-\x19\x1c-\x1f]")
-
-_log = logging.getLogger(__name__)
 
 
 class NotTextError(ValueError):
@@ -96,7 +95,7 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
             if codecs.lookup(encoding).name != "utf-8":
                 raise ValueError(f"{problem}; name its encoding with --text-encoding") from error
             # Large corpora often have a few broken characters, or were cut within one.
-            _log.warning("warning: %s; invalid bytes are replaced by U+FFFD", problem)
+            progress.warn(f"{problem}; invalid bytes are replaced by U+FFFD")
             decoder.setstate(state)
             decoder.errors = "replace"
             yield decoder.decode(piece, final=not piece)
@@ -154,9 +153,7 @@ def _legacy_encoding(chunk: bytes, name: str) -> str:
         if match.chaos <= matches[0].chaos + 0.02 and match.coherence >= matches[0].coherence - 0.1
     ]
     if len(close) == 1 and matches[0].chaos < 0.05 and len(sample) >= 200:
-        _log.warning(
-            "warning: %s is read as %s; if that is wrong, give --text-encoding", name, close[0]
-        )
+        progress.warn(f"{name} is read as {close[0]}; if that is wrong, give --text-encoding")
         return close[0]
     guesses = f" (it may be {' or '.join(close[:4])})" if close else ""
     raise ValueError(

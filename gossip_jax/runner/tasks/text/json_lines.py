@@ -97,6 +97,10 @@ def _parse(text: str, name: str, line: int) -> Any:
         ) from error
     except RecursionError:
         raise ValueError(too_deep) from None
+    except MemoryError:
+        raise ValueError(f"{name}, line {line}: the JSON value does not fit in memory") from None
+    if text.count("[") + text.count("{") <= MAX_NESTING:
+        return value
     level = [value]
     for _ in range(MAX_NESTING + 1):
         nested = [one for one in level if isinstance(one, dict | list)]

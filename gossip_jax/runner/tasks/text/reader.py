@@ -6,11 +6,11 @@ UTF-16, UTF-32 or a legacy encoding; with any line endings; plain or JSON Lines.
 
 import contextlib
 import itertools
-import logging
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from gossip_jax.runner.tasks import progress
 from gossip_jax.runner.tasks.text import containers, decoding, json_lines
 from gossip_jax.runner.util.files import reason
 
@@ -18,8 +18,6 @@ T = TypeVar("T")
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
-
-_log = logging.getLogger(__name__)
 
 
 def documents(
@@ -122,7 +120,7 @@ def _documents(
             is_empty = False
             yield pieces, False
     if skipped:
-        _log.warning("warning: skipped %d binary file(s), such as %s", len(skipped), skipped[0])
+        progress.warn(f"skipped {len(skipped)} binary file(s), such as {skipped[0]}")
     if is_empty:
         raise ValueError(f"{path} holds no text")
 
