@@ -41,7 +41,7 @@ def test_images_are_cropped_and_flipped_as_drawn(dtype, padding, rng):
     np.testing.assert_array_equal(result, augmented(images, offsets, flips, padding))
 
 
-def test_by_default_an_image_moves_by_four_pixels_at_most_and_black_comes_in():
+def test_by_default_an_image_moves_by_four_pixels_at_most_and_is_padded_with_black():
     white = jnp.full((300, 32, 32, 1), 255, jnp.uint8)
     result = np.asarray(random_crop_and_flip(KEY, white))
     offsets, flips = map(np.asarray, draw(KEY, 300, 4))
@@ -59,14 +59,14 @@ def test_every_offset_and_flip_is_equally_likely_whatever_the_others():
     assert_uniform(cells, 9 * 9 * 2)
 
 
-def test_an_image_s_draw_says_nothing_of_its_neighbour_s():
+def test_the_draws_of_neighbouring_images_are_independent():
     offsets, flips = map(np.asarray, draw(KEY, 100_000, 1))
     cells = np.ravel_multi_index((*offsets.T, flips), (3, 3, 2))
     pairs = cells.reshape(-1, 2)
     assert_uniform(np.ravel_multi_index(tuple(pairs.T), (18, 18)), 18 * 18)
 
 
-def test_another_key_draws_otherwise():
+def test_another_key_gives_other_draws():
     first, other = (draw(jax.random.key(seed), 1_000, 4) for seed in (0, 1))
     # Of 1,000 offsets of 81 and as many flips, equal keys share all and others 12 and 500 on average.
     assert np.all(first[0] == other[0], axis=1).sum() < 50

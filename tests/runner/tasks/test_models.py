@@ -93,7 +93,7 @@ def resnet(variables: Any, images: np.ndarray, train: bool) -> np.ndarray:
     return x.mean((1, 2)) @ params["Dense_0"]["kernel"] + params["Dense_0"]["bias"]
 
 
-def test_the_resnet_has_the_thesis_s_parameters(initial):
+def test_the_resnet_has_the_parameters_of_the_thesis(initial):
     leaves = jax.tree.leaves(initial["params"])
     assert sum(leaf.size for leaf in leaves) == 11_171_146  # of the thesis
     assert {leaf.dtype for leaf in jax.tree.leaves(initial)} == {jnp.dtype("float32")}
@@ -163,7 +163,7 @@ def test_training_moves_the_running_statistics_a_tenth_of_the_way(trained, image
 
 
 @pytest.mark.slow
-def test_an_evaluated_image_is_judged_alone_and_leaves_no_trace(trained, images):
+def test_evaluation_is_per_image_and_leaves_the_statistics_unchanged(trained, images):
     others = np.concatenate([images[:1], -3 * images[1:]])
     (logits, stats), (again, _) = (apply(trained, batch, train=False) for batch in (images, others))
     np.testing.assert_allclose(logits[0], again[0], rtol=1e-5)
@@ -194,7 +194,7 @@ def test_each_worker_has_statistics_of_its_own(rng):
     ("model", "parameters", "convolutions"),
     [(ResNet20(10), 272_970, 19 + 2), (VGG11(10), 9_225_610, 8)],
 )
-def test_models_for_unequal_data_keep_no_statistics(model, parameters, convolutions):
+def test_models_for_non_iid_data_keep_no_batch_statistics(model, parameters, convolutions):
     """ResNet-20: 19 convolutions of 3 x 3, 2 of 1 x 1 where a block changes the shape. VGG-11: 8."""
     variables = jax.eval_shape(
         lambda key: model.init(key, jnp.zeros((1, 32, 32, 3)), train=False), jax.random.key(0)
@@ -212,7 +212,7 @@ def test_models_for_unequal_data_keep_no_statistics(model, parameters, convoluti
         assert out.shape == (5, 10)
 
 
-def test_evonorm_is_of_each_image_by_itself_and_what_its_paper_says(rng):
+def test_evonorm_is_per_image_and_matches_its_paper(rng):
     """x · sigmoid(v x) / √(var + ε) · γ + β, with 64 channels in 32 groups of two."""
     x = rng.normal(size=(3, 4, 5, 64)).astype(np.float32)
     v, scale, bias = (rng.normal(size=64).astype(np.float32) for _ in range(3))

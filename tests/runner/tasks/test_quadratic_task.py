@@ -1,4 +1,4 @@
-"""The quadratic task: workers of unequal data come to its optimum, or do not, as theory says."""
+"""The quadratic task: on non-IID data, protocols converge to the optimum as theory predicts."""
 
 import numpy as np
 import pytest
@@ -34,7 +34,7 @@ def test_the_gradient_of_all_examples_vanishes_at_the_optimum(train_examples):
     assert float(learner.score(best.astype(np.float32) + 1, {}, DATASET.test)["distance"]) > 3
 
 
-def test_classes_have_other_optima():
+def test_classes_have_different_optima():
     of_class = [
         quadratic.optimum(
             quadratic.Equations(*(leaf[DATASET.train.label == k] for leaf in DATASET.train))
@@ -47,18 +47,18 @@ def test_classes_have_other_optima():
     assert np.linalg.norm(mean - quadratic.optimum(DATASET.train)) > 0.1
 
 
-def test_all_reduce_comes_to_the_optimum():
+def test_all_reduce_converges_to_the_optimum():
     assert distances(protocol="all_reduce", shards="by_label").max() < 1e-3
 
 
-def test_workers_that_do_not_talk_come_to_their_own():
+def test_workers_without_communication_converge_to_their_local_optima():
     alone = distances(protocol="no_communication", shards="by_label")
     assert alone.min() > 0.3
     assert distances(protocol="no_communication", shards="iid").max() < alone.min()
 
 
 @pytest.mark.slow
-def test_on_unequal_data_dpsgd_stays_off_the_optimum_and_tracking_and_diffusion_get_there():
+def test_on_non_iid_data_dpsgd_is_biased_and_tracking_and_diffusion_are_exact():
     settings = {"shards": "by_label", "workers": 8, "learning_rate": 0.1, "epochs": 600}
     off = distances(protocol="dpsgd", **settings).max()
     assert off > 0.05

@@ -1,4 +1,4 @@
-"""Shards are equal in number, unequal in classes as asked, and the same wherever a run takes place."""
+"""Shards have equal sizes and the requested class skew, and are the same on every placement."""
 
 import dataclasses
 import hashlib
@@ -47,7 +47,7 @@ def test_every_example_is_in_one_shard_and_all_shards_are_of_one_size(kind, num_
     assert sorted(found.ravel()) == list(range(640))
 
 
-def test_iid_shards_are_to_the_bit_those_of_before():
+def test_iid_shards_keep_the_order_of_the_examples():
     found = set_up(seed=3).shards
     content = np.asarray(found.image).tobytes() + np.asarray(found.label).tobytes()
     # Of the version before there were other shards.
@@ -83,12 +83,12 @@ def test_the_proportions_are_those_of_a_dirichlet_distribution():
 
 
 @pytest.mark.parametrize("kind", ["dirichlet", "by_label"])
-def test_the_seed_decides(kind):
+def test_the_seed_determines_the_shards(kind):
     np.testing.assert_array_equal(divided(kind), divided(kind))
     assert not np.array_equal(divided(kind, seed=1), divided(kind))
 
 
-def test_a_division_is_pinned():
+def test_a_partition_is_pinned():
     """Whoever has these numbers has the same shards on another machine."""
     counts = shards.label_counts(divided("dirichlet", num_workers=4, alpha=0.5) % 10)
     assert counts.tolist() == [
@@ -107,7 +107,7 @@ def test_the_shards_are_the_same_on_every_placement():
     np.testing.assert_array_equal(here.label_counts, there.label_counts)
 
 
-def test_a_run_keeps_the_label_counts_of_its_workers_and_a_picture(train_cli):
+def test_a_run_keeps_the_label_counts_of_its_workers_and_plots_them(train_cli):
     options = "--width 8 --epochs 1 --backend vmap --shards by_label --out run"
     code, _, said = train_cli(*options.split())
     assert code == 0, said
@@ -138,7 +138,7 @@ def test_several_processes_have_the_same_shards_as_one(tmp_path):
     np.testing.assert_array_equal(counts, alone)
 
 
-def test_records_from_before_are_of_iid_shards():
+def test_older_records_have_iid_shards():
     now = Config().checked().settings()
     before = {key: value for key, value in now.items() if key not in ("shards", "dirichlet_alpha")}
     assert completed(before) == now
@@ -151,7 +151,7 @@ def test_records_from_before_are_of_iid_shards():
         ({"dirichlet_alpha": float("inf")}, "--dirichlet-alpha must be positive and finite; got inf"),
     ],
 )
-def test_what_is_no_alpha_is_refused(settings, said):
+def test_an_invalid_dirichlet_alpha_is_refused(settings, said):
     with pytest.raises(ValueError, match=said):
         Config(shards="dirichlet", **settings).checked()
 
