@@ -12,15 +12,15 @@ from types import FrameType
 
 import tyro
 
+from experiments import tables
 from experiments.links import records as link_records
+from experiments.links import report as link_report
 from experiments.links.namespaces import UNLIMITED, bits_per_second, inside, network, require_tools
 from experiments.links.worker import Job
 from gossip_jax.cli import launch
 from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
-from gossip_jax.runner.report import links as link_report
-from gossip_jax.runner.report.summary import Results
-from gossip_jax.runner.sweep import rows as tables
-from gossip_jax.runner.sweep.rows import Row, Table
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.util import xla

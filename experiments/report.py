@@ -1,8 +1,44 @@
-"""`python -m experiments.report` is `gossip-jax report`."""
+"""`python -m experiments.report`: `gossip-jax report` with the thesis's claims and the slow links."""
 
-import sys
+import dataclasses
+from pathlib import Path
 
-from gossip_jax import cli
+import tyro
+
+from experiments import tables
+from experiments.links import report as link_report
+from experiments.thesis import pages as thesis_pages
+from gossip_jax.cli import report
+from gossip_jax.runner.report.build import build, default_command
+from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.util import xla
+
+
+@dataclasses.dataclass(frozen=True)
+class Options(report.Options):
+    """Write the report as gossip-jax report does, with the thesis's claims and the slow links."""
+
+    results: Path = Path("results")
+    """The folder that experiments.table wrote to."""
+
+
+def main() -> None:
+    """Runs the command. Exits with 2 on bad input."""
+    xla.configure()
+    report.run(tyro.cli(Options, prog="python -m experiments.report"), tables.load_all, build_report)
+
+
+def build_report(results: Results) -> Document:
+    """Returns the general report with this project's pages."""
+    return build(results, [thesis_pages.add, link_report.add], _command)
+
+
+def _command(table: Table) -> str:
+    is_named = table.directory == tables.DIRECTORY
+    return f"python -m experiments.table {table.name}" if is_named else default_command(table)
+
 
 if __name__ == "__main__":
-    cli.main(["report", *sys.argv[1:]])
+    main()

@@ -1,51 +1,56 @@
-"""Runs the tables by priority within a time budget: `python -m experiments.reproduce --help`."""
+"""`python -m experiments.reproduce`: runs the tables by priority, within a time budget."""
 
 import dataclasses
+import shlex
 import time
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import tyro
 
+from experiments import tables as named_tables
+from experiments.thesis.claims import CLAIMS, Claim, findings, verdict
+from experiments.thesis.requirements import Evidence, Verdict
 from gossip_jax.runner.recovery.nonfinite import Diverged
-from gossip_jax.runner.report.claims import CLAIMS, Claim, findings, verdict
-from gossip_jax.runner.report.comparison import show
-from gossip_jax.runner.report.requirements import Verdict
-from gossip_jax.runner.report.summary import Results
-from gossip_jax.runner.sweep import rows, sweep
+from gossip_jax.runner.report import terminal
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep import sweep
+from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.sweep.rows import Table
-from gossip_jax.runner.sweep.sweep import Job
+from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.interrupts import Interrupts
 
-_FIRST_SEEDS, _MORE_SEEDS = 3, 5  # of the rows that a claim rests on, and of those that is undecided
+_FIRST_SEEDS = 3  # of the rows that a claim needs
+_MORE_SEEDS = 5  # of those whose claim is still open
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Options(SweepOptions):
-    """Run what is missing of all tables, by priority, for so many minutes.
+    """Train the missing runs of all tables, by priority, for a given time.
 
-    The rows that a claim of the report rests on come first, with three seeds, in the order of the
-    tables: MNIST's, then CIFAR-10's; then two more seeds of those whose claim is undecided; then one
-    seed of every other row, and at last more seeds. The same command goes on from where it stopped; the
-    results of several machines can be copied together.
+    First come three seeds of the rows that the claims need (MNIST, then CIFAR-10); then two more for
+    the claims that are still undecided; then one seed of every other row; then the remaining seeds. The
+    same command resumes, and the results of several machines can be copied into one folder.
     """
 
     minutes: float
-    """How long to run. No epoch is started that would end later, judging by those before it on the same
-    dataset."""
+    """The time budget. No epoch starts that would end later, judging by earlier ones on its dataset."""
 
     tables: tuple[str, ...] | None = None
-    """Names of files in experiments/tables; all where not given. Their datasets must all be there: for
-    all tables, MNIST and CIFAR-10."""
+    """Names of tables in experiments/tables, whose datasets must all be available. Default: all tables,
+    which need MNIST and CIFAR-10."""
 
     seeds: int = 5
-    """Runs of each row that are wanted in the end, with the seeds 0, 1, ..."""
+    """The final number of runs of each row, with the seeds 0, 1, ..."""
+
+    out: Path = Path("results")
+    """The results folder."""
 
 
 def main() -> None:
-    """Runs the command line: exits with 2 on bad input, with 130 or 143 on an interrupt."""
+    """Runs the command. Exits with 2 on bad input, and with 130 or 143 after a signal."""
     xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.reproduce")
     deadline = time.monotonic() + 60 * options.minutes
@@ -58,35 +63,45 @@ def main() -> None:
             raise ValueError(f"reproduce: --minutes must be positive; got {options.minutes}")
         if options.tables == ():
             raise ValueError("reproduce: --tables needs a name; leave it out for all tables")
-        tables = rows.load_all() if options.tables is None else [*map(rows.load, options.tables)]
+        names = options.tables
+        tables = named_tables.load_all() if names is None else [*map(named_tables.load, names)]
         jobs_of(options, tables, range(options.seeds))  # refuses settings that are out of range
-        options.prepare(tables)
-        diverged, longest = [], dict[str, float]()
-        with Interrupts(console, sweep.GO_ON) as interrupts:
-            for stage in stages(options, tables):
+        options.prepare(max(row.config.training.workers for table in tables for row in table.rows))
+        diverged, epoch_seconds = [], dict[str, float]()
+        with Interrupts(console, sweep.RESUME_HINT) as interrupts:
+            for jobs in stages(options, tables):
+                groups = {job.group for job in jobs}
                 try:
-                    at_once = options.seeds_at_once
                     if not sweep.run_missing(
-                        stage, options.out, console, at_once, deadline, interrupts, longest
+                        jobs,
+                        options.out,
+                        console,
+                        options.seeds_at_once,
+                        deadline,
+                        interrupts,
+                        epoch_seconds,
+                        [table for table in tables if table.group in groups],
                     ):
                         break
                 except Diverged as error:  # all other runs of the stage have finished
                     diverged.append(error)
         if diverged:
             raise diverged[-1]
-        show(console, options.out, tables)
+        terminal.show(console, options.out, tables)
         jobs = jobs_of(options, tables, range(options.seeds))
         done = sum(job.record_path(options.out).exists() for job in jobs)
+    where = shlex.quote(str(options.out))
+    console.print(f"next: python -m experiments.report --results {where}", soft_wrap=True)
     console.print(f"{done} of {len(jobs)} runs are done; see {options.out}", soft_wrap=True)
 
 
 def stages(options: Options, tables: Sequence[Table]) -> Iterator[list[Job]]:
-    """Runs that are wanted, the most urgent first. A stage is found out once the one before is over."""
+    """Yields the jobs in stages, the most urgent first. A stage depends on the results before it."""
     seeds = range(options.seeds)
     yield jobs_of(options, tables, seeds[:_FIRST_SEEDS], CLAIMS)
-    results = Results(options.out, tables)
-    undecided = [claim for claim in CLAIMS if verdict(findings(claim, results)) is Verdict.UNDECIDED]
-    yield jobs_of(options, tables, seeds[:_MORE_SEEDS], undecided)
+    evidence, decided = Evidence.of(Results(options.out, tables)), (Verdict.HOLDS, Verdict.FAILS)
+    still_open = [claim for claim in CLAIMS if verdict(findings(claim, evidence)) not in decided]
+    yield jobs_of(options, tables, seeds[:_MORE_SEEDS], still_open)
     yield jobs_of(options, tables, seeds[:1])
     yield jobs_of(options, tables, seeds)
 
@@ -97,17 +112,17 @@ def jobs_of(
     seeds: Sequence[int],
     claims: Sequence[Claim] | None = None,
 ) -> list[Job]:
-    """The runs of all rows, or of those that claims rest on: one seed of each, then the next ones."""
-    asked = None if claims is None else [one for claim in claims for one in claim.requirements]
+    """Returns the runs of all rows, or of those that `claims` need, ordered by seed."""
+    needed = None if claims is None else [one for claim in claims for one in claim.requirements]
     step, found = options.seeds_at_once, list[Job]()
     for chunk in [seeds[:1], *(seeds[i : i + step] for i in range(1, len(seeds), step))]:
         for table in tables:
-            wanted = table.rows
-            if asked is not None:
-                labels = {label for one in asked if one.table == table.name for label in one.labels}
-                wanted = tuple(row for row in table.rows if row.label in labels)
-            found += options.jobs(table, wanted, chunk)
-    return sweep.distinct(found)
+            rows = table.rows
+            if needed is not None:
+                labels = {label for one in needed if one.table == table.name for label in one.labels}
+                rows = tuple(row for row in table.rows if row.label in labels)
+            found += options.jobs(table, rows, chunk)
+    return distinct(found)
 
 
 if __name__ == "__main__":

@@ -16,9 +16,9 @@
 # model and fewer updates. It needs a checkout of the repository, because it uses `experiments`.
 
 # %%
-from gossip_jax.runner.sweep import rows
+from experiments import tables
 
-(row,) = rows.load("mnist_protocols").select(["EG-4-0.031"])
+(row,) = tables.load("mnist_protocols").select(["EG-4-0.031"])
 print(f"published: rank-0 {row.published.rank0}, aggregate {row.published.aggregate}")
 for name in ("dataset", "protocol", "workers", "p", "alpha", "learning_rate", "momentum", "epochs"):
     print(f"{name}: {row.config[name]}")

@@ -13,10 +13,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from experiments import tables
 from gossip_jax.cli import train
 from gossip_jax.runner.config import DEFAULTS, Config
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.util import cache
@@ -187,12 +188,12 @@ def test_60_damaged_checkpoints_are_passed_over(ends, finished, tmp_path):
 
 @pytest.mark.slow
 def test_500_damaged_tables_are_refused_or_sound():
-    texts = [(rows.DIRECTORY / f"{name}.toml").read_bytes() for name in rows.names()]
+    texts = [(tables.DIRECTORY / f"{name}.toml").read_bytes() for name in tables.names()]
     refused = 0
     for seed in range(500 * TIMES):
         rng = np.random.default_rng(seed)
         text = mutated_bytes(rng, texts[seed % len(texts)]).decode("utf-8", "replace")
-        if why := refusal(rows.parse, "fuzz", text):
+        if why := refusal(table_file.parse, "fuzz", text):
             assert "table fuzz" in why, seed
             refused += 1
     assert refused > 100

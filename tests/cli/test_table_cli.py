@@ -1,4 +1,4 @@
-"""The command line of the tables: bad input is a message, and what was stopped goes on."""
+"""`python -m experiments.table`: bad input gives a message, and an interrupted sweep resumes."""
 
 import json
 import signal
@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from gossip_jax.cli import table
-from gossip_jax.runner.sweep import rows, sweep
+from experiments import table
+from experiments import tables as named_tables
+from gossip_jax.runner.sweep.job import Job
 from gossip_jax.runner.sweep.options import SweepOptions
 from tests.support.commands import run_module, stop_module
 
@@ -55,7 +56,7 @@ def test_bad_input_ends_in_a_message_and_writes_nothing(arguments, words, fail, 
 
 def test_an_unknown_table_is_named_and_those_there_are(fail, tmp_path):
     message = fail(tmp_path / "out", of="mnist")
-    for name in ("'mnist'", *rows.names()):
+    for name in ("'mnist'", *named_tables.names()):
         assert name in message
     assert not list(tmp_path.iterdir())
 
@@ -68,8 +69,8 @@ def test_a_place_that_cannot_be_written_is_named(out, fail, tmp_path):
     assert (tmp_path / "file").read_text() == "content"
 
 
-def job_of(out: Path, epochs: int) -> sweep.Job:
-    mnist = rows.load("mnist_protocols")
+def job_of(out: Path, epochs: int) -> Job:
+    mnist = named_tables.load("mnist_protocols")
     (job,) = SweepOptions(epochs=epochs, train_examples=EXAMPLES).jobs(mnist, mnist.select([ROW]), [0])
     return job
 
@@ -123,7 +124,7 @@ def test_killed_and_interrupted_runs_go_on_with_the_same_command_and_end_as_an_u
         when=has_checkpoint(killed_after + 1),
     )
     assert code == 130, message
-    assert message == "error: interrupted; the same command goes on from there\n"
+    assert message == "error: interrupted; run the same command to resume\n"
     interrupted_after = checkpoints.epochs()[-1]
     assert killed_after < interrupted_after < epochs
     lines = shown.splitlines()

@@ -1,17 +1,18 @@
-"""The claims are decided by their rules: intervals are the usual ones, and nothing else counts."""
+"""Confidence intervals have their stated coverage, and claims are decided by their rules."""
 
 import numpy as np
 import pytest
 from scipy import stats
 
-from gossip_jax.runner.report.claims import CLAIMS, CONFIDENCE, LOOKS, Claim, findings, verdict
-from gossip_jax.runner.report.intervals import between_two_runs, contrast, reach_of_one_more
-from gossip_jax.runner.report.requirements import Apart, Difference, ShareOfBytes, Verdict
-from gossip_jax.runner.report.summary import Results
-from gossip_jax.runner.sweep import rows
+from experiments import tables as named_tables
+from experiments.thesis.agreement import between_two_runs, prediction_radius
+from experiments.thesis.claims import CLAIMS, CONFIDENCE, LOOKS, Claim, findings, verdict
+from experiments.thesis.requirements import Difference, Evidence, NonZero, ShareOfBytes, Verdict
+from gossip_jax.runner.report.intervals import contrast
+from gossip_jax.runner.report.results import Results
 from tests.support.fabricated import write_run
 
-MNIST = rows.load("mnist_protocols")
+MNIST = named_tables.load("mnist_protocols")
 PAIR = {"EG-4-0.031": 1.0, "AR-4": -1.0}
 
 
@@ -22,7 +23,7 @@ def decide(tmp_path, accuracies: dict[str, list[float]], *requirements, **length
         for seed, rank0 in enumerate(figures):
             write_run(tmp_path, MNIST, row, rank0, seed, **length)
     claim = Claim(1, "MNIST", "", requirements)
-    return verdict(findings(claim, Results(tmp_path, [MNIST])))
+    return verdict(findings(claim, Evidence.of(Results(tmp_path, [MNIST]))))
 
 
 def seeds(accuracy: float) -> list[float]:
@@ -74,7 +75,7 @@ def test_a_look_after_each_further_run_does_not_decide_more_often_by_chance(num_
 def test_one_more_run_lies_within_reach_as_often_as_it_says(rng):
     runs = rng.normal(0.98, 0.001, (2000, 5))
     within = [
-        abs(one - x.mean()) <= reach_of_one_more(x, 0.9)
+        abs(one - x.mean()) <= prediction_radius(x, 0.9)
         for x, one in zip(runs[:, :4], runs[:, 4], strict=True)
     ]
     # 1800 are expected, with a standard deviation of 13.4; four of them.
@@ -141,7 +142,7 @@ def test_more_seeds_decide_what_one_cannot(tmp_path):
 def test_runs_shorter_than_the_thesis_s_decide_nothing(tmp_path):
     accuracies = {"EG-4-0.031": seeds(0.99), "AR-4": seeds(0.98)}
     requirement = Difference("", MNIST.name, PAIR, 0.0)
-    assert decide(tmp_path, accuracies, requirement, epochs=5) is Verdict.UNDECIDED
+    assert decide(tmp_path, accuracies, requirement, epochs=5) is Verdict.NOT_RUN
     assert decide(tmp_path, accuracies, requirement) is Verdict.HOLDS
 
 
@@ -149,9 +150,9 @@ def test_a_row_that_was_not_run_is_named(tmp_path):
     (row,) = MNIST.select(["AR-4"])
     write_run(tmp_path, MNIST, row, 0.98)
     claim = Claim(1, "MNIST", "", (Difference("", MNIST.name, PAIR, 0.0),))
-    (finding,) = findings(claim, Results(tmp_path, [MNIST]))
-    assert finding.basis == "not run in full: EG-4-0.031"
-    assert finding.verdict is Verdict.UNDECIDED
+    (finding,) = findings(claim, Evidence.of(Results(tmp_path, [MNIST])))
+    assert finding.basis == "no full-length run of EG-4-0.031"
+    assert finding.verdict is Verdict.NOT_RUN
 
 
 def test_where_a_seed_is_missing_the_others_do_not_decide(tmp_path):
@@ -163,8 +164,8 @@ def test_where_a_seed_is_missing_the_others_do_not_decide(tmp_path):
     (lost,) = (path for path in results.records if "elastic" in str(path) and "seed-1" in path.name)
     lost.unlink()
     claim = Claim(1, "MNIST", "", (requirement,))
-    (finding,) = findings(claim, Results(tmp_path, [MNIST]))
-    assert finding.basis == "not run in full: EG-4-0.031 seed 1"
+    (finding,) = findings(claim, Evidence.of(Results(tmp_path, [MNIST])))
+    assert finding.basis == "missing: EG-4-0.031 seed 1"
 
 
 def test_one_requirement_that_fails_fails_the_claim(tmp_path):
@@ -173,7 +174,7 @@ def test_one_requirement_that_fails_fails_the_claim(tmp_path):
     bad = Difference("", MNIST.name, {label: -c for label, c in PAIR.items()}, 0.0)
     unknown = Difference("", MNIST.name, {"NC-4": 1.0}, 0.0)
     assert decide(tmp_path, accuracies, good, good) is Verdict.HOLDS
-    assert decide(tmp_path, accuracies, good, unknown) is Verdict.UNDECIDED
+    assert decide(tmp_path, accuracies, good, unknown) is Verdict.NOT_RUN
     assert decide(tmp_path, accuracies, good, unknown, bad) is Verdict.FAILS
 
 
@@ -188,7 +189,7 @@ def test_a_share_of_bytes_is_decided_by_the_count_alone(tmp_path):
 def test_intervals_of_a_claim_hold_together(tmp_path):
     def half_width(number):
         claim = Claim(1, "MNIST", "", (Difference("", MNIST.name, PAIR, 0.0),) * number)
-        low, high = findings(claim, Results(tmp_path, [MNIST]))[0].interval.split(" to ")
+        low, high = findings(claim, Evidence.of(Results(tmp_path, [MNIST])))[0].interval.split(" to ")
         return (float(high) - float(low.replace("−", "-"))) / 2
 
     same = {"EG-4-0.031": seeds(0.98), "AR-4": seeds(0.98)}
@@ -206,7 +207,7 @@ def test_where_workers_differ_by_more_than_seeds_the_mean_worker_counts_too(tmp_
         for seed, accuracy in enumerate(seeds(rank0)):
             write_run(tmp_path, MNIST, row, accuracy, seed, worker_step=step)
     claim = Claim(1, "MNIST", "", (Difference("rank-0", MNIST.name, PAIR, 0.0),))
-    of_rank0, of_workers = found = findings(claim, Results(tmp_path, [MNIST]))
+    of_rank0, of_workers = found = findings(claim, Evidence.of(Results(tmp_path, [MNIST])))
     assert (of_rank0.verdict, of_workers.verdict) == (Verdict.HOLDS, Verdict.FAILS)
     assert (of_workers.text, of_workers.found) == ("rank-0, mean worker", "−0.20")
     assert verdict(found) is Verdict.FAILS
@@ -223,11 +224,11 @@ def test_where_workers_differ_by_more_than_seeds_the_mean_worker_counts_too(tmp_
 )
 def test_rows_are_apart_on_either_side_and_not_within_the_bound(tmp_path, difference, expected):
     accuracies = {"EG-4-0.031": seeds(0.98 + difference), "AR-4": seeds(0.98)}
-    assert decide(tmp_path, accuracies, Apart("", MNIST.name, PAIR, 0.0007)) is expected
+    assert decide(tmp_path, accuracies, NonZero("", MNIST.name, PAIR, 0.0007)) is expected
 
 
 def test_pairings_and_independent_peers_are_compared_at_as_many_exchanges():
-    table = rows.load("mnist_pairing")
+    table = named_tables.load("mnist_pairing")
     for p in ("0.031", "0.002"):
         alike = [
             row.config.draw.contact_probability().sum()
@@ -237,7 +238,7 @@ def test_pairings_and_independent_peers_are_compared_at_as_many_exchanges():
 
 
 def test_every_claim_asks_for_rows_that_there_are():
-    tables = {name: rows.load(name) for name in rows.names()}
+    tables = {name: named_tables.load(name) for name in named_tables.names()}
     assert {claim.number for claim in CLAIMS} == {1, 2, 3, 4, 5, 6}
     for claim in CLAIMS:
         assert claim.requirements
@@ -245,8 +246,8 @@ def test_every_claim_asks_for_rows_that_there_are():
             tables[requirement.table].select(requirement.labels)
             if isinstance(requirement, Difference):
                 assert abs(sum(requirement.weights.values())) < 1e-12  # it compares
-                is_of_mean = requirement.figure == "aggregate_accuracy"
-                assert is_of_mean == ("aggregate" in requirement.text)
+                is_of_mean = requirement.score == "aggregate_accuracy"
+                assert is_of_mean == ("mean replica" in requirement.text)
 
 
 def test_the_bounds_are_those_that_were_written_down_before_the_runs():
@@ -274,13 +275,13 @@ AS_THE_THESIS_HAS_IT = {
 @pytest.mark.parametrize(("dataset", "about"), [("MNIST", 0.0025), ("CIFAR-10", 0.01)])
 def test_gossip_that_is_further_behind_than_about_the_same_fails_claim_1(dataset, about, tmp_path):
     (claim,) = (one for one in CLAIMS if (one.number, one.dataset) == (1, dataset))
-    table = rows.load(claim.requirements[0].table)
+    table = named_tables.load(claim.requirements[0].table)
     for behind, expected in ((0.5, Verdict.HOLDS), (1.5, Verdict.FAILS)):
         results = tmp_path / str(behind)
         for label, accuracy in (("AR-4", 0.95), ("EG-4-0.031", 0.95 - behind * about)):
             for seed in range(3):
                 write_run(results, table, table.select([label])[0], accuracy + 1e-4 * seed, seed)
-        assert verdict(findings(claim, Results(results, [table]))) is expected
+        assert verdict(findings(claim, Evidence.of(Results(results, [table])))) is expected
 
 
 @pytest.mark.parametrize(
@@ -290,7 +291,7 @@ def test_a_claim_holds_where_runs_say_what_it_says(claim, tmp_path):
     """And does not where they say the opposite."""
     verdicts = []
     for is_opposite in (False, True):
-        tables = [rows.load(name) for name in {one.table for one in claim.requirements}]
+        tables = [named_tables.load(name) for name in {one.table for one in claim.requirements}]
         for table in tables:
             of_table = [one for one in claim.requirements if one.table == table.name]
             for row in table.select({label for one in of_table for label in one.labels}):
@@ -298,6 +299,6 @@ def test_a_claim_holds_where_runs_say_what_it_says(claim, tmp_path):
                 for seed, rank0 in enumerate(seeds(1.9 - accuracy if is_opposite else accuracy)):
                     write_run(tmp_path / str(is_opposite), table, row, rank0, seed)
         found = Results(tmp_path / str(is_opposite), tables)
-        verdicts.append(verdict(findings(claim, found)))
+        verdicts.append(verdict(findings(claim, Evidence.of(found))))
     assert verdicts[0] is Verdict.HOLDS
     assert claim.number == 1 or verdicts[1] is Verdict.FAILS

@@ -11,19 +11,17 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from experiments import network
+from experiments import network, report, tables
 from experiments.links import records as link_records
+from experiments.links import report as link_report
 from experiments.links import worker
 from experiments.links.records import LinkRecord
-from gossip_jax.cli import report
+from experiments.thesis.claims import CLAIMS, findings
+from experiments.thesis.requirements import Evidence, Verdict
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.report import links as link_report
-from gossip_jax.runner.report.claims import CLAIMS, findings
-from gossip_jax.runner.report.gallery import Gallery
-from gossip_jax.runner.report.requirements import Verdict
-from gossip_jax.runner.report.summary import Results
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.traffic import Traffic
 from gossip_jax.training import draw_rounds
@@ -70,7 +68,7 @@ def lines(records: list[LinkRecord]) -> dict[tuple[str, str], dict[str, str]]:
 def test_rates_are_beside_all_reduce_s_over_links_of_the_same_rate(records):
     line = lines(records)["100mbit", "elastic_gossip p = 1/32"]
     assert (line["steps/s"], line["× All-reduce"]) == ("8.4", "12")
-    assert (line["updates"], line["exchanges"]) == ("840", "7")
+    assert (line["steps"], line["exchanges"]) == ("840", "7")
     assert lines(records)["unlimited", "all_reduce"]["× All-reduce"] == "1"
 
 
@@ -91,15 +89,12 @@ def test_a_time_is_measured_or_extrapolated_or_not_known(records):
 
 
 def test_the_figure_has_a_marker_for_each_time_and_open_ones_for_those_extrapolated(records):
-    (axes,) = link_report.time_to_accuracy(records, "mnist").axes
-    points: list[Any] = [line for line in axes.lines if line.get_marker() == "o"]
-    drawn = {
-        (int(x), round(y), line.get_markerfacecolor() == "white")
-        for line in points
-        for x, y in line.get_xydata()
-    }
-    assert drawn == {(0, 25, False), (0, 500, True), (1, 35, False)}
-    assert [text.get_text() for text in axes.get_xticklabels()] == ["100mbit/s", "unlimited"]
+    chart = link_report.time_to_accuracy(records)
+    ((_, series),) = chart.panels
+    points = {(x, y, one.is_hollow) for one in series for x, y in zip(one.x, one.y, strict=True)}
+    assert points == {(0, 25, False), (0, 500, False), (0, 500, True), (1, 35, False)}
+    assert [one.name for one in series] == ["no communication", "All-reduce SGD", ""]
+    assert chart.x.ticks == ((0, "100mbit/s"), (1, "unlimited"))
 
 
 def test_a_time_to_an_accuracy_lies_between_two_validations():
@@ -132,15 +127,13 @@ def test_the_fastest_all_reduce_is_what_others_are_measured_by():
         return dataclasses.replace(made, settings=made.settings | {"learning_rate": rate})
 
     both = [one("all_reduce", 0.001, 400), one("all_reduce", 0.01, 40)]
-    (said,) = link_report.first_to_arrive([*both, one("elastic_gossip", 0.01, 30)])
+    (said,) = link_report.fastest([*both, one("elastic_gossip", 0.01, 30)])
     assert said.endswith("after 30 s, 1.33 times as fast as all_reduce.")
-    (said,) = link_report.first_to_arrive(both)
+    (said,) = link_report.fastest(both)
     assert said.endswith("after 40 s.")
 
 
 def test_groups_of_one_title_have_files_and_headings_of_their_own(records, tmp_path):
-    (tmp_path / "tables").mkdir()
-    (tmp_path / "figures").mkdir()
     others = [
         dataclasses.replace(one, settings=one.settings | changes)
         for changes in (
@@ -150,14 +143,17 @@ def test_groups_of_one_title_have_files_and_headings_of_their_own(records, tmp_p
         )
         for one in records
     ]
-    text = link_report.section([*records, *others], tmp_path, Gallery(tmp_path))
+    for number, one in enumerate([*records, *others]):
+        link_records.write(tmp_path / "network" / f"{number}.json", one)
+    link_report.add(document := Document(), Results(tmp_path, []))
+    text = document.pages["links"].text
     for beside in (
         "accuracy = 0.985, validation_examples = 8800",
         "accuracy = 0.9, validation_examples",
     ):
         assert f"## mnist, W = 4, MLP of width 1,024, {beside}" in text
     assert "s to 98.5%" in text
-    assert len(list(tmp_path.glob("tables/*.tex"))) == len(list(tmp_path.glob("figures/*.png"))) == 4
+    assert len(document.latex) == len(document.figures) == 4
 
 
 def test_records_survive_being_written(records, tmp_path):
@@ -178,10 +174,10 @@ def test_a_damaged_record_is_named(text, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("gossip", "verdict"), [(7.1, Verdict.HOLDS), (6.9, Verdict.FAILS), (None, Verdict.UNDECIDED)]
+    ("gossip", "verdict"), [(7.1, Verdict.HOLDS), (6.9, Verdict.FAILS), (None, Verdict.NOT_RUN)]
 )
 def test_the_fifth_claim_is_decided_by_what_was_measured(gossip, verdict, tmp_path):
-    table = rows.load("mnist_protocols")
+    table = tables.load("mnist_protocols")
     for row in table.select(["EG-4-0.031", "AR-4"]):
         write_run(tmp_path, table, row, 0.98)
     measured = {"all_reduce": 0.7} | ({"elastic_gossip": gossip} if gossip else {})
@@ -197,7 +193,7 @@ def test_the_fifth_claim_is_decided_by_what_was_measured(gossip, verdict, tmp_pa
         other = dataclasses.replace(other, settings=other.settings | changed)
         link_records.write(tmp_path / "network" / f"{name}.json", other)  # which comes first
     (claim,) = (claim for claim in CLAIMS if claim.number == 5)
-    (finding,) = findings(claim, Results(tmp_path, [table]))
+    (finding,) = findings(claim, Evidence.of(Results(tmp_path, [table])))
     assert finding.verdict is verdict
 
 
@@ -275,13 +271,13 @@ def test_a_run_is_named_by_its_protocol_and_size_and_by_p_where_it_made_a_differ
 
 def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
     runs = network.Options(table="race").runs
-    race = rows.load("race")
+    race = tables.load("race")
     assert runs == {f"race-{row.label}": row.config for row in race.rows}
     protocols = {config.communication.protocol for config in runs.values()}
     assert {"all_reduce", "elastic_gossip", "local_sgd", "diloco", "sparse_loco"} <= protocols
     with pytest.raises(ValueError, match=r"first run python -m experiments\.table topologies --out "):
         network.Options(table="topologies", out=tmp_path).check()
-    table = rows.load("topologies")
+    table = tables.load("topologies")
     for row in table.rows:
         write_choices(tmp_path, table, row)
     runs = network.Options(table="topologies", out=tmp_path).runs
@@ -296,12 +292,12 @@ def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
 def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
     """But for workers that never talk, which get there alone where they see the same data."""
     records[2] = record("100mbit", "elastic_gossip", 8.4, reached=[210, 25.0])
-    assert link_report.first_to_arrive(records) == [
-        "At 100mbit, elastic_gossip p = 1/32 had 90% first, after 25 s, ≈ 20 times as fast as "
-        "all_reduce.",
-        "At unlimited, all_reduce had 90% first, after 35 s.",
+    assert link_report.fastest(records) == [
+        "At 100mbit, of the protocols that communicate, elastic_gossip p = 1/32 reached 90% first, "
+        "after 25 s, ≈ 20 times as fast as all_reduce.",
+        "At unlimited, of the protocols that communicate, all_reduce reached 90% first, after 35 s.",
     ]
-    assert not link_report.first_to_arrive([records[1]])
+    assert not link_report.fastest([records[1]])
 
 
 def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkeypatch):
@@ -311,7 +307,7 @@ def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkey
     monkeypatch.setattr(worker, "_counters", map(np.array, counted).__next__)
     monkeypatch.setattr(worker, "multihost_utils", of_all)
     scores = SimpleNamespace(scores=lambda *_: {"accuracy": np.array([0.5, 0.9])})
-    monkeypatch.setattr(worker, "run", scores)
+    monkeypatch.setattr(worker, "evaluation", scores)
     monkeypatch.setattr(worker, "link_records", SimpleNamespace(settings=lambda *_: {}))
     monkeypatch.setattr(worker, "surroundings", lambda _: {})
     job = worker.Job(

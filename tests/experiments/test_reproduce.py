@@ -5,16 +5,17 @@ import functools
 import pytest
 
 from experiments import reproduce
-from gossip_jax.runner.sweep import rows, sweep
+from experiments import tables as named_tables
+from gossip_jax.runner.sweep.job import Job
 from tests.support.fabricated import write_choices, write_run
 
 MNIST = ("mnist_protocols", "mnist_alpha", "mnist_pairing", "mnist_period")
 
 
-def planned(tmp_path, *tables: str, **options) -> list[list[sweep.Job]]:
+def planned(tmp_path, *tables: str, **options) -> list[list[Job]]:
     """The stages, of which nothing has been run yet."""
-    wanted = [rows.load(name) for name in tables]
-    wanted = wanted or [table for table in rows.load_all() if table.is_of_thesis]
+    wanted = [named_tables.load(name) for name in tables]
+    wanted = wanted or [table for table in named_tables.load_all() if table.is_from_thesis]
     chosen = reproduce.Options(minutes=1.0, out=tmp_path, **options)
     return list(reproduce.stages(chosen, wanted))
 
@@ -43,7 +44,7 @@ def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_r
 
 
 def test_where_a_table_has_a_grid_of_learning_rates_they_are_tried_before_other_seeds(tmp_path):
-    table = rows.load("topologies")
+    table = named_tables.load("topologies")
     *_, one_seed, all_seeds = planned(tmp_path, table.name)
     assert one_seed == all_seeds
     tried = [
@@ -59,7 +60,7 @@ def test_where_a_table_has_a_grid_of_learning_rates_they_are_tried_before_other_
 
 
 def test_a_claim_that_is_decided_asks_for_no_more_seeds(tmp_path):
-    table = rows.load("mnist_protocols")
+    table = named_tables.load("mnist_protocols")
     for row in table.select(["EG-4-0.125", "EG-4-0.002", "EG-4-0.031", "EG-8-0.031"]):
         for seed in range(3):
             accuracy = 0.98 - (0.01 if "0.002" in row.label or "EG-8" in row.label else 0)
@@ -125,7 +126,7 @@ def test_it_runs_what_is_missing_and_shows_a_table_last(run_command, monkeypatch
         '[settings]\ndataset = "digits"\nwidth = 8\nepochs = 1\n[rows]\n'
         'A = { protocol = "all_reduce", published = { rank0 = 0.5 } }\n'
     )
-    monkeypatch.setattr(rows, "DIRECTORY", tmp_path / "tables")
+    monkeypatch.setattr(named_tables, "DIRECTORY", tmp_path / "tables")
     minutes = ["--minutes", "10", "--backend", "vmap"]
     code, shown, _ = run_command(*minutes, "--seeds", "2")
     assert code == 0

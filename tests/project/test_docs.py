@@ -16,7 +16,7 @@ from jax import lax
 import gossip_jax as gj
 from gossip_jax import graphs
 from gossip_jax.runner.config.schedules import GraphName
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.sweep import table_file
 
 DOCS = Path(__file__).parents[2] / "docs"
 CHOOSING = (DOCS / "choosing.md").read_text(encoding="utf-8")
@@ -99,7 +99,7 @@ def test_a_row_of_the_table_is_what_the_library_computes(
 def test_the_table_of_one_s_own_can_be_run():
     text = (DOCS / "comparing.md").read_text(encoding="utf-8")
     (example,) = re.findall(r"```toml\n(.*?)```", text, flags=re.DOTALL)
-    all_reduce, dpsgd, choco = rows.parse("mine", example).rows
+    all_reduce, dpsgd, choco = table_file.parse("mine", example).rows
     assert [len(row.choices) for row in (all_reduce, dpsgd, choco)] == [3, 3, 9]
 
 

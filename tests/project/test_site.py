@@ -18,7 +18,6 @@ from filelock import FileLock
 
 import gossip_jax as gj
 from tests.support import browser
-from tests.support.browser import Page
 
 ROOT = Path(__file__).parents[2]
 NEEDED = ("mkdocs", "material", "mkdocstrings", "jupytext", "nbclient", "ipykernel")
@@ -40,7 +39,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(MISSING), reason=f"pip install '.[docs]' brings {', '.join(MISSING)}"),
 ]
-in_browser = pytest.mark.skipif(browser.PROGRAM is None, reason="needs Chromium")
 
 
 @pytest.fixture(scope="session")
@@ -87,8 +85,8 @@ def address(site) -> Iterator[str]:
 
 
 @pytest.fixture
-def page(tmp_path) -> Iterator[Page]:
-    with browser.opened(tmp_path / "profile") as opened:
+def tab() -> Iterator[browser.Tab]:
+    with browser.opened() as opened:
         yield opened
 
 
@@ -123,45 +121,42 @@ def test_a_notebook_shows_what_its_cells_print_and_draw(site, path):
     assert re.search(PRINTED[path.stem], text)
 
 
-@in_browser
+@browser.needed
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [390, 1280])
-def test_pages_load_without_an_error_or_the_network_and_fit(page, address, width, scheme):
-    page.show(width, scheme)
+def test_pages_load_without_an_error_or_the_network_and_fit(tab, address, width, scheme):
+    page = tab.page
+    page.set_viewport_size({"width": width, "height": 900})
+    page.emulate_media(color_scheme=scheme)
     for path in PAGES:
-        page.open(address + path)
-        assert page.value("document.querySelector('h1').innerText")
-        chosen = page.value("document.body.getAttribute('data-md-color-scheme')")
+        page.goto(address + path)
+        assert page.locator("h1").first.inner_text()
+        chosen = page.locator("body").get_attribute("data-md-color-scheme")
         assert chosen == {"light": "default", "dark": "slate"}[scheme]
         # Wide tables and code scroll by themselves: the page does not.
-        assert page.value("document.documentElement.scrollWidth") <= width, path
-    assert page.errors == []
-    assert {urlsplit(url).hostname for url in page.requests if not url.startswith("data:")} == {
+        assert page.evaluate("document.documentElement.scrollWidth") <= width, path
+    assert tab.errors == []
+    assert {urlsplit(url).hostname for url in tab.requests if not url.startswith("data:")} == {
         "127.0.0.1"
     }
 
 
-@in_browser
-def test_search_finds_a_protocol_by_its_name(page, address):
-    page.show(1280, "light")
-    page.open(address)
-    page.value("document.querySelector('.md-search__input').focus()")
-    for letter in "elastic_gossip":  # as one types: the page looks for something when a key is released
-        page.call("Input.dispatchKeyEvent", type="keyDown", key=letter, text=letter)
-        page.call("Input.dispatchKeyEvent", type="keyUp", key=letter)
-    links = "[...document.querySelectorAll('.md-search-result__link')].map(a => a.pathname)"
-    found = page.wait(links, holds=lambda value: bool(value))
-    assert any("/protocols/elastic_gossip/" in path for path in found[:5]), found
-    assert page.errors == []
+@browser.needed
+def test_search_finds_a_protocol_by_its_name(tab, address):
+    tab.page.goto(address)
+    tab.page.locator(".md-search__input").press_sequentially("elastic_gossip")
+    tab.page.wait_for_function(
+        "[...document.querySelectorAll('.md-search-result__link')].slice(0, 5)"
+        ".some(link => link.pathname.includes('/protocols/elastic_gossip/'))"
+    )
+    assert tab.errors == []
 
 
-@in_browser
-def test_a_reader_can_switch_to_the_dark(page, address):
-    page.show(1280, "light")
-    page.open(address)
-    page.value("document.querySelector('#__palette_2').click()")
-    scheme = "document.body.getAttribute('data-md-color-scheme')"
-    assert page.wait(scheme, holds=lambda value: value == "slate")
+@browser.needed
+def test_a_reader_can_switch_to_the_dark(tab, address):
+    tab.page.goto(address)
+    tab.page.evaluate("document.querySelector('#__palette_2').click()")
+    assert tab.page.wait_for_selector("body[data-md-color-scheme=slate]")
 
 
 def test_the_pictures_of_the_readme_are_those_that_the_script_draws(tmp_path):

@@ -23,9 +23,9 @@ import numpy as np
 import optax
 
 import gossip_jax as gj
-from gossip_jax.cli import launch, table, train
+from experiments import table, tables
+from gossip_jax.cli import launch, train
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import program, run
 from gossip_jax.runner.util.files import only_one_process
@@ -257,7 +257,7 @@ def signalled_twice() -> Iterator[None]:
 @contextlib.contextmanager
 def of_other_settings() -> Iterator[None]:
     """A record of a run with a momentum of its own, where that of a row belongs."""
-    mnist = rows.load("mnist_protocols")
+    mnist = tables.load("mnist_protocols")
     (row,) = mnist.select(["EG-4-0.125"])
     path = fabricated.write_run(Path("results"), mnist, row, 0.9, epochs=1)
     record = records.read(path)

@@ -1,11 +1,14 @@
-"""Records of runs that never took place, for tests of what is made of records."""
+"""Fabricated records, for tests of the code that reads them."""
 
 from pathlib import Path
 from typing import Any
 
+from gossip_jax.runner.report.build import build
+from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.sweep.rows import Row, Table
+from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 
 PROVENANCE = {
@@ -20,7 +23,7 @@ PROVENANCE = {
 
 
 def accuracy_of(workers: list[float], aggregate: float) -> dict[str, Any]:
-    """The scores of a run whose workers and mean replica have these accuracies."""
+    """Returns the scores of a run whose workers and mean replica have these accuracies."""
     return {
         "rank0_accuracy": workers[0],
         "aggregate_accuracy": aggregate,
@@ -29,7 +32,7 @@ def accuracy_of(workers: list[float], aggregate: float) -> dict[str, Any]:
 
 
 def write_choices(results: Path, table: Table, row: Row) -> None:
-    """A run for each choice of a row, each better than the one before."""
+    """Writes a run for each choice of a row, each better than the one before."""
     for number, choice in enumerate(row.choices):
         write_run(results, table, row.at(choice), 0.5 + number / 100)
 
@@ -45,7 +48,7 @@ def write_run(
     provenance: dict[str, Any] | None = None,
     worker_step: float = 0.0001,
 ) -> Path:
-    """A run with that rank-0 score, of the table's metric; other figures follow by simple rules."""
+    """Writes a run in which worker 0 has the score `rank0`. Other values follow by simple rules."""
     name = table.metric.name
     config = row.run(seed, epochs, train_examples)
     share = (
@@ -68,7 +71,7 @@ def write_run(
                 f"validation_{name}_mean": rank0 - 0.1 / epoch,
                 f"validation_{name}_min": rank0 - 0.1 / epoch - 0.01,
                 f"validation_{name}_max": rank0 - 0.1 / epoch + 0.01,
-                f"validation_{name}_aggregate": -rank0,  # so that tests can tell by what was chosen
+                f"validation_{name}_aggregate": -rank0,  # ranks choices in reverse
             },
             consensus_distance=10.0 + epoch,
             exchanges=int(400 * epoch * share),
@@ -99,6 +102,19 @@ def write_run(
 
 
 def report_in(results: Path) -> str:
-    """All pages of a report, the first one first."""
+    """Returns all pages of a report, beginning with REPORT.md."""
     first, *others = sorted(results.glob("*.md"), key=lambda path: path.name != "REPORT.md")
     return "\n".join(path.read_text(encoding="utf-8") for path in (first, *others))
+
+
+def pages_of(results: Path, *tables: Table) -> str:
+    """Returns all pages of the report of these tables, without drawing its plots."""
+    return "\n".join(page.text for page in build(Results(results, tables)).pages.values())
+
+
+def rows_of(results: Path, *lines: str, first: float = 0.9, **options: Any) -> list[RowRuns]:
+    """Writes one epoch of each row of a new table, each a point better than the one before."""
+    table = table_file.parse("mine", "[settings]\nepochs = 1\n[rows]\n" + "\n".join(lines))
+    for number, row in enumerate(table.rows):
+        write_run(results, table, row, first + 0.01 * number, **options)
+    return Results(results, [table]).of(table)

@@ -1,1 +1,4 @@
-"""What finished runs say: summaries, figures, claims and the report."""
+"""Reports of finished runs: tables and plots as Markdown, HTML, LaTeX, PDF and CSV.
+
+`results` reads the records, `build` turns them into a `Document`, and `output` writes it.
+"""

@@ -1,174 +1,160 @@
-"""What a matplotlib figure shows, as data that page.js draws: the figures are made in one place."""
+"""Charts as plain data. matplotlib draws them for files, and plotly for the HTML page."""
 
+import dataclasses
+import math
 from collections.abc import Iterable, Sequence
-from typing import Any, TypedDict
+from typing import NamedTuple
 
 import matplotlib
 import numpy as np
-from matplotlib.axes import Axes
-from matplotlib.axis import Axis
-from matplotlib.collections import LineCollection, PolyCollection
-from matplotlib.colors import to_hex, to_rgba
-from matplotlib.container import ErrorbarContainer
-from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
+from matplotlib.colors import to_hex
+from matplotlib.ticker import MaxNLocator
 
-_DASHES = {"-": "", "--": "6 3", ":": "1.5 3", "-.": "8 3 2 3"}
-_DIGITS = 6  # of a figure: more than a screen shows
+from gossip_jax.runner.util import escaping
+
+DASHES = ("-", "--", ":", "-.")
+MARKERS = ("o", "s", "^", "D", "v", "P", "X")
+
+_DIGITS = 6  # more than a screen shows, and few enough to be the same on every machine
+_MAX_NAME = 70
+_MARGIN = 0.05  # around the data, as a share of its range
+_MAX_LOG_TICKS = 10
+
+Numbers = Sequence[float] | np.ndarray
 
 
-class Scale(TypedDict):
-    """An axis."""
+@dataclasses.dataclass(frozen=True)
+class Series:
+    """A line or a set of points. Values that are not finite are not drawn."""
+
+    name: str  # empty: it belongs to the series before it, and is not in the legend
+    x: Numbers  # empty: a horizontal line at y[0]
+    y: Numbers
+    color: str
+    dash: str = "-"  # one of DASHES; empty for no line
+    marker: str = ""  # one of MARKERS; empty for none
+    is_hollow: bool = False
+    error: Numbers = ()  # half the height of each error bar
+    band: tuple[Numbers, Numbers] = ((), ())  # the lower and the upper edge
+
+
+@dataclasses.dataclass(frozen=True)
+class Axis:
+    """An axis that all panels of a chart share."""
 
     label: str
-    log: bool
-    limits: list[float]
-    ticks: list[tuple[float, str]]
+    is_log: bool = False
+    limits: tuple[float | None, float | None] = (None, None)  # None: to fit the data
+    ticks: tuple[tuple[float, str], ...] = ()  # empty: automatic
+    is_reversed: bool = False
 
 
-class Curve(TypedDict):
-    """A line of figures, or of markers."""
-
-    label: str  # empty: of another curve's, and not in the legend
-    color: str
-    dash: str
-    marker: str  # matplotlib's letter; empty without
-    hollow: bool
-    x: list[float]
-    y: list[float]
-    low: list[float]  # of error bars, NaN where there is none; empty without them
-    high: list[float]
-
-
-class Band(TypedDict):
-    """A polygon behind a curve."""
-
-    curve: int | None  # which of the panel's
-    color: str
-    points: list[tuple[float, float]]
-
-
-class Panel(TypedDict):
-    """What one pair of axes shows."""
+class Panel(NamedTuple):
+    """One pair of axes, with its own legend."""
 
     title: str
-    x: Scale
-    y: Scale
-    curves: list[Curve]
-    bands: list[Band]
+    series: Sequence[Series]
 
 
-def panels(figure: Figure) -> list[Panel]:
-    """All that a figure shows, from left to right."""
-    figure.draw_without_rendering()  # fixes limits and ticks
-    found = [_panel(axes) for axes in figure.axes]
-    for panel in found:  # those to the right share the label of the first
-        panel["y"]["label"] = panel["y"]["label"] or found[0]["y"]["label"]
-    return found
+class Chart(NamedTuple):
+    """Panels with the same axes, one below the other. Make it with `chart`."""
+
+    x: Axis
+    y: Axis
+    panels: Sequence[Panel]
 
 
-def _panel(axes: Axes) -> Panel:
-    bars = {
-        container.lines[0]: container
-        for container in axes.containers
-        if isinstance(container, ErrorbarContainer)
-    }
-    caps = {cap for container in bars.values() for cap in container.lines[1]}
-    lines = [line for line in axes.lines if line not in caps]
-    curves = [_curve(axes, line, bars.get(line)) for line in lines]
-    bands, last = list[Band](), None
-    for drawn in axes.get_children():  # in this order: a band after its curve
-        if isinstance(drawn, Line2D) and drawn in lines:
-            last = lines.index(drawn)
-        elif isinstance(drawn, PolyCollection) and drawn.get_paths():  # none of NaN alone
-            bands.append(_band(drawn, curves, last))
-    _tell_apart(curves, bands)
-    return Panel(
-        title=axes.get_title(),
-        x=_scale(axes.xaxis, axes.get_xlim()),
-        y=_scale(axes.yaxis, axes.get_ylim()),
-        curves=curves,
-        bands=bands,
-    )
+class Heatmaps(NamedTuple):
+    """The number of examples of each class on each worker, [W][classes], by the title of a panel."""
+
+    counts: dict[str, list[list[int]]]
 
 
-def _scale(axis: Axis, limits: tuple[float, float]) -> Scale:
-    locations = axis.get_majorticklocs()
-    shown = axis.get_major_formatter().format_ticks(list(locations))
-    offset = axis.get_major_formatter().get_offset()
-    return Scale(
-        label=axis.get_label_text() + (f" ({offset})" if offset else ""),
-        log=axis.get_scale() == "log",
-        limits=_numbers(limits),
-        ticks=[
-            (_numbers([where])[0], text)
-            for where, text in zip(locations, shown, strict=True)
-            if min(limits) <= where <= max(limits)  # an axis may be upside down
-        ],
-    )
+class Figure(NamedTuple):
+    """A chart in a report."""
+
+    chart: Chart | Heatmaps
+    caption: str
+    source: str = ""  # printed below it in files, which may be used without the report
 
 
-def _curve(axes: Axes, line: Line2D, bars: ErrorbarContainer | None) -> Curve:
-    label = str(line.get_label() if bars is None else bars.get_label())
-    x, y = (np.asarray(data, np.float64) for data in line.get_data())
-    if line.get_transform() != axes.transData:  # of axhline: from one side to the other
-        x = np.asarray(axes.get_xlim())
-    style, (*face, alpha) = str(line.get_linestyle()), to_rgba(line.get_markerfacecolor())
-    hollow = alpha == 0 or face == [1, 1, 1]
-    low, high = ([], []) if bars is None else _ends(bars, len(x))
-    color: Any = line.get_color()
-    return Curve(
-        label="" if label.startswith("_") else label,
-        color=to_hex(color),
-        dash="none" if style == "None" else _DASHES[style],
-        marker="" if line.get_marker() in ("None", "", None) else str(line.get_marker()),
-        hollow=hollow,
-        x=_numbers(x),
-        y=_numbers(y),
-        low=_numbers(low),
-        high=_numbers(high),
-    )
+def chart(x: Axis, y: Axis, panels: Iterable[Panel]) -> Chart:
+    """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in."""
+    panels = [Panel(_short(title), [*map(_cleaned, series)]) for title, series in panels]
+    every = [series for panel in panels for series in panel.series]
+    x = _fitted(x, [series.x for series in every])
+    y = _fitted(y, [values for series in every for values in _heights(series)])
 
+    def spanned(series: Series) -> Series:
+        return series if series.x else dataclasses.replace(series, x=x.limits, y=(*series.y,) * 2)
 
-def _ends(bars: ErrorbarContainer, count: int) -> tuple[Sequence[float], Sequence[float]]:
-    """Where the error bars of each point end."""
-    (collection,) = bars.lines[2]
-    assert isinstance(collection, LineCollection)
-    segments = [np.asarray(segment) for segment in collection.get_segments()]
-    ends = [segment[:, 1] if len(segment) == 2 else (np.nan, np.nan) for segment in segments]
-    assert len(ends) == count
-    return [float(low) for low, _ in ends], [float(high) for _, high in ends]
-
-
-def _band(band: PolyCollection, curves: Sequence[Curve], last: int | None) -> Band:
-    """Is of the last curve before it, if that has its color."""
-    color = to_hex(np.asarray(band.get_facecolor())[0])
-    points = np.asarray(band.get_paths()[0].vertices)
-    return Band(
-        curve=last if last is not None and curves[last]["color"] == color else None,
-        color=color,
-        points=[(x, y) for x, y in zip(*map(_numbers, points.T), strict=True)],
-    )
-
-
-def _tell_apart(curves: Sequence[Curve], bands: Iterable[Band]) -> None:
-    """Gives all curves other colors where two of the legend look the same, as runs of one p do."""
-    named = [curve for curve in curves if curve["label"]]
-    looks = {(curve["color"], curve["dash"], curve["marker"], curve["hollow"]) for curve in named}
-    if len(looks) == len(named):
-        return
-    for color, curve in zip(distinct_colors(len(named)), named, strict=True):
-        curve["color"] = color
-    for band in bands:
-        if band["curve"] is not None:
-            band["color"] = curves[band["curve"]]["color"]
+    return Chart(x, y, [Panel(title, [*map(spanned, series)]) for title, series in panels])
 
 
 def distinct_colors(number: int) -> list[str]:
-    """As many colors that can be told apart, as far as there are."""
+    """Returns colours that are easy to tell apart. They repeat after 20."""
     known = matplotlib.color_sequences["petroff10" if number <= 10 else "tab20"]
     return [to_hex(known[index % len(known)]) for index in range(number)]
 
 
-def _numbers(values: Iterable[float]) -> list[float]:
-    return [float(f"{value:.{_DIGITS}g}") for value in values]
+def graded_colors(number: int) -> list[str]:
+    """Returns colours from dark to light, for the values of a setting."""
+    return [*map(to_hex, matplotlib.colormaps["viridis"](np.linspace(0, 0.9, number)))]
+
+
+def _cleaned(series: Series) -> Series:
+    return dataclasses.replace(
+        series,
+        name=_short(series.name),
+        x=_rounded(series.x),
+        y=_rounded(series.y),
+        color=to_hex(series.color),
+        error=_rounded(series.error),
+        band=(_rounded(series.band[0]), _rounded(series.band[1])),
+    )
+
+
+def _short(text: str) -> str:
+    """Cuts a long text in the middle: names and paths tend to differ at their ends."""
+    text, half = escaping.one_line(text), _MAX_NAME // 2
+    return text if len(text) <= _MAX_NAME else f"{text[: half - 1]}…{text[-half:]}"
+
+
+def _rounded(values: Iterable[float]) -> tuple[float, ...]:
+    return tuple(
+        float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else math.nan for value in values
+    )
+
+
+def _heights(series: Series) -> list[Numbers]:
+    bars = [np.add(series.y, series.error), np.subtract(series.y, series.error)] if series.error else []
+    return [series.y, *series.band, *bars]
+
+
+def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
+    values = np.concatenate([[], *data])
+    values = values[values > 0 if axis.is_log else np.isfinite(values)]
+    values = np.log10(values) if axis.is_log else values
+    least, most = (values.min(), values.max()) if len(values) else (0.0, 1.0)
+    margin = _MARGIN * ((most - least) or abs(most) or 1)
+    around = np.array([least - margin, most + margin])
+    fitted = 10**around if axis.is_log else around
+    low, high = (fitted[end] if axis.limits[end] is None else axis.limits[end] for end in (0, 1))
+    low, high = _rounded((low, high) if low < high else fitted)
+    if low == high:  # the data differ only beyond the digits that are kept
+        low, high = low - abs(low) / 100, high + abs(high) / 100
+    ticks = axis.ticks or (_log_ticks(low, high) if axis.is_log else ())
+    limits = (high, low) if axis.is_reversed else (low, high)
+    return dataclasses.replace(axis, label=_short(axis.label), limits=limits, ticks=ticks)
+
+
+def _log_ticks(low: float, high: float) -> tuple[tuple[float, str], ...]:
+    """Returns ticks that read 1, 2, 5, 10 instead of powers of ten."""
+    if high < 5 * low:
+        places = [*MaxNLocator(7).tick_values(low, high)]
+    else:
+        powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
+        factors = (1, 2, 5) if high < 200 * low else (1,)
+        every = -(-len(powers) // _MAX_LOG_TICKS)
+        places = [factor * 10.0**power for power in powers[::every] for factor in factors]
+    return tuple((place, f"{place:,.10g}") for place in _rounded(places) if low <= place <= high)

@@ -1,129 +1,121 @@
-"""How soon workers agree who only mix, on the graphs that a table compares: computed, not trained."""
+"""How fast mixing alone reaches consensus on the graphs of a table. It is computed, not trained."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Float64
-from matplotlib.figure import Figure
 
 import gossip_jax as gj
 from gossip_jax.graphs import measures
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.report.charts import distinct_colors
-from gossip_jax.runner.sweep.rows import Table
+from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart, distinct_colors
+from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
 
-CAPTION = (
-    "What is left of the disagreement of random vectors that are only mixed; dashed, what the graph's "
-    "spectral gap promises at worst"
-)
-_FEW = 2  # graphs that are in a table by the way
+_MIN_GRAPHS = 3  # a table with fewer is not about graphs
+_MAX_WORKERS = 128  # the mixing matrices are dense, and a graph can have W of them
 _VECTORS = 100
-_ROUNDS = 1_000  # computed
-_SHOWN = 40
-_EXACT = 1e-12  # of disagreement: rounding, and no more
-_EARLY = 9  # rounds: Base-2 is exact by then for 25 workers
+_ROUNDS, _ROUNDS_SHOWN = 1_000, 40
+_EXACT = 1e-12  # a smaller disagreement is rounding error
+_EARLY = 9  # rounds after which Base-2 is exact for 25 workers
 
 
 class Mixing(NamedTuple):
-    """What the rounds of a graph do to random vectors, one for each worker."""
+    """The effect of a graph's rounds on random vectors, one for each worker."""
 
     name: str
-    left: Float64[np.ndarray, " T+1"]  # ‖x_t - x̄‖ / ‖x_0 - x̄‖ after t rounds
-    promised: float  # the factor of a round at worst, by the spectral gap; 0 for an exact mean
-    period: int  # rounds after which they begin anew
-    messages: float  # of the busiest worker in a round
+    left: Float64[np.ndarray, " T+1"]  # ‖x_t − x̄‖ / ‖x_0 − x̄‖ after t rounds
+    bound: float  # the worst-case factor a round, from the spectral gap; 0 if the mean is exact
+    period: int  # rounds after which the schedule repeats
+    messages: float  # sent by the busiest worker in a round
 
     @property
     def exact_after(self) -> int | None:
-        """Rounds to the exact mean; None where it is only approached."""
-        return int(np.argmax(self.left < _EXACT)) if self.promised == 0 else None
+        """The rounds until the exact mean; None if it is only approached."""
+        return int(np.argmax(self.left < _EXACT)) if self.bound == 0 else None
 
     @property
-    def found(self) -> float:
-        """The factor of a round in the second half of the rounds before rounding takes over."""
-        last = int(np.argmax(self.left < _EXACT)) or len(self.left)
-        periods = (last - 1) // self.period
+    def measured(self) -> float:
+        """The factor a round over the second half of the rounds before rounding error dominates."""
+        end = int(np.argmax(self.left < _EXACT)) or len(self.left)
+        periods = max((end - 1) // self.period, 1)
         first, last = (periods // 2) * self.period, periods * self.period
         return float((self.left[last] / self.left[first]) ** (1 / (last - first)))
 
 
-def compared(table: Table) -> list[Mixing]:
-    """The graphs of a table that compares some, each once; none where it has few."""
-    graphs = {_key(row.config): row.config for row in table.rows if _is_fixed(row.config)}
-    return [_mixing(config) for config in graphs.values()] if len(graphs) > _FEW else []
+def of_table(table: Table) -> list[Mixing]:
+    """Returns the mixing of each deterministic graph of a table, or nothing if it has few."""
+    graphs = {_key(row.config): row.config for row in table.rows if _has_fixed_graph(row.config)}
+    return [*map(_simulate, graphs.values())] if len(graphs) >= _MIN_GRAPHS else []
 
 
-def draw(graphs: list[Mixing]) -> Figure:
-    """What is left over the first rounds, on a logarithmic scale."""
-    figure = Figure(figsize=(9, 5), layout="constrained")
-    axes = figure.subplots()
-    rounds = np.arange(_SHOWN + 1)
+def figure(graphs: Sequence[Mixing]) -> Figure:
+    """Plots the disagreement over the first rounds."""
+    rounds, series = np.arange(_ROUNDS_SHOWN + 1), []
     for color, graph in zip(distinct_colors(len(graphs)), graphs, strict=True):
         exact = f" (exact after {graph.exact_after})" if graph.exact_after else ""
-        axes.plot(rounds, graph.left[: _SHOWN + 1], color=color, label=f"{graph.name}{exact}")
-        if graph.promised:
-            label = f"{graph.promised:.3f}ᵗ"
-            axes.plot(rounds, graph.promised**rounds, "--", color=color, linewidth=0.9, label=label)
-    axes.set(yscale="log", ylim=(1e-8, 2), xlabel="rounds", ylabel="‖x − x̄‖, as a share (log scale)")
-    axes.grid(alpha=0.3)
-    figure.legend(loc="outside right upper", fontsize="small")
-    return figure
+        series.append(Series(graph.name + exact, rounds, np.maximum(graph.left[rounds], _EXACT), color))
+        if graph.bound:
+            series.append(
+                Series(f"bound: {graph.bound:.3f}ᵗ", rounds, graph.bound**rounds, color, "--")
+            )
+    y = Axis("‖x − x̄‖, relative to the start (log scale)", is_log=True, limits=(1e-8, 2))
+    return Figure(
+        chart(Axis("rounds"), y, [Panel("", series)]),
+        "Disagreement of random vectors under mixing alone; dashed, the bound from the spectral gap",
+    )
 
 
-def grid(graphs: list[Mixing]) -> Grid:
-    """A line for each graph: what a round costs, and what it does."""
-    lines = [
+def grid(graphs: Sequence[Mixing]) -> Grid:
+    """Returns the cost and the effect of a round on each graph."""
+    lines = tuple(
         (
             graph.name,
             f"{graph.messages:.3g}",
-            f"{graph.promised:.3f}",
-            "" if graph.exact_after else f"{graph.found:.3f}",
+            f"{graph.bound:.3f}",
+            "" if graph.exact_after else f"{graph.measured:.3f}",
             "0" if graph.left[_EARLY] < _EXACT else f"{graph.left[_EARLY]:.2g}",
             str(graph.exact_after or "never"),
         )
         for graph in graphs
-    ]
+    )
     return Grid(
         "Mixing alone",
-        ("graph", "messages", "factor: theory", "found", f"left after {_EARLY}", "exact after"),
-        tuple(lines),
-        f"{_VECTORS} random vectors that are only mixed, at every round. Messages: replicas that the "
-        "busiest worker sends in a round. Factor: by which a round multiplies disagreement at worst, "
-        "1 less the spectral gap (of turns: the root, over a period); found: in the long run. Left: "
-        f"the share after {_EARLY} rounds. Exact: after so many rounds all agree but for rounding.",
+        ("graph", "messages", "factor: bound", "measured", f"left after {_EARLY}", "exact after"),
+        lines,
+        f"{_VECTORS} random vectors, mixed at every round. Messages: replicas that the busiest worker "
+        "sends in a round. Factor: by which a round shrinks the disagreement. Its bound is 1 minus the "
+        "spectral gap (for a time-varying graph, the geometric mean over a period); it is measured "
+        f"over the late rounds. Left: the share of the disagreement after {_EARLY} rounds. Exact: the "
+        "rounds after which all vectors agree up to rounding.",
     )
 
 
-def _is_fixed(config: Config) -> bool:
-    """Whether its rounds are those of a graph, without chance."""
-    is_on_graph = (
-        config.spec.draws_rounds
-        and config.communication.peers == "graph"
-        and config.training.workers > 1
-    )
-    return is_on_graph and not config.depends_on_p
+def _has_fixed_graph(config: Config) -> bool:
+    is_on_graph = config.spec.draws_rounds and config.communication.peers == "graph"
+    return is_on_graph and 1 < config.training.workers <= _MAX_WORKERS and not config.depends_on_p
 
 
 def _key(config: Config) -> tuple[str, int, bool]:
     return config.communication.graph, config.training.workers, config.communication.routes == "in_turn"
 
 
-def _mixing(config: Config) -> Mixing:
+def _simulate(config: Config) -> Mixing:
     graph = config.draw.graph
     in_turn = config.communication.routes == "in_turn"
     matrices = measures.mixing_matrices(graph, in_turn)
     x = np.random.default_rng(0).normal(size=(config.training.workers, _VECTORS))
     x -= x.mean(axis=0)
-    away = [np.linalg.norm(x)]
+    norms = [np.linalg.norm(x)]
     for number in range(_ROUNDS):
         x = matrices[number % len(matrices)] @ x
-        away.append(np.linalg.norm(x))
+        norms.append(np.linalg.norm(x))
     worst = 1 - gj.graphs.spectral_gap(graph, in_turn)
     return Mixing(
         name=graph.name + (", in turn" if in_turn and measures.is_mixed_at_once(graph) else ""),
-        left=np.array(away) / away[0],
-        promised=0.0 if worst < _EXACT else worst ** (1 / len(matrices)),
+        left=np.array(norms) / norms[0],
+        bound=0.0 if worst < _EXACT else worst ** (1 / len(matrices)),
         period=len(matrices),
         messages=gj.graphs.messages_per_worker(graph, in_turn),
     )

@@ -1,57 +1,68 @@
-"""When and on what runs were made, as a table."""
+"""The report's account of when and on which hardware and software each run was made."""
 
 import datetime
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
-import gossip_jax
+from gossip_jax.runner.report.document import Page
+from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.grids import Grid
 
 
-def grid_of(records: Mapping[str, Record]) -> Grid:
-    """A line for each record, by what it is called."""
+def page(results: Results) -> Page:
+    """Returns the page for all records of a results folder."""
+    records = {"/".join(path.parts[-3:]): record for path, record in results.records.items()}
+    versions = Counter(_version(record.provenance[0]) or "unknown" for record in records.values())
+    counts = ", ".join(f"{version}: {count}" for version, count in sorted(versions.items()))
+    unused = ", ".join(escaping.code_span("/".join(path.parts[-4:])) for path in results.unused)
+    parts = [
+        "Results repeat bit-exactly only with the same versions, the same processor, and as many cores "
+        "and CPU devices: the rounding of a matrix product can depend on the number of threads.",
+        f"Records by the version of gossip_jax that began them: {escaping.markdown(counts)}."
+        * bool(counts),
+        grid(records).markdown(),
+        f"Not used, since no row of a table has their settings: {unused}." * bool(unused),
+    ]
+    return Page("Provenance of the runs", parts)
+
+
+def grid(records: Mapping[str, Record]) -> Grid:
+    """Returns a line for each record; the keys are their names."""
     lines = []
     for name, record in records.items():
-        last, seconds = record.provenance[-1], record.metrics[-1].seconds
+        last = record.provenance[-1]
         devices = Counter(device.partition(" ")[2] for device in last["devices"])
         kinds = [f"{count} × {kind}" for kind, count in devices.items()]
+        commit = last["commit"] or ""
         lines.append(
             (
                 name,
                 last["began"],
                 ", ".join(filter(None, [*kinds, last.get("processor")])),
                 last["placement"],
-                last["versions"].get("gossip_jax", ""),
+                _version(last),
                 last["versions"]["jax"],
-                (last["commit"] or "")[:7] + ("+" if "+" in (last["commit"] or "") else ""),
-                duration(seconds),
+                commit[:7] + "+" * ("+" in commit),
+                training_time([record]),
                 str(len(record.provenance) - 1),
             )
         )
+    software = ("gossip_jax", "jax", "commit")
     return Grid(
         "Provenance",
-        (
-            *("record", "began", "devices", "placement", "gossip_jax", "jax", "commit"),
-            *("training time", "resumed"),
-        ),
+        ("record", "began", "devices", "placement", *software, "training time", "resumed"),
         tuple(lines),
-        "Each record holds all settings and versions. Resumed: how many times it went on from a "
-        "checkpoint; the other columns are of the last part. A + marks uncommitted changes.",
+        "Each record holds all settings and versions. Resumed: how often the run continued from a "
+        "checkpoint; the other columns describe its last part. A + marks uncommitted changes.",
     )
 
 
-def of_older_code(records: Mapping[str, Record]) -> list[str]:
-    """The records, by what they are called, that another version of the library made, or began."""
-    return [
-        name
-        for name, record in records.items()
-        if any(
-            start["versions"].get("gossip_jax") != gossip_jax.__version__ for start in record.provenance
-        )
-    ]
+def training_time(records: Iterable[Record]) -> str:
+    """Returns the total training time as hours, minutes and seconds."""
+    return str(datetime.timedelta(seconds=round(sum(one.metrics[-1].seconds for one in records))))
 
 
-def duration(seconds: float) -> str:
-    """As hours, minutes and seconds."""
-    return str(datetime.timedelta(seconds=round(seconds)))
+def _version(start: Mapping[str, dict[str, str]]) -> str:
+    return start["versions"].get("gossip_jax", "")

@@ -1,1 +1,1 @@
-"""Tables of experiments, a TOML file each, and the sweep that runs what is missing of them."""
+"""Tables of experiments: their TOML files, and the sweep that trains their missing runs."""

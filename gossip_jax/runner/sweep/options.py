@@ -1,4 +1,4 @@
-"""What the commands that run tables are told alike."""
+"""The flags of the commands that run tables, and the jobs that follow from them."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -7,114 +7,121 @@ from pathlib import Path
 from gossip_jax import checks
 from gossip_jax.runner.config import OnNan
 from gossip_jax.runner.sweep import tuning
-from gossip_jax.runner.sweep.rows import Row, Table
-from gossip_jax.runner.sweep.sweep import Job
-from gossip_jax.runner.util import cache
+from gossip_jax.runner.sweep.job import Job
+from gossip_jax.runner.sweep.table import Row, Table
+from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import flag, make_cpu_devices, require_devices
 from gossip_jax.workers import Backend
 
-_MOST_SEEDS = 1_000
+MAX_SEEDS = 1_000
+MAX_RUNS = 20_000
+"""The number of rows times the number of seeds."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SweepOptions:
-    """Which runs of a row, how long, where."""
+    """The seeds, length and place of the runs."""
 
     seeds: int = 1
-    """Runs of each row, with the seeds 0, 1, ..."""
+    """Number of runs of each row, with the seeds 0, 1, ..."""
 
     epochs: int | None = None
-    """Epochs of each run, instead of the table's. Such runs are kept beside the others and labelled."""
+    """Train for this many epochs instead of the table's. Such runs are stored and reported separately.
+    """
+
+    steps: int | None = None
+    """Like --epochs, in steps."""
 
     train_examples: int | None = None
-    """Train on so many examples only. Such runs are kept beside the others and labelled."""
+    """Train on a subset of this size. Such runs are stored and reported separately."""
 
     seeds_at_once: int = 1
-    """Seeds of a row that train in one program (vmap over seeds). It does not pay on a CPU."""
+    """Number of seeds to train in one program, under vmap. This gains nothing on a CPU."""
 
     on_nan: OnNan | None = None
-    """What to do when a worker turns NaN, as in gossip-jax train. Where not given: as the table says,
-    else stop, or continue in a table in which validation chooses settings. A run that stops has no
-    record; the other runs go on. For protocols that need all workers, isolate and restart count as not
-    given."""
+    """What to do when a worker diverges, as in gossip-jax train. A run that stops gets no record, and
+    the other runs continue. isolate and restart are ignored for protocols that need all workers.
+    Default: the table's on_nan; else continue if the table has a grid, else stop."""
 
     backend: Backend = "auto"
-    """Where replicas are, as gossip-jax train has it. On CPU, all but vmap make as many CPU devices as
-    there are workers."""
+    """Where the replicas are placed, as in gossip-jax train. On CPU, every backend but vmap creates a
+    device for each worker."""
 
     data_dir: Path | None = None
-    """Where the prepared datasets of tensorflow-datasets are, or the IDX files, as gossip-jax train
-    has it. Where not given: $TFDS_DATA_DIR, ~/tensorflow_datasets or, beside the checkout,
-    shared/data/tfds."""
+    """The directory of prepared tensorflow-datasets, or of IDX files, as in gossip-jax train. Default:
+    $TFDS_DATA_DIR, or ~/tensorflow_datasets."""
 
     cache: bool = True
-    """Keep compiled programs and decoded datasets in ~/.cache/gossip_jax ($XDG_CACHE_HOME), for the
-    next run to find."""
+    """Cache compiled programs and decoded datasets in ~/.cache/gossip_jax ($XDG_CACHE_HOME)."""
 
-    out: Path = Path("results")
-    """The directory of the results."""
+    out: Path = Path("runs")
+    """The results folder. Records and a copy of the table go to OUT/runs/GROUP."""
 
     def check(self) -> None:
-        """Raises ValueError where one is out of range."""
+        """Raises ValueError if a flag is out of range."""
         for name in ("seeds", "seeds_at_once"):
             value = getattr(self, name)
             checks.at_least_one("table", flag(name), value)
-            if value > _MOST_SEEDS:
-                raise ValueError(f"table: {flag(name)} must be {_MOST_SEEDS} or less; got {value}")
+            if value > MAX_SEEDS:
+                raise ValueError(f"table: {flag(name)} must be {MAX_SEEDS} or less; got {value}")
+        if self.epochs is not None and self.steps is not None:
+            raise ValueError("table: give --epochs or --steps, not both")
 
     def jobs(self, table: Table, rows: Sequence[Row], seeds: Sequence[int]) -> list[Job]:
-        """The runs of rows with these seeds, as far as it is known which they are.
+        """Returns the runs of these rows and seeds, as far as they are known.
 
-        Where a row has a grid, that is once `tuning.SEED` has been run with all of its choices: until
-        then, its runs are those.
+        A row with a grid first needs a run of each choice with `tuning.SEED`. Its other seeds are known
+        once those have finished.
 
         Raises:
-          ValueError: a row's settings are out of range, or a record is damaged or of other settings.
+          ValueError: a row's settings are out of range, or a record is damaged or has other settings.
           OSError: a record cannot be read.
         """
+        if len(rows) * len(seeds) > MAX_RUNS:
+            raise ValueError(
+                f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
+                f"{MAX_RUNS:,} runs; use --rows, or fewer --seeds"
+            )
         found: list[Job] = []
         for row in rows:
             if row.grid:
-                tried = self._jobs(table, [*map(row.at, row.choices)], [tuning.SEED])
-                records = [one for job in tried if (one := job.record(self.out)) is not None]
-                found += tried  # also once all are there: what a choice rests on may be of older code
-                if len(records) < len(tried):
+                trials = [self._job(table, row.at(choice), tuning.SEED) for choice in row.choices]
+                records = [one for job in trials if (one := job.record(self.out)) is not None]
+                found += trials  # finished ones too, to warn if their protocol has changed since
+                if len(records) < len(trials):
                     continue
                 row = row.at(tuning.best(table.metric, tuning.scores(table, row, records)))
-            found += self._jobs(table, [row], seeds)
+            found += [self._job(table, row, seed) for seed in seeds]
         return found
 
-    def _jobs(self, table: Table, rows: Sequence[Row], seeds: Sequence[int]) -> list[Job]:
-        """The runs of these rows as they are: row by row."""
-        for row in rows:
-            if self.train_examples is not None and self.train_examples % row.config.training.workers:
-                raise ValueError(
-                    f"table: --train-examples are divided among the {row.config.training.workers} workers of "
-                    f"{row.label}, so there must be a multiple of that; got {self.train_examples}"
-                )
-        place = {"backend": self.backend, "data_dir": self.data_dir}
-        runs = [
-            (row, row.run(seed, self.epochs, self.train_examples, self.on_nan))
-            for row in rows
-            for seed in seeds
-        ]
-        return [
-            Job(
-                row.label,
-                table.group,
-                row.name(config),
-                dataclasses.replace(config, **place),
-                "".join(f" {name} = {config[name]}" for name, _ in row.grid),
+    def _job(self, table: Table, row: Row, seed: int) -> Job:
+        workers = row.config.training.workers
+        if self.train_examples is not None and self.train_examples % workers:
+            raise ValueError(
+                f"table: --train-examples are divided among the {workers} workers of {row.label}, so "
+                f"they must be a multiple of that; got {self.train_examples}"
             )
-            for row, config in runs
-        ]
+        config = row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
+        # Absolute, because a relative path would start at the table's file.
+        data_dir = self.data_dir.absolute() if self.data_dir and config.task.uses_data_dir else None
+        name, *old_names = row.names(config)
+        return Job(
+            escaping.one_line(row.label),
+            table.group,
+            name,
+            config.replace(backend=self.backend, data_dir=data_dir),
+            "".join(f" {name} = {config[name]}" for name, _ in row.grid),
+            tuple(old_names),
+        )
 
-    def prepare(self, tables: Sequence[Table]) -> None:
-        """Has JAX make CPU devices for all rows, so that a row runs alike whichever others are run; and
-        keep what it compiles. ValueError where JAX finds no device.
+    def prepare(self, max_workers: int) -> None:
+        """Enables the cache and creates CPU devices. Raises ValueError if JAX finds no device.
+
+        `max_workers` counts all rows, selected or not, because rounding depends on the number of
+        devices.
         """
         if self.cache:
             cache.use()
         if self.backend != "vmap":
-            make_cpu_devices(max(row.config.training.workers for table in tables for row in table.rows))
+            make_cpu_devices(max_workers)
         require_devices()

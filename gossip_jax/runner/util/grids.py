@@ -1,43 +1,58 @@
-"""Tables of text, and how they are written: Markdown, LaTeX, a terminal."""
+"""Tables of text for Markdown, LaTeX and the terminal, and the number formats used in them."""
 
 import dataclasses
 import fractions
 
 from rich import box
+from rich.cells import cell_len
 from rich.console import Group
 from rich.table import Table as RichTable
+from rich.text import Text
+
+from gossip_jax.runner.util import escaping
+
+_GAP = 2  # characters between two columns on a terminal
 
 
 @dataclasses.dataclass(frozen=True)
 class Grid:
-    """A table of text."""
+    """A table of plain text. Each output format escapes it.
+
+    The first column is aligned to the left, the others to the right.
+    """
 
     title: str
     header: tuple[str, ...]
     lines: tuple[tuple[str, ...], ...]
     note: str = ""
+    links: tuple[str, ...] = ()
+    """In Markdown, the link target of each line's first cell."""
 
     def markdown(self) -> str:
-        """As GitHub shows it; the first column to the left, the others to the right."""
-        rule = ["---"] + ["---:"] * (len(self.header) - 1)
-        lines = [self.header, rule, *([_escaped(cell) for cell in line] for line in self.lines)]
-        text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-        return text + (f"\n\n{self.note}" if self.note else "")
+        """Returns a GitHub-flavoured table, followed by the note."""
+        header, *lines = ([*map(escaping.markdown, line)] for line in (self.header, *self.lines))
+        for line, target in zip(lines, self.links, strict=False):
+            line[0] = f"[{line[0]}]({target})"
+        rule = ["---"] + ["---:"] * (len(header) - 1)
+        text = "\n".join(f"| {' | '.join(line)} |" for line in (header, rule, *lines))
+        return text + (f"\n\n{escaping.markdown(self.note)}" if self.note else "")
 
     def latex(self) -> str:
-        """A `table` environment with booktabs' rules."""
-        rows = [" & ".join(_in_latex(cell) for cell in line) + r" \\" for line in self.lines]
+        """Returns a `table` environment with the rules of booktabs."""
+        header, *lines = (
+            " & ".join(map(escaping.latex, line)) + r" \\" for line in (self.header, *self.lines)
+        )
         return "\n".join(
             [
                 "% Made by gossip-jax report; needs booktabs.",
                 r"\begin{table}",
                 r"\centering",
-                rf"\caption{{{_in_latex(self.title)}. {_in_latex(self.note)}}}",
+                rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
                 rf"\begin{{tabular}}{{l{'r' * (len(self.header) - 1)}}}",
                 r"\toprule",
-                " & ".join(_in_latex(cell) for cell in self.header) + r" \\",
+                header,
                 r"\midrule",
-                *rows,
+                *lines,
                 r"\bottomrule",
                 r"\end{tabular}",
                 r"\end{table}",
@@ -46,88 +61,57 @@ class Grid:
         )
 
     def rich(self, width: int) -> Group:
-        """For a terminal of so many characters: several tables, where the columns do not fit in one."""
-        pages, room = [[0]], 0
+        """Returns the table for a terminal, split into several if its columns exceed `width`."""
+        pages, free = [[0]], 0
         for column in range(1, len(self.header)):
-            needed = self._width(column) + 2  # with what stands between two columns
-            if (room < needed and len(pages[-1]) > 1) or column == 1:
+            needed = self._min_width(column) + _GAP
+            if (free < needed and len(pages[-1]) > 1) or column == 1:
                 pages += [[0]] if len(pages[-1]) > 1 else []
-                room = width - self._width(0)
+                free = width - self._min_width(0)
             pages[-1].append(column)
-            room -= needed
+            free -= needed
         tables = [self._page(columns, width) for columns in pages]
-        tables[0].title, tables[0].title_justify = self.title or None, "left"
-        tables[-1].caption, tables[-1].caption_justify = self.note or None, "left"
+        tables[0].title, tables[0].title_justify = _text(self.title, "table.title"), "left"
+        tables[-1].caption, tables[-1].caption_justify = _text(self.note, "table.caption"), "left"
         return Group(*tables)
 
-    def _width(self, column: int) -> int:
-        """That of its widest cell, or of the widest word of its heading."""
+    def _min_width(self, column: int) -> int:
+        """Returns the width of a column's widest cell, or of the longest word of its heading."""
         words = self.header[column].split() if column else [self.header[column]]
-        return max(map(len, [*words, *(line[column] for line in self.lines)]))
+        return max(map(cell_len, [*words, *(line[column] for line in self.lines)]), default=0)
 
     def _page(self, columns: list[int], width: int) -> RichTable:
-        # Each column's width is said, since rich takes from cells, too, where headings are too long.
-        whole = [max(self._width(column), len(self.header[column])) for column in columns]
-        fits = sum(whole) + 2 * (len(columns) - 1) <= width
-        widths = whole if fits else [self._width(column) for column in columns]
+        # Widths are explicit because rich would also shrink cells to make room for long headings.
+        full = [max(self._min_width(column), cell_len(self.header[column])) for column in columns]
+        fits = sum(full) + _GAP * (len(columns) - 1) <= width
+        widths = full if fits else [self._min_width(column) for column in columns]
         table = RichTable(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
         for column, characters in zip(columns, widths, strict=True):
             justify = "right" if column else "left"
-            table.add_column(self.header[column], justify=justify, width=characters)
+            table.add_column(_text(self.header[column]), justify=justify, width=characters)
         for line in self.lines:
-            table.add_row(*(line[column] for column in columns))
+            table.add_row(*(_text(line[column]) for column in columns))
         return table
 
 
+def _text(text: str, style: str = "") -> Text:
+    return Text(escaping.one_line(text), style)
+
+
 def percent(share: float) -> str:
-    """A percentage of two digits, of three from 10 on, and whole from 100 on."""
+    """Formats a share with two significant digits, three from 10%, and no decimals from 100%."""
     if share >= 0.9995:
         return f"{100 * share:,.0f}%"
     return f"{100 * share:.{3 if share >= 0.1 else 2}g}%"
 
 
 def megabytes(count: float) -> str:
-    """Bytes in MB, of two digits where there are few."""
+    """Formats bytes as whole MB, or with two significant digits below 10 MB."""
     mega = count / 1e6
     return f"{mega:,.0f}" if mega >= 9.95 else f"{mega:.2g}"
 
 
 def fraction(p: float) -> str:
-    """A probability as one would write it: 1/32, or 0.03159."""
+    """Formats a probability as 1/32 if it is exactly such a fraction, else as 0.03159."""
     short = fractions.Fraction(p).limit_denominator(10_000)
     return str(short) if float(short) == p else f"{p:.4g}"
-
-
-def _escaped(cell: str) -> str:
-    return cell.replace("|", r"\|")
-
-
-_LATEX = {
-    "\\": r"\textbackslash{}",
-    "%": r"\%",
-    "&": r"\&",
-    "_": r"\_",
-    "#": r"\#",
-    "$": r"\$",
-    "{": r"\{",
-    "}": r"\}",
-    "^": r"\textasciicircum{}",
-    "~": r"\textasciitilde{}",
-    "<": "$<$",
-    ">": "$>$",
-    "|": "$|$",
-    "≈": r"$\approx$",
-    "α": r"$\alpha$",
-    "τ": r"$\tau$",
-    "θ": r"$\theta$",
-    "±": r"$\pm$",
-    "×": r"$\times$",
-    "−": r"$-$",
-    "–": "--",
-    "†": r"$^\dagger$",
-    "§": r"\S{}",
-}
-
-
-def _in_latex(text: str) -> str:
-    return "".join(_LATEX.get(character, character) for character in text)

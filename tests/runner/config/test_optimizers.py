@@ -14,7 +14,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.rounds import silence
 from gossip_jax.runner.config import Config, completed, optimizers, typed
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
@@ -222,7 +222,7 @@ def test_records_from_before_are_of_sgd():
 
 def test_a_table_has_arguments_as_a_list_of_strings():
     head = 'title = "T"\ngroup = "g"\n[rows]\n'
-    table = rows.parse("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
+    table = table_file.parse("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
     assert table.rows[0].config.optimization.optimizer_args == ("b1=0.8",)
     with pytest.raises(ValueError, match="must be a list of strings; got 3"):
         typed("optimizer_args", 3)

@@ -197,10 +197,10 @@ def test_the_rounds_of_a_run_are_those_of_its_settings(given, draw):
 
 BEFORE_DEVICES = """
 import jax
-from gossip_jax.runner.sweep import rows
+from experiments import tables
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.optimizers import OPTIMIZERS
-rows.load_all()
+tables.load_all()
 for name in OPTIMIZERS:
     Config(optimizer=name).checked()
 jax.config.update("jax_num_cpu_devices", 3)

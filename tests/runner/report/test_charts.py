@@ -1,106 +1,55 @@
-"""What an HTML report draws is what its figures show."""
+"""matplotlib and plotly show the same values of a chart."""
+
+import json
+import math
 
 import numpy as np
+import plotly.graph_objects as go
 import pytest
-from matplotlib.figure import Figure
-from matplotlib.ticker import FixedLocator, FuncFormatter
 
-from gossip_jax.runner.report.charts import panels
+from gossip_jax.runner.report import interactive_charts, static_charts
+from gossip_jax.runner.report.charts import Axis, Figure, Heatmaps, Panel, Series, chart
+from gossip_jax.runner.util import strict_json
 
-
-def axes_of(figure: Figure):
-    return figure.subplots()
-
-
-def test_a_line_keeps_its_figures_color_dashes_and_name():
-    figure = Figure()
-    axes_of(figure).plot([1, 2, 3], [0.5, np.nan, 1 / 3], "--", color="C1", label="EG")
-    (panel,) = panels(figure)
-    (curve,) = panel["curves"]
-    assert curve["x"] == [1, 2, 3]
-    np.testing.assert_allclose(curve["y"], [0.5, np.nan, 1 / 3], rtol=1e-5)
-    assert (curve["label"], curve["color"], curve["dash"]) == ("EG", "#ff7f0e", "6 3")
-    assert (curve["marker"], curve["low"]) == ("", [])
+SERIES = [
+    Series("curve", [1, 10, 100], [2, math.inf, 4], "C1", "--", band=([1, math.nan, 3], [3, 4, 5])),
+    Series("points", [1, 10], [3, 4], "red", "", "s", is_hollow=True, error=[0.5, math.nan]),
+    Series("", [1], [3], "red", "", "o"),
+    Series("_level", (), [2.5], "black", ":"),
+]
+CHART = chart(Axis("MB", is_log=True), Axis("loss", is_reversed=True), [Panel("W = 4", SERIES)] * 2)
 
 
-def test_a_line_without_a_name_is_not_in_the_legend():
-    figure = Figure()
-    axes_of(figure).plot([1, 2], [3, 4], "o", markerfacecolor="none")
-    (curve,) = panels(figure)[0]["curves"]
-    assert (curve["label"], curve["dash"], curve["marker"], curve["hollow"]) == ("", "none", "o", True)
+def test_limits_fit_all_data_and_logarithmic_ticks_are_plain_numbers():
+    assert CHART.y.limits == (5.2, 0.8)
+    assert CHART.x.limits == pytest.approx((10**-0.1, 10**2.1), 1e-5)
+    assert [text for _, text in CHART.x.ticks] == ["1", "2", "5", "10", "20", "50", "100"]
 
 
-def test_a_band_is_of_the_curve_within_it():
-    figure = Figure()
-    axes = axes_of(figure)
-    x = np.array([1.0, 2.0])
-    for height, color in ((1, "red"), (5, "blue")):
-        axes.plot(x, x + height, color=color, label=color)
-        axes.fill_between(x, x + height - 0.5, x + height + 0.5, color=color, alpha=0.1)
-    bands = panels(figure)[0]["bands"]
-    assert [(band["curve"], band["color"]) for band in bands] == [(0, "#ff0000"), (1, "#0000ff")]
-    heights = [y for _, y in bands[1]["points"]]
-    assert (min(heights), max(heights)) == (5.5, 7.5)
+@pytest.mark.parametrize("is_log", [False, True])
+@pytest.mark.parametrize("y", [[math.nan], [0], [1], [-3], [1, 1 + 1e-12], [1e-30, 3e38]], ids=str)
+def test_degenerate_data_get_a_finite_range(y, is_log):
+    series = Series("a", range(len(y)), y, "red")
+    low, high = chart(Axis("x"), Axis("y", is_log), [Panel("", [series])]).y.limits
+    assert (0 if is_log else -math.inf) < low < high < math.inf
 
 
-def test_error_bars_are_of_their_points_and_a_single_run_has_none():
-    figure = Figure()
-    axes_of(figure).errorbar([1, 2], [3.0, 4.0], [0.5, np.nan], marker="o", capsize=2, label="EG")
-    (curve,) = panels(figure)[0]["curves"]
-    assert (curve["label"], curve["x"], curve["y"]) == ("EG", [1, 2], [3, 4])
-    np.testing.assert_equal(curve["low"], [2.5, np.nan])
-    np.testing.assert_equal(curve["high"], [3.5, np.nan])
+def test_matplotlib_draws_each_series_and_names_it():
+    axes, _ = static_charts.draw(Figure(CHART, "")).axes
+    np.testing.assert_equal(axes.lines[0].get_xydata(), [[1, 2], [10, np.nan], [100, 4]])
+    assert [text.get_text() for text in axes.get_legend().get_texts()] == ["curve", "points", "_level"]
+    assert (axes.get_xscale(), axes.get_xlim(), axes.get_ylim()) == ("log", CHART.x.limits, (5.2, 0.8))
 
 
-def test_a_level_goes_from_one_side_to_the_other():
-    figure = Figure()
-    axes = axes_of(figure)
-    axes.axhline(7, label="AR")
-    axes.set_xlim(10, 20)
-    (curve,) = panels(figure)[0]["curves"]
-    assert (curve["x"], curve["y"]) == ([10, 20], [7, 7])
-
-
-def test_axes_keep_their_labels_limits_and_ticks_as_they_are_written():
-    figure = Figure()
-    axes = axes_of(figure)
-    axes.plot([0.125, 0.5], [1, 2])
-    axes.set_xscale("log", base=2)
-    axes.xaxis.set_major_locator(FixedLocator([0.01, 0.125, 0.5]))  # the first is out of sight
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda p, _: f"1/{1 / p:g}"))
-    axes.set(xlabel="p", ylabel="accuracy", ylim=(0, 4), title="W = 4")
-    (panel,) = panels(figure)
-    assert panel["title"] == "W = 4"
-    assert (panel["x"]["label"], panel["x"]["log"]) == ("p", True)
-    assert panel["x"]["ticks"] == [(0.125, "1/8"), (0.5, "1/2")]
-    assert (panel["y"]["log"], panel["y"]["limits"]) == (False, [0, 4])
-
-
-def test_curves_that_look_the_same_get_colors_of_their_own_with_their_bands():
-    figure = Figure()
-    axes = axes_of(figure)
-    for height in (1, 2):
-        axes.plot([1, 2], [height, height], color="black", label=f"run {height}")
-        axes.fill_between([1, 2], [height, height], [height + 1] * 2, color="black")
-    (panel,) = panels(figure)
-    first, second = (curve["color"] for curve in panel["curves"])
-    assert first != second
-    assert [band["color"] for band in panel["bands"]] == [first, second]
-
-
-def test_a_band_that_ends_where_its_curve_turned_nan_is_of_that_curve():
-    figure = Figure()
-    axes = axes_of(figure)
-    for y in ([1, 2, np.nan], [3, 4, 5]):
-        axes.plot([1, 2, 3], y, color="red")
-        axes.fill_between([1, 2, 3], y, np.add(y, 1), color="red")
-    (panel,) = panels(figure)
-    assert [band["curve"] for band in panel["bands"]] == [0, 1]
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_every_pair_of_axes_is_a_panel(count):
-    figure = Figure()
-    axes = figure.subplots(1, count, squeeze=False)
-    axes[0, 0].set_ylabel("accuracy")
-    assert [panel["y"]["label"] for panel in panels(figure)] == ["accuracy"] * count
+def test_plotly_gets_valid_figures_with_the_same_values():
+    first, _ = json.loads(strict_json.dumps(interactive_charts.figures(CHART)))
+    figure = go.Figure(first)
+    band, curve, points, unnamed, level = figure.data
+    assert (curve.name, curve.y, curve.line.dash) == ("curve", (2, None, 4), "dash")
+    assert (band.x, band.y) == ((1, 100, 100, 1), (1, 3, 5, 3))
+    assert (points.mode, points.error_y.array, points.marker.color) == ("markers", (0.5, None), "white")
+    assert band.legendgroup == curve.legendgroup != points.legendgroup == unnamed.legendgroup
+    assert (level.x, level.y) == (CHART.x.limits, (2.5, 2.5))
+    assert figure.layout.xaxis.range == pytest.approx((-0.1, 2.1), 1e-4)
+    (heatmap,) = interactive_charts.figures(Heatmaps({"W = 2": [[1, 2, 3], [4, 5, 6]]}))
+    assert go.Figure(heatmap).data[0].zmax == 6

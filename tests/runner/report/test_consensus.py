@@ -1,12 +1,13 @@
-"""How soon workers agree who only mix: by the rounds of a table's graphs, and as theory has it."""
+"""Mixing alone on a table's graphs agrees with their spectral gaps."""
 
 import numpy as np
 import pytest
 
+from experiments import tables
 from gossip_jax.runner.report import consensus
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.sweep import table_file
 
-GRAPHS = {graph.name: graph for graph in consensus.compared(rows.load("topologies"))}
+GRAPHS = {graph.name: graph for graph in consensus.of_table(tables.load("topologies"))}
 
 
 def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are():
@@ -17,18 +18,18 @@ def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are
     assert GRAPHS["base(25)"].left[8] > 1e-3
 
 
-@pytest.mark.parametrize("name", [name for name, graph in GRAPHS.items() if graph.promised])
+@pytest.mark.parametrize("name", [name for name, graph in GRAPHS.items() if graph.bound])
 def test_what_is_left_falls_by_the_factor_that_the_spectral_gap_promises(name):
     graph = GRAPHS[name]
-    assert graph.found == pytest.approx(graph.promised, rel=0.01)
+    assert graph.measured == pytest.approx(graph.bound, rel=0.01)
     whole = np.arange(0, 41, graph.period)  # at the end of each period no disagreement is above it
-    assert (graph.left[whole] <= graph.promised**whole * (1 + 1e-9)).all()
+    assert (graph.left[whole] <= graph.bound**whole * (1 + 1e-9)).all()
 
 
 def test_the_figure_has_theory_beside_every_graph_that_only_approaches_the_mean():
-    (axes,) = consensus.draw(list(GRAPHS.values())).axes
-    dashed = [line for line in axes.get_lines() if line.get_linestyle() == "--"]
-    assert len(axes.get_lines()) - len(dashed) == len(GRAPHS)
+    ((_, series),) = consensus.figure(list(GRAPHS.values())).chart.panels
+    dashed = [line for line in series if line.dash == "--"]
+    assert len(series) - len(dashed) == len(GRAPHS)
     assert len(dashed) == len(GRAPHS) - 1
 
 
@@ -40,11 +41,11 @@ def test_a_complete_graph_in_turn_is_mixed_as_it_is_trained():
         *(f'{name} = {{ graph = "{name}" }}' for name in ("ring", "star")),
         "alone = { workers = 1 }",  # with whom there is nothing to mix
     )
-    graphs = consensus.compared(rows.parse("t", shared + "\n".join(lines)))
+    graphs = consensus.of_table(table_file.parse("t", shared + "\n".join(lines)))
     assert len(graphs) == 3
     (complete,) = (graph for graph in graphs if graph.name.startswith("complete"))
     assert (complete.exact_after, complete.messages) == (2, 1)
 
 
 def test_tables_that_do_not_compare_graphs_have_none():
-    assert not consensus.compared(rows.load("heterogeneous"))
+    assert not consensus.of_table(tables.load("heterogeneous"))

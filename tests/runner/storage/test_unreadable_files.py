@@ -19,8 +19,8 @@ import pytest
 from jax.experimental.compilation_cache import compilation_cache
 
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.sweep.job import Job
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.sweep.sweep import Job
 from gossip_jax.runner.tasks.images import datasets
 
 FLAGS = ["--width", "8", "--epochs", "3", "--p", "0.5", "--backend", "vmap"]
@@ -223,10 +223,10 @@ def test_resuming_changes_no_file_until_a_new_checkpoint_is_saved(stopped, train
 
 
 def job(settings: str = "") -> Job:
-    from gossip_jax.runner.sweep import rows
+    from gossip_jax.runner.sweep import table_file
 
     text = f'title = "T"\ngroup = "t"\n[settings]\nwidth = 8\nepochs = 2\n{settings}[rows]\nA = {{}}\n'
-    table = rows.parse("t", text)
+    table = table_file.parse("t", text)
     (only,) = SweepOptions(backend="vmap").jobs(table, table.rows, [0])
     return only
 

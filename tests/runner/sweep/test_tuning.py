@@ -7,20 +7,21 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from gossip_jax.cli import report as document
-from gossip_jax.runner.report import comparison, figures, selections
-from gossip_jax.runner.report.against_bytes import loss_against_bytes
-from gossip_jax.runner.report.summary import Length, Results
+from experiments import tables
+from gossip_jax.runner.report import comparison, curve_plots, labels, terminal
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.report.score_plots import score_against_bytes
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import rows, sweep, tuning
+from gossip_jax.runner.sweep import table_file, tuning
+from gossip_jax.runner.sweep.job import distinct
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.sweep.rows import Table
+from gossip_jax.runner.sweep.table import Length, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.text.language import LOSS
-from tests.support.fabricated import report_in, write_choices, write_run
+from tests.support.fabricated import pages_of, write_choices, write_run
 
 HEAD = 'title = "Rates"\ngroup = "rates"\n[settings]\nlearning_rate = [0.01, 0.1]\n'
-IMAGES = rows.parse(
+IMAGES = table_file.parse(
     "images",
     f"{HEAD}epochs = 3\nshards = 'dirichlet'\n[rows]\n"
     'DP-1 = { protocol = "dpsgd", dirichlet_alpha = 1.0 }\n'
@@ -30,7 +31,7 @@ IMAGES = rows.parse(
     'NC-2 = { protocol = "no_communication", dirichlet_alpha = 0.1 }\n'
     'AR-2 = { protocol = "all_reduce", dirichlet_alpha = 0.1 }\n',
 )
-LANGUAGE = rows.parse(
+LANGUAGE = table_file.parse(
     "language_here",
     f"{HEAD}dataset = 'text'\nepochs = 3\n[rows]\n"
     'AR = { protocol = "all_reduce" }\nDP = { protocol = "dpsgd" }\n',
@@ -58,11 +59,6 @@ def results(tmp_path) -> Path:
 
 def read(path: Path) -> Results:
     return Results(path, [IMAGES, LANGUAGE])
-
-
-def _written(found: Results, directory: Path) -> str:
-    document.write(found, directory)
-    return report_in(directory)
 
 
 def test_the_best_is_the_lowest_where_lower_is_better():
@@ -93,23 +89,23 @@ def test_the_report_has_the_runs_of_the_rate_that_validated_best(results):
         assert list(runs.tried) == [(0.01,), (0.1,)]
     (runs,) = found.runs(LANGUAGE, LANGUAGE.rows[0])
     assert runs.scores("rank0").tolist() == [0.5]
-    assert not found.strangers
+    assert not found.unused
 
 
 def test_a_table_can_choose_by_the_mean_replica(results):
     text = 'chosen_by = "aggregate"\n' + HEAD + "epochs = 3\n[rows]\nDP = { protocol = 'dpsgd' }\n"
-    table = rows.parse("own", text)
+    table = table_file.parse("own", text)
     (row,) = table.rows
     for rate, score in ((0.01, 0.5), (0.1, 0.75)):
         path = write(results, table, "DP", score, rate)
     (runs,) = Results(results, [table]).runs(table, row)
     assert runs.choice == (0.01,)
-    assert "that of the mean replica, with seed 0" in comparison.of_choices([runs]).note
+    assert "of the mean replica, with seed 0" in comparison.choices([runs]).note
 
     record = records.read(path)
     older = [epoch._replace(scores={"validation_accuracy_mean": 0.5}) for epoch in record.metrics]
     records.write(path, dataclasses.replace(record, metrics=tuple(older)))
-    with pytest.raises(ValueError, match=r"DP was run with {'learning_rate': 0.1} before there was a"):
+    with pytest.raises(ValueError, match=r"run of DP with {'learning_rate': 0.1} has no"):
         Results(results, [table]).runs(table, row)
 
 
@@ -119,12 +115,12 @@ def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
         write(tmp_path, IMAGES, "DP-1", 0.5, rate)
         found = read(tmp_path)
         assert found.runs(IMAGES, IMAGES.rows[0])[0].is_full == is_full
-        (note,) = {comparison.beside_published(found, IMAGES).note}
-        assert ("before all values of the table's settings were tried" in note) == (not is_full)
+        (note,) = {comparison.summary(found, IMAGES).note}
+        assert ("†" in note) == (not is_full)
 
 
 def test_a_run_without_a_fault_is_as_long_as_the_table_s_whatever_was_to_be_done_with_one(tmp_path):
-    table = rows.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
+    table = table_file.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
     (row,) = table.rows
     write(tmp_path, table, "A", 0.4, 0.01)
     path = write(tmp_path, table, "A", 0.5, 0.1)
@@ -138,7 +134,7 @@ def test_a_run_without_a_fault_is_as_long_as_the_table_s_whatever_was_to_be_done
 def test_a_run_that_was_helped_does_not_keep_others_from_being_read(tmp_path):
     """All-reduce cannot isolate a worker, and has a row in the same table."""
     both = "[rows]\nAR = { protocol = 'all_reduce' }\nEG = { protocol = 'elastic_gossip' }\n"
-    table = rows.parse("own", HEAD + "epochs = 3\n" + both)
+    table = table_file.parse("own", HEAD + "epochs = 3\n" + both)
     path = write(tmp_path, table, "EG", 0.5, 0.1)
     record = records.read(path)
     records.write(path, dataclasses.replace(record, settings=record.settings | {"on_nan": "isolate"}))
@@ -146,12 +142,12 @@ def test_a_run_that_was_helped_does_not_keep_others_from_being_read(tmp_path):
 
 
 def test_p_is_shown_only_where_it_makes_a_difference(results):
-    grid = comparison.beside_published(read(results), P_VARIES)
+    grid = comparison.summary(read(results), P_VARIES)
     column = grid.header.index("p")
     assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
 
 
-P_VARIES = rows.parse(
+P_VARIES = table_file.parse(
     "p_varies",
     f"{HEAD}[rows]\n"
     'EG-2 = { protocol = "elastic_gossip", p = 0.5 }\n'
@@ -168,11 +164,11 @@ def test_the_test_score_does_not_choose(results):
 
 def test_the_grid_is_in_the_report_with_what_was_chosen(results):
     found = read(results)
-    grid = comparison.of_choices(found.of_length(IMAGES, Length(3, None)))
+    grid = comparison.choices(found.of_length(IMAGES, Length(3, None)))
     assert grid.header == ("row", "0.01", "0.1", "chosen")
     # The fabricated validation score of the last epoch lies 0.1 / 3 below the test score.
     assert grid.lines[0] == ("DP-1", "46.67", "71.67", "0.1‡")
-    text = _written(found, results)
+    text = pages_of(results, IMAGES)
     assert grid.markdown() in text
 
 
@@ -181,19 +177,18 @@ def test_a_rate_is_marked_where_a_better_one_may_lie_beyond_the_grid(results):
     wider_rows = tuple(dataclasses.replace(row, grid=grid) for row in IMAGES.rows)
     wider = dataclasses.replace(IMAGES, rows=wider_rows)
     write(results, wider, "DP-1", 0.7, 1.0)
-    grid = comparison.of_choices(Results(results, [wider]).of_length(wider, Length(3, None)))
+    grid = comparison.choices(Results(results, [wider]).of_length(wider, Length(3, None)))
     assert grid.lines[0][-1] == "0.1"
     assert grid.lines[1][-1] == "0.1"
     assert "edge" not in grid.note
 
 
 def test_a_table_of_losses_is_reported_without_a_word_of_accuracy(results):
-    found = Results(results, [LANGUAGE])
-    text = _written(found, results)
-    assert "Test loss (nats a byte), after the last update" in text
+    text = pages_of(results, LANGUAGE)
+    assert f"Test {LOSS.label} after the last step" in text
     own = text.split("# Provenance")[0]
     assert not [word for word in ("accuracy", "image", "thesis:", "difference") if word in own]
-    assert (results / "figures" / "language_here-3-epochs-loss.png").exists()
+    assert "figures/language_here-3-epochs-loss.png" in text
     (line,) = [line for line in text.splitlines() if line.startswith("| DP |") and "–" in line]
     # Of four workers, the worst is the one with the highest loss.
     assert line.startswith("| DP | 1 | 0.5000 | 0.5010 |")
@@ -202,21 +197,19 @@ def test_a_table_of_losses_is_reported_without_a_word_of_accuracy(results):
 
 def test_unequal_data_have_a_panel_for_each_division_and_a_picture_of_the_shards(results):
     found = Results(results, [IMAGES])
-    text = _written(found, results)
-    assert (
-        "![How many training examples of each class each worker has](figures/images-shards.png)" in text
-    )
-    for draw in (figures.score_over_updates, loss_against_bytes):
+    text = pages_of(results, IMAGES)
+    assert "(figures/images-shards.png)" in text
+    for draw in (curve_plots.score_over_steps, score_against_bytes):
         figure = draw(found.of_length(IMAGES, Length(3, None)))
         assert figure is not None
-        titles = " ".join(axes.get_title() for axes in figure.axes)
+        titles = " ".join(panel.title for panel in figure.panels)
         assert "Dirichlet 1" in titles
         assert "Dirichlet 0.1" in titles
 
 
 def test_the_command_shows_own_tables_without_columns_of_what_was_published(results):
     console = Console(file=io.StringIO(), width=200)
-    comparison.show(console, results, [IMAGES])
+    terminal.show(console, results, [IMAGES])
     text = console.file.getvalue()  # type: ignore[attr-defined]
     assert "thesis" not in text
     assert "Dirichlet α" in text
@@ -250,12 +243,12 @@ def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
 )
 def test_what_is_no_grid_is_refused(line, said):
     with pytest.raises(ValueError, match=said):
-        rows.parse("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
+        table_file.parse("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
 
 
 def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
     """Beside the learning rate, that is γ for CHOCO; and nothing is lost where all diverge but one."""
-    table = rows.parse(
+    table = table_file.parse(
         "own",
         f"{HEAD}gamma = [0.1, 0.4]\nepochs = 3\n[rows]\n"
         "CH = { protocol = 'choco' }\nDP = { protocol = 'dpsgd' }\n",
@@ -268,7 +261,7 @@ def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
     *_, job = SweepOptions(out=tmp_path).jobs(table, [choco], [1])
     assert (job.config.options.gamma, job.config.optimization.learning_rate) == (0.4, 0.1)  # pyright: ignore
     found = Results(tmp_path, [table])
-    grid = comparison.of_choices(found.of_length(table, Length(3, None)))
+    grid = comparison.choices(found.of_length(table, Length(3, None)))
     assert grid.header == ("row", "0.01", "0.1", "chosen")
     assert [(line[0], line[-1]) for line in grid.lines] == [
         ("CH, gamma 0.1", ""),
@@ -277,7 +270,7 @@ def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
 
 
 def test_tables_show_what_was_chosen(tmp_path):
-    table = rows.parse(
+    table = table_file.parse(
         "own",
         f"{HEAD}epochs = 3\n[rows]\nEG = {{ protocol = 'elastic_gossip', p = [0.125, 0.5] }}\n"
         "GS = { protocol = 'gossiping_sgd', p = 0.25 }\n",
@@ -285,22 +278,22 @@ def test_tables_show_what_was_chosen(tmp_path):
     first, second = table.rows
     write_choices(tmp_path, table, first)
     write_run(tmp_path, table, second.at((0.1,)), 0.5, 0)
-    grid = comparison.beside_published(Results(tmp_path, [table]), table)
+    grid = comparison.summary(Results(tmp_path, [table]), table)
     assert [line[grid.header.index("p")] for line in grid.lines] == ["1/2", "1/4"]
 
 
 def test_a_fixed_value_can_stand_beside_a_list_with_it():
     """Both are then one run."""
-    table = rows.parse(
+    table = table_file.parse(
         "own",
         "title = 'T'\ngroup = 'g'\n[settings]\nprotocol = 'choco'\n[rows]\n"
         "fixed = { gamma = 0.2 }\ntuned = { gamma = [0.2, 0.45] }\n",
     )
-    assert len(sweep.distinct(SweepOptions().jobs(table, table.rows, [0]))) == 2
+    assert len(distinct(SweepOptions().jobs(table, table.rows, [0]))) == 2
 
 
 def test_what_rows_share_is_for_those_that_have_a_use_for_it():
-    table = rows.parse(
+    table = table_file.parse(
         "own",
         'title = "T"\ngroup = "g"\n[settings]\ngraph = "exponential"\npeers = "graph"\n'
         "variant = ['pull', 'push']\n[rows]\nAR = { protocol = 'all_reduce' }\n"
@@ -309,7 +302,7 @@ def test_what_rows_share_is_for_those_that_have_a_use_for_it():
     assert [row.config.communication.graph for row in table.rows] == ["ring", "exponential", "ring"]
     assert [len(row.choices) for row in table.rows] == [1, 1, 2]
     with pytest.raises(ValueError, match="--graph has no effect with all_reduce"):
-        rows.parse(
+        table_file.parse(
             "own",
             'title = "T"\ngroup = "g"\n[rows]\nAR = { protocol = "all_reduce", graph = "star" }\n',
         )
@@ -330,7 +323,7 @@ def test_what_rows_share_is_for_those_that_have_a_use_for_it():
     ],
 )
 def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
-    of_group = [table for table in rows.load_all() if table.group == name]
+    of_group = [table for table in tables.load_all() if table.group == name]
     found = [row for table in of_group for row in table.rows]
     assert sorted({row.config.communication.protocol for row in found}) == protocols.split()
     assert min(len(row.choices) for row in found) >= 3
@@ -348,7 +341,7 @@ def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
 
 def test_a_row_that_sets_what_others_have_tuned_is_not_joined_to_them(tmp_path):
     """As a method with a tuned momentum, and the same without any."""
-    table = rows.parse(
+    table = table_file.parse(
         "own",
         "title = 'T'\ngroup = 'g'\n[settings]\nepochs = 3\n[rows]\n"
         "A = { p = 0.5, momentum = [0.2, 0.4] }\nB = { momentum = [0.2, 0.4] }\n"
@@ -357,5 +350,5 @@ def test_a_row_that_sets_what_others_have_tuned_is_not_joined_to_them(tmp_path):
     for row in table.rows:
         write_choices(tmp_path, table, row)
     found = Results(tmp_path, [table]).of_length(table, Length(3, None))
-    groups = selections.joined([*found], lambda config: config.communication.protocol).values()
-    assert [[runs.row.label for runs in group] for group in groups] == [["A", "B"], ["C"]]
+    groups = labels.lines_of(found, lambda config: config.communication.protocol)
+    assert [[runs.row.label for runs in group] for _, group in groups] == [["A", "B"], ["C"]]

@@ -17,7 +17,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import training
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import rows
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.trainer.results import Result
 from gossip_jax.runner.util import numerics
@@ -146,7 +146,7 @@ def test_a_checkpoint_made_under_another_setting_of_jax_is_refused_by_name(train
 
 def test_a_record_made_under_another_setting_of_jax_is_refused_by_name(tmp_path):
     text = 'title = "T"\ngroup = "t"\n[settings]\nwidth = 8\nepochs = 1\n[rows]\nA = {}\n'
-    table = rows.parse("t", text)
+    table = table_file.parse("t", text)
     (job,) = SweepOptions(backend="vmap").jobs(table, table.rows, [0])
     settings = job.config.settings()
     path = job.record_path(tmp_path)

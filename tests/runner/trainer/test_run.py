@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
+from experiments import tables
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, ProtocolName
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.classification import classification
@@ -246,7 +246,7 @@ def test_the_learning_rate_falls_after_the_epochs_that_say_so(falls, expected):
 @pytest.mark.parametrize(("label", "workers"), [("DP-resnet-0.1", 4), ("QG-0.1", 2)])
 def test_the_table_for_a_gpu_runs_small_on_a_cpu(label, workers, digits):
     """Its own rows, on images of CIFAR-10's size: two updates of both models, each worker apart."""
-    ((row,),) = (rows.load("cifar_ring16").select([label]),)
+    ((row,),) = (tables.load("cifar_ring16").select([label]),)
     rng = np.random.default_rng(0)
     examples = [
         data.Examples(rng.integers(0, 256, (n, 32, 32, 3), np.uint8), np.arange(n, dtype=np.int32) % 10)

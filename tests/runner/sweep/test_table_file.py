@@ -1,4 +1,4 @@
-"""The tables: they are the thesis's, row by row, and a mistake in a file is a message."""
+"""Table files: the thesis's rows, folder names, encodings, limits, and messages for mistakes."""
 
 import csv
 import itertools
@@ -7,10 +7,13 @@ from typing import Any
 
 import pytest
 
+from experiments import tables as named_tables
+from experiments.tables import DIRECTORY
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.config import FIELDS
-from gossip_jax.runner.sweep import rows
-from gossip_jax.runner.sweep.rows import Published, Row, Table
+from gossip_jax.runner.sweep import table_file, toml_file
+from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.table import Published, Row, Table
 
 # Of paper/README.md in the shared material: "MNIST set-up" and "CIFAR-10 set-up".
 SET_UP: dict[str, dict[str, Any]] = {
@@ -48,7 +51,7 @@ LENGTHS = [
 
 
 def all_tables() -> list[Table]:
-    return [table for table in rows.load_all() if table.is_of_thesis]
+    return [table for table in named_tables.load_all() if table.is_from_thesis]
 
 
 def all_rows() -> list[tuple[Table, Row]]:
@@ -85,7 +88,7 @@ NAMES = [table.name for table in all_tables()]
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
-    table = rows.load(name)
+    table = named_tables.load(name)
     assert [row.label for row in table.rows] == [line["label"] for line in published[name]]
     for row, line in zip(table.rows, published[name], strict=True):
         config, label = row.run(seed=0), row.label
@@ -109,7 +112,7 @@ def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
 
 @pytest.mark.parametrize(("table", "row"), all_rows(), ids=lambda value: getattr(value, "label", None))
 def test_a_row_has_the_thesis_s_set_up(table, row):
-    assert {name: getattr(row.run(seed=0), name) for name in SET_UP[table.group]} == SET_UP[table.group]
+    assert {name: row.run(seed=0)[name] for name in SET_UP[table.group]} == SET_UP[table.group]
 
 
 def test_the_mnist_tables_share_their_equal_runs():
@@ -150,13 +153,13 @@ def test_a_row_that_sets_another_setting_has_a_name_of_its_own():
         "validation_examples": "100",
     }
     lines = [f'{key} = {{ protocol = "gossiping_sgd", {key} = {own[key]} }}' for key in own]
-    table = rows.parse("t", table_of('plain = { protocol = "gossiping_sgd" }', *lines))
+    table = table_file.parse("t", table_of('plain = { protocol = "gossiping_sgd" }', *lines))
     assert len({row.name(row.run(seed=0)) for row in table.rows}) == 1 + len(own)
 
 
 def test_a_row_s_settings_come_before_the_table_s():
     text = table_of("A = { p = 1, halve_after = [2] }", "B = {}", settings="p = 0.5\nwidth = 8")
-    a, b = rows.parse("t", text).rows
+    a, b = table_file.parse("t", text).rows
     assert (
         a.config.communication.p,
         a.config.architecture.width,
@@ -168,26 +171,36 @@ def test_a_row_s_settings_come_before_the_table_s():
         b.config.optimization.halve_after,
     ) == (0.5, 8, ())
     # A whole number is as good as any, and does not make another run of it.
-    (same,) = rows.parse("t", table_of("A = { p = 1.0, halve_after = [2] }", settings="width = 8")).rows
+    (same,) = table_file.parse(
+        "t", table_of("A = { p = 1.0, halve_after = [2] }", settings="width = 8")
+    ).rows
     assert a.name(a.config) == same.name(same.config)
 
 
 def test_every_setting_of_a_run_can_be_set_but_for_those_that_its_length_decides():
-    decided = {"seed", "validate_every"}
+    decided = {
+        "seed",
+        "validate_every",
+        "task_info",
+        "asynchronous",
+        "ray",
+        "straggler",
+        "exchange_timeout",
+    }
     for field in FIELDS.values():
         name = field.name
         if name in Config().settings().keys() - decided:
             with pytest.raises(ValueError, match=rf"row A: {name} must be"):
-                rows.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
+                table_file.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
         else:
             with pytest.raises(ValueError, match=rf"row A: there is no '{name}'"):
-                rows.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
+                table_file.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
 
 
 def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
     head = "title = 'x'\ngroup = 'g'\nrows = 'mnist_protocols'"
-    own = rows.parse("t", f"{head}\n[settings]\ndataset = 'fashion_mnist'\nwidth = 9")
-    others = rows.load("mnist_protocols").rows
+    own = table_file.parse("t", f"{head}\n[settings]\ndataset = 'fashion_mnist'\nwidth = 9", DIRECTORY)
+    others = named_tables.load("mnist_protocols").rows
     assert [row.label for row in own.rows] == [row.label for row in others]
     assert {row.config.architecture.width for row in own.rows} == {9}
     assert {row.published for row in own.rows} == {Published()}, "that was of other data"
@@ -195,7 +208,7 @@ def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
 
 
 def test_what_is_done_with_a_sick_worker_is_in_a_run_s_name_only_if_its_row_says_so():
-    given = rows.parse("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
+    given = table_file.parse("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
     for row in given.rows:
         name = row.name(row.config)
         assert ("isolate" in name) == (row.label == "A")
@@ -206,9 +219,7 @@ ROW = "table t, row A"
 MISTAKES = {
     "not TOML": ("title = \n", ["table t", "not TOML", "line 1"]),
     "a row twice": (table_of("A = {}", "A = {}"), ["table t", "not TOML"]),
-    "an unknown key": ("titel = 'x'", ["table t", "'titel'", "rows, settings, thesis, title"]),
-    "no title": ("group = 'g'\n[rows]", ["table t", "title must be given"]),
-    "no group": ("title = 'x'\n[rows]", ["table t", "group must be given"]),
+    "an unknown key": ("titel = 'x'", ["table t", "'titel'", "did you mean 'title'"]),
     "no rows": ("title = 'x'\ngroup = 'g'", ["table t", "rows must be given"]),
     "a title that is a number": ("title = 1\ngroup = 'g'\n[rows]", ["table t: title", "string", "1"]),
     "an order in words": (
@@ -236,17 +247,17 @@ MISTAKES = {
     "rows in a list": ("title = 'x'\ngroup = 'g'\nrows = [1]", ["table t: rows", "a table", "[1]"]),
     "rows of a table that is not there": (
         "title = 'x'\ngroup = 'g'\nrows = 'other'",
-        ["table t: rows", "a table", "'other'"],
+        ["table t: rows", "other.toml", "No such file"],
     ),
     "rows of one that has none of its own": (
         "title = 'x'\ngroup = 'g'\nrows = 'heterogeneous_mnist'",
         ["table t: rows", "of its own", "'heterogeneous_mnist'"],
     ),
     "a row that is a number": (table_of("A = 4"), [ROW, "a table of settings", "4"]),
-    "an unknown setting": (table_of("A = { alhpa = 0.5 }"), [ROW, "'alhpa'", "alpha", "workers"]),
+    "an unknown setting": (table_of("A = { alhpa = 0.5 }"), [ROW, "'alhpa'", "did you mean 'alpha'"]),
     "one of the table": (
         table_of("A = {}", settings="worker = 4"),
-        [ROW + ", settings", "'worker'", "workers"],
+        ["table t, [settings]", "'worker'", "workers"],
     ),
     "a place": (table_of('A = { out = "x" }'), [ROW, "'out'"]),
     "words for a number": (table_of('A = { p = "1/8" }'), [ROW, "p must be a number", "'1/8'"]),
@@ -268,14 +279,10 @@ MISTAKES = {
         table_of('A = { protocol = "gossip" }'),
         [ROW, "protocol", "'gossip'", "elastic_gossip, gossiping_sgd, elastic_averaging"],
     ),
-    "an unknown dataset": (
-        table_of("A = {}", settings='dataset = "imagenet"'),
-        [ROW, "dataset", "'imagenet'", "digits, mnist"],
-    ),
     "an unknown model": (table_of('A = { model = "vgg" }'), [ROW, "model", "'vgg'", "mlp, resnet18"]),
     "an unknown figure": (
         table_of("A = { published = { rank1 = 0.5 } }"),
-        [ROW + ", published", "'rank1'", "aggregate, mean, rank0"],
+        [ROW + ": published", "'rank1'", "rank0"],
     ),
     "a figure in percent": (
         table_of("A = { published = { rank0 = 98.6 } }"),
@@ -285,6 +292,9 @@ MISTAKES = {
         table_of('A = { published = { rank0 = "good" } }'),
         [ROW, "published rank0", "[0, 1]", "'good'"],
     ),
+    "typographic quotes": ("title = \u201cA\u201d", ["line 1", "typographic quotes"]),
+    "a Windows path": (table_of('A = { dataset = "data\\pets.npz" }'), ["line 6", "backslash"]),
+    "a decimal comma": (table_of("A = {}", settings="p = 0,5"), ["line 4", "decimal comma"]),
     "a figure of nothing": (
         table_of("A = { published = 0.9 }"),
         [ROW, "published", "aggregate, mean, rank0, worst", "0.9"],
@@ -295,20 +305,20 @@ MISTAKES = {
 @pytest.mark.parametrize(("text", "words"), MISTAKES.values(), ids=MISTAKES.keys())
 def test_a_mistake_in_a_table_is_named_with_its_place_and_what_is_allowed(text, words):
     with pytest.raises(ValueError, match="table t") as error:
-        rows.parse("t", text)
+        table_file.parse("t", text, DIRECTORY)
     for word in words:
         assert word in str(error.value)
 
 
 def test_an_unknown_table_is_named_and_those_there_are():
     with pytest.raises(ValueError, match="'mnist'") as error:
-        rows.load("mnist")
-    for name in rows.names():
+        named_tables.load("mnist")
+    for name in named_tables.names():
         assert name in str(error.value)
 
 
 def test_rows_are_selected_by_label_in_the_table_s_order():
-    table = rows.load("mnist_protocols")
+    table = named_tables.load("mnist_protocols")
     assert [row.label for row in table.select(["NC-4", "AR-4"])] == ["AR-4", "NC-4"]
     assert table.select(None) == table.rows
     with pytest.raises(ValueError, match="mnist_protocols has no row 'NC-5'; its rows are AR-4, SW-1"):
@@ -326,23 +336,109 @@ def test_rows_are_selected_by_label_in_the_table_s_order():
 )
 def test_a_length_of_nothing_is_refused(length, flag):
     with pytest.raises(ValueError, match=flag):
-        rows.load("mnist_protocols").rows[0].run(**{"seed": 0} | length)
+        named_tables.load("mnist_protocols").rows[0].run(**{"seed": 0} | length)
 
 
 def test_what_an_editor_or_an_archive_leaves_is_no_table(tmp_path, monkeypatch):
-    monkeypatch.setattr(rows, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(named_tables, "DIRECTORY", tmp_path)
     (tmp_path / "own.toml").write_text("")
     (tmp_path / "._own.toml").write_bytes(b"\xff")
     (tmp_path / ".#own.toml").symlink_to("nowhere")
-    assert rows.names() == ["own"]
+    assert named_tables.names() == ["own"]
 
 
-def test_a_file_that_cannot_be_read_as_a_table_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(rows, "DIRECTORY", tmp_path)
-    (tmp_path / "latin.toml").write_bytes("title = 'Übersicht'".encode("latin-1"))
-    with pytest.raises(ValueError, match="table latin: not UTF-8"):
-        rows.load("latin")
+def test_a_file_that_cannot_be_read_as_a_table_is_named(tmp_path):
+    (tmp_path / "latin.toml").write_bytes("\ntitle = 'Übersicht'".encode("latin-1"))
     (tmp_path / "broken.toml").write_text("title = \n")
-    (tmp_path / "own.toml").write_text("title = 'x'\ngroup = 'g'\nrows = 'broken'", "utf-8-sig")
-    with pytest.raises(ValueError, match="table broken: not TOML"):
-        rows.load("own")
+    (tmp_path / "own.toml").write_text("rows = 'broken'")
+    for name, cause in (
+        ("latin.toml", "latin.toml: line 2 is not UTF-8"),
+        ("own.toml", "broken.toml: not TOML"),
+        ("missing.toml", "missing.toml: cannot be read: No such file"),
+        (".", "cannot be read: Is a directory"),
+    ):
+        with pytest.raises(ValueError, match=cause):
+            table_file.read(tmp_path / name)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"], ids=repr)
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_encodings_and_line_ends_give_the_same_table(encoding, newline, tmp_path):
+    text = table_of('"α → 1" = { p = 0.5 }  # größer') + "\n"
+    (tmp_path / "t.toml").write_bytes(text.replace("\n", newline).encode(encoding))
+    found, clean = table_file.read(tmp_path / "t.toml"), table_file.parse("t", text, tmp_path)
+    assert (found.title, found.rows, found.copy) == (clean.title, clean.rows, clean.copy)
+
+
+THOUSAND = [(number + 1) / 1001 for number in range(1000)]
+PAST_A_LIMIT = {
+    "size": ("#" * (toml_file.MAX_BYTES + 1), "limit of 1 MiB"),
+    "nested lists": ("a = " + "[" * 100_000 + "]" * 100_000, "limit of 16 levels"),
+    "nested tables": ("a = " + "{a = " * 17 + "1" + "}" * 17, "limit of 16 levels"),
+    "dotted key": ("a" + ".a" * 400_000 + " = 1", "limit of 16 levels"),
+    "quoted dotted key": ("[a" + ' . "a"' * 100_000 + "]", "limit of 16 levels"),
+    "rows": (table_of(*(f"r{n} = {{}}" for n in range(1001))), "1,001 rows; the limit is 1,000"),
+    "grid": (
+        table_of(f"A = {{ p = {THOUSAND}, alpha = {THOUSAND}, learning_rate = {THOUSAND} }}"),
+        "1,000,000,000 combinations of values; the limit is 10,000",
+    ),
+    "grids together": (
+        table_of(*(f"r{n} = {{}}" for n in range(11)), settings=f"p = {THOUSAND}"),
+        "11,000 combinations",
+    ),
+    "label": (table_of("x" * 1001 + " = {}"), "limit of 1,000 characters"),
+}
+
+
+@pytest.mark.parametrize(("text", "cause"), PAST_A_LIMIT.values(), ids=PAST_A_LIMIT.keys())
+def test_a_table_past_a_limit_is_refused(text, cause, tmp_path):
+    (tmp_path / "t.toml").write_text(text)
+    with pytest.raises(ValueError, match=cause):
+        table_file.read(tmp_path / "t.toml")
+
+
+def test_too_many_runs_are_refused():
+    table = table_file.parse("t", table_of(*(f"r{n} = {{}}" for n in range(21))))
+    with pytest.raises(ValueError, match="limit of 20,000 runs"):
+        SweepOptions().jobs(table, table.rows, range(1000))
+
+
+def test_folder_names_are_safe_and_distinct():
+    datasets = ["a/b.npz", "a-b.npz", "a_b.npz", "../b.npz", "/b.npz", "猫", "犬", "x" * 300, "x" * 301]
+    lines = [f'd{n} = {{ dataset = "{dataset}" }}' for n, dataset in enumerate(datasets)]
+    lines += [f"h{n} = {{ halve_after = {[*range(1, n)]} }}" for n in (100, 101)]
+    texts = [f'{name} = {{ text_file = "{name}/train.txt" }}' for name in ("en", "de")]
+    for text in (table_of(*lines), table_of(*texts, settings='dataset = "text"')):
+        names = [row.name(row.config) for row in table_file.parse("t", text).rows]
+        assert len({name.lower() for name in names}) == len(names)
+        assert not [name for name in names if "/" in name or len(name.encode()) > 255]
+    assert names[0].endswith("-text_filetrain.txt-20epochs"), "as in 0.2.0"
+
+
+def test_a_table_of_steps_can_be_shortened_by_steps_only():
+    lines = "A = {}", "B = { eval_every = 5 }"
+    default, own = table_file.parse("t", table_of(*lines, settings="steps = 200")).rows
+    runs = [row.run(0, steps=steps) for row in (default, own) for steps in (None, 30)]
+    assert [(run["steps"], run["eval_every"]) for run in runs] == [
+        (200, 20),
+        (30, 3),
+        (200, 5),
+        (30, 5),
+    ]
+    assert [default.name(run).split("-")[-1] for run in runs[:2]] == ["200steps", "30steps"]
+    with pytest.raises(ValueError, match="use --steps"):
+        default.run(0, epochs=1)
+
+
+@pytest.mark.parametrize("name", ["My table (2)", ".hidden", "表", "a\udcffb", "x" * 240, "plain"])
+def test_a_copy_is_the_same_table_without_the_files_that_it_was_made_of(name, tmp_path):
+    (tmp_path / "rows.toml").write_text(table_of("A = { p = 0.5, published = { mean = 0.5 } }"))
+    (tmp_path / f"{name}.toml").write_text("rows = 'rows'\n[settings]\nwidth = 8  # narrow")
+    table = table_file.read(tmp_path / f"{name}.toml")
+    table_file.save_copy(table, tmp_path / "results")
+    (tmp_path / "rows.toml").unlink()
+    (copy,) = map(table_file.read_copy, table_file.copies(tmp_path / "results"))
+    assert (copy.name, copy.title, copy.group) == (table.name, table.title, table.group)
+    assert [row.config.settings() for row in copy.rows] == [table.rows[0].config.settings()]
+    assert copy.copy == table.copy
+    assert "# narrow" in copy.copy

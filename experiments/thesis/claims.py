@@ -1,55 +1,35 @@
-"""The thesis's five claims and a question of our own, and what decides each.
+"""The thesis's five claims and a question of our own, with the comparisons that decide them.
 
-A claim holds where each of its requirements does, and does not hold where one does not. Else, and
-where a row that is needed has not been run at the thesis's length, or with one seed only, it is
-undecided. Where the workers of a run differ by more than worker 0 does over the seeds, a requirement
-on worker 0 is one on the mean worker as well.
-
-The bounds of the thesis's claims are from before the first run had ended (30 November 2026); that of
-our own question is from 1 December, before any run of a pairing. Six rules became stricter since:
-
-- 1 December, after 11 runs of the thesis's length: intervals rest on our own seeds, and not on the
-  noise that the thesis published, and the mean worker counts where workers differ more than seeds.
-  Claim 4 on MNIST had held, and became undecided.
-- 20 December, after 27 runs: intervals are wider, since more seeds are run where a claim is undecided.
-  No verdict changed.
-- 21 December, after 27 runs: where a seed between others is missing, which may have diverged, they do
-  not decide. No verdict changed.
-- 21 December, after 28 runs: intervals are wider again, since a claim is looked at after each run, and
-  not with three and five seeds only. No verdict changed.
-- 24 December, after 46 runs: runs of a row that happen to have equal figures count as if they varied
-  like those of the row that varies most. No verdict changed.
-
-Claim 5 was measured three times on 30 November: 10.2, 8.6 and, once two workers sent to each other at
-the same time, 13.6.
+The bounds were fixed before the runs. `history.md` lists every later change of the rules.
 """
 
 import dataclasses
+from collections.abc import Sequence
 
-from gossip_jax.runner.report.requirements import (
-    Apart,
+from experiments.thesis.requirements import (
     Difference,
+    Evidence,
     Finding,
+    NonZero,
     Requirement,
     ShareOfBytes,
     SlowLink,
     Verdict,
-    judge,
 )
-from gossip_jax.runner.report.summary import Results
 
 CONFIDENCE = 0.95
-"""That all intervals of a claim together hold their true values (Bonferroni)."""
+"""The joint confidence of all intervals of a claim (Bonferroni)."""
 
 LOOKS = 3
-"""At a claim: it is judged anew with each further run, from two seeds to five, and might hold by chance
-at one of those. Three looks make up for it, since each has most of its runs in common with the next:
-`tests/test_claims.py` tries it."""
+"""The correction for judging a claim again after each run, from two seeds to five.
+
+Three looks suffice because successive ones share most of their runs; a test simulates it.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class Claim:
-    """A claim, on one dataset."""
+    """A claim about one dataset."""
 
     number: int
     dataset: str
@@ -57,19 +37,19 @@ class Claim:
     requirements: tuple[Requirement, ...]
 
 
-_ABOUT = 0.0025  # a quarter of a percentage point: what the project calls "about the same" on MNIST
+_ABOUT = 0.0025  # "about the same accuracy" on MNIST: a quarter of a percentage point
 _ABOUT_CIFAR10 = 0.01
-_SMALL_PART = 0.10
+_SMALL_SHARE = 0.10
 _AT_LEAST_AS_GOOD = 0.0005
-_NO_MATTER = 0.001
+_NEGLIGIBLE = 0.001
 
 
 def _gossip_reaches_all_reduce(table: str, margin: float) -> tuple[Requirement, ...]:
     difference = {"EG-4-0.031": 1.0, "AR-4": -1.0}
     return (
-        Difference("EG-4-0.031 − AR-4, rank-0", table, difference, -margin),
-        Difference("EG-4-0.031 − AR-4, aggregate", table, difference, -margin, "aggregate_accuracy"),
-        ShareOfBytes("bytes of EG-4-0.031 / bytes of AR-4", table, "EG-4-0.031", _SMALL_PART),
+        Difference("EG-4-0.031 − AR-4, worker 0", table, difference, -margin),
+        Difference("EG-4-0.031 − AR-4, mean replica", table, difference, -margin, "aggregate_accuracy"),
+        ShareOfBytes("bytes of EG-4-0.031 / bytes of AR-4", table, "EG-4-0.031", _SMALL_SHARE),
     )
 
 
@@ -100,13 +80,13 @@ CLAIMS = (
     Claim(
         1,
         "MNIST",
-        "Gossip reaches about the accuracy of All-reduce SGD at a small part of its communication.",
+        "Gossip reaches about the accuracy of All-reduce SGD with a small share of its communication.",
         _gossip_reaches_all_reduce("mnist_protocols", _ABOUT),
     ),
     Claim(
         1,
         "CIFAR-10",
-        "Gossip reaches about the accuracy of All-reduce SGD at a small part of its communication.",
+        "Gossip reaches about the accuracy of All-reduce SGD with a small share of its communication.",
         _gossip_reaches_all_reduce("cifar10_protocols", _ABOUT_CIFAR10),
     ),
     Claim(
@@ -181,13 +161,13 @@ CLAIMS = (
     Claim(
         6,
         "MNIST",
-        "A pairing differs from independent peers, at as many exchanges. (A question of our own.)",
+        "A pairing differs from independent peers, at equal traffic. (A question of our own.)",
         tuple(
-            Apart(
+            NonZero(
                 f"EG-4-{p}: pairing − independent peers",
                 "mnist_pairing",
                 {f"EG-4-{p}-pairing": 1.0, f"EG-4-{p}": -1.0},
-                _NO_MATTER,
+                _NEGLIGIBLE,
             )
             for p in ("0.031", "0.002")
         ),
@@ -195,20 +175,19 @@ CLAIMS = (
 )
 
 
-def findings(claim: Claim, results: Results) -> list[Finding]:
-    """What the runs say of each requirement of a claim."""
-    asked: list[Requirement] = []
+def findings(claim: Claim, evidence: Evidence) -> list[Finding]:
+    """Judges each requirement of a claim, and its version for the mean worker if that is needed."""
+    required: list[Requirement] = []
     for requirement in claim.requirements:
-        asked.append(requirement)
-        if isinstance(requirement, Difference) and (more := requirement.of_workers(results)):
-            asked.append(more)
-    confidence = 1 - (1 - CONFIDENCE) / (LOOKS * len(asked))
-    return [judge(requirement, results, confidence) for requirement in asked]
+        required.append(requirement)
+        if isinstance(requirement, Difference) and (more := requirement.of_mean_worker(evidence)):
+            required.append(more)
+    confidence = 1 - (1 - CONFIDENCE) / (LOOKS * len(required))
+    return [requirement.judge(evidence, confidence) for requirement in required]
 
 
-def verdict(found: list[Finding]) -> Verdict:
-    """Says what follows for the claim."""
+def verdict(found: Sequence[Finding]) -> Verdict:
+    """Returns the verdict on a claim: it holds only if all of its requirements hold."""
     verdicts = {finding.verdict for finding in found}
-    if Verdict.FAILS in verdicts:
-        return Verdict.FAILS
-    return Verdict.HOLDS if verdicts == {Verdict.HOLDS} else Verdict.UNDECIDED
+    by_precedence = (Verdict.FAILS, Verdict.UNDECIDED, Verdict.NOT_RUN, Verdict.HOLDS)
+    return next(one for one in by_precedence if one in verdicts)

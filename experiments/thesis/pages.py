@@ -1,0 +1,155 @@
+"""The report's first page, with the thesis's results beside ours, and its page of claims."""
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from experiments.thesis import agreement
+from experiments.thesis.claims import CLAIMS, CONFIDENCE, Claim, findings, verdict
+from experiments.thesis.requirements import Evidence, Finding, Verdict
+from gossip_jax.runner.report import comparison, labels
+from gossip_jax.runner.report.charts import Axis, Figure, Panel, chart
+from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
+from gossip_jax.runner.report.provenance import training_time
+from gossip_jax.runner.report.results import Results, RowRuns, grouped
+from gossip_jax.runner.report.score_plots import worker0_series
+from gossip_jax.runner.util.grids import Grid, percent
+
+_Judged = Sequence[tuple[Claim, list[Finding]]]
+
+_THESIS = "[thesis](https://arxiv.org/abs/1812.02407)"
+_MAIN_TABLE, _GOSSIP, _ALL_REDUCE = "mnist_protocols", "EG-4-0.031", "AR-4"
+_HEADLINE_ROWS = (_ALL_REDUCE, "EG-4-0.125", _GOSSIP, "GS-4-0.031", "EG-4-0.002", "NC-4")
+
+_NOTATION = """A row's label gives its protocol, the number of workers W, and the probability p
+that a worker starts an exchange at a step: EG-4-0.031 is Elastic Gossip with four workers and p =
+1/32. GS is Gossiping SGD, AR All-reduce, and NC no communication. The moving rate α is how far two
+workers move towards each other in an exchange. The thesis calls worker 0 *rank-0*, and the mean
+replica *aggregate*."""
+
+_RULES = f"""Most claims say that one row is more accurate than another, or nearly as accurate. Such
+a comparison *holds* if the confidence interval of the difference lies wholly above the required
+bound, and *does not hold* if it lies wholly below. Claim 6 says that two rows differ: it holds if
+the interval excludes 0, and does not hold if the interval includes 0 and lies within the bound.
+Otherwise, and with a single seed, a comparison is *undecided*. It is *not run* if one of its rows
+has no run of the thesis's length. A claim holds if all of its comparisons hold, and does not hold
+if one of them does not.
+
+- The intervals of a claim have {CONFIDENCE:.0%} confidence together (Bonferroni). They allow for
+  judging the claim after each new run: an undecided claim gets more seeds, up to five.
+- If a seed between others is missing, the comparison is undecided, since that run may have
+  diverged.
+- If the workers of a run vary more than worker 0 does over seeds, the mean over workers must meet
+  the bound too."""
+
+
+def add(document: Document, results: Results) -> None:
+    """Adds both pages, if any of the thesis's tables has runs."""
+    every = results.of(*(table for table in results.tables if table.is_from_thesis))
+    if not every:
+        return
+    evidence = Evidence.of(results)
+    judged = [(claim, findings(claim, evidence)) for claim in CLAIMS]
+    parts = [
+        *_headline(document, evidence),
+        "## The thesis's claims",
+        _verdicts(judged).markdown(),
+        "[The comparisons behind each claim](claims.md)",
+        "## Agreement with the thesis",
+        *agreement_paragraphs(every),
+    ]
+    document.pages[FIRST_PAGE] = Page("Elastic Gossip: the thesis's results, reproduced", parts)
+    document.pages["claims"] = _claims_page(judged)
+
+
+def agreement_paragraphs(every: Sequence[RowRuns]) -> list[str]:
+    """Returns how much of the thesis's tables was run, and how well it agrees with the thesis."""
+    full = [runs for runs in every if runs.is_full]
+    records, long = (  # tables share records
+        {id(record): record for runs in some for record in runs.records} for some in (every, full)
+    )
+    return [
+        f"The tables of the {_THESIS} (S. Pramod, *Elastic Gossip*) have {len(records)} runs here, "
+        f"{len(long)} of them at its full length. They took {training_time(records.values())} of "
+        f"training.",
+        _NOTATION,
+        agreement.seed_variation(full),
+        agreement.published_against_ours(full),
+    ]
+
+
+def _headline(document: Document, evidence: Evidence) -> list[str]:
+    """Returns the first screen: a sentence, the main rows, and a plot."""
+    gossip, all_reduce = (evidence.full(_MAIN_TABLE, label) for label in (_GOSSIP, _ALL_REDUCE))
+    if gossip is None or all_reduce is None:
+        return [f"The main comparison, {_GOSSIP} with {_ALL_REDUCE}, has not been run at full length."]
+    table, metric = gossip.table, gossip.table.metric
+    ours = [metric.in_report(runs.scores("rank0").mean()) for runs in (gossip, all_reduce)]
+    theirs = [metric.in_report(runs.row.published.rank0 or 0) for runs in (gossip, all_reduce)]
+    sentence = (
+        f"**On MNIST with four workers, Elastic Gossip reaches {ours[0]}% test accuracy with "
+        f"{percent(_share(gossip))} of All-reduce's bytes.** All-reduce reaches {ours[1]}%. The "
+        f"{_THESIS} reports {theirs[0]}% and {theirs[1]}%."
+    )
+    rows = [runs for label in _HEADLINE_ROWS if (runs := evidence.full(_MAIN_TABLE, label))]
+    lines = tuple(
+        (
+            name,
+            metric.in_report(runs.row.published.rank0 or 0),
+            comparison.spread(metric, runs.scores("rank0")),
+            str(len(runs.records)),
+            percent(_share(runs)),
+        )
+        for name, runs in zip(labels.legend_names(rows, ["workers"]), rows, strict=True)
+    )
+    header = ("protocol", "thesis (%)", "ours (%)", "seeds", "bytes sent")
+    full = evidence.results.of_length(table, gossip.length)
+    plotted = [runs for runs in full if runs.config.training.workers == 4 and _share(runs) > 0]
+    by_protocol = [*grouped(plotted, lambda runs: runs.config.spec.label).items()]
+    series = worker0_series(by_protocol, lambda runs: 100 * _share(runs))
+    x = Axis("bytes sent, in % of All-reduce's (log scale)", is_log=True)
+    figure = Figure(
+        chart(x, Axis("test accuracy (%)"), [Panel("", series)]),
+        f"Test accuracy of worker 0 after {gossip.length}; mean ± standard deviation over seeds",
+        f"MNIST, 4 workers; {gossip.length}; n = {labels.number_of_seeds(plotted)}",
+    )
+    return [sentence, Grid("", header, lines).markdown(), document.add_figure("headline", figure)]
+
+
+def _share(runs: RowRuns) -> float:
+    return float(runs.values("share_of_all_reduce_bytes").mean())
+
+
+def _verdicts(judged: _Judged) -> Grid:
+    lines = tuple(
+        (f"{claim.number}. {claim.text}", claim.dataset, verdict(found).value, _tally(found))
+        for claim, found in judged
+    )
+    return Grid("Claims", ("claim", "dataset", "verdict", "comparisons that hold"), lines)
+
+
+def _tally(found: Sequence[Finding]) -> str:
+    counts = Counter(finding.verdict for finding in found)
+    if counts[Verdict.NOT_RUN] == len(found):
+        return ""
+    words = {Verdict.FAILS: "failed", Verdict.UNDECIDED: "undecided", Verdict.NOT_RUN: "not run"}
+    others = ", ".join(f"{counts[one]} {word}" for one, word in words.items() if counts[one])
+    return f"{counts[Verdict.HOLDS]} of {len(found)}" + f" ({others})" * bool(others)
+
+
+def _claims_page(judged: _Judged) -> Page:
+    parts = [_NOTATION, "## How claims are decided", _RULES]
+    for claim, found in judged:
+        lines = tuple(
+            (one.text, one.required, one.found, one.interval, one.basis, one.verdict.value)
+            for one in found
+        )
+        header = ("comparison", "required", "found", "interval", "based on", "verdict")
+        tally = f" Comparisons that hold: {_tally(found)}." if _tally(found) else ""
+        parts += [
+            f"## Claim {claim.number}, {claim.dataset}: {verdict(found).value}",
+            claim.text + tally,
+            Grid(claim.text, header, lines).markdown(),
+        ]
+    history = Path(__file__).with_name("history.md").read_text(encoding="utf-8").rstrip()
+    return Page("The thesis's five claims, and a question of our own", [*parts, history])

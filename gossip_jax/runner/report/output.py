@@ -1,0 +1,70 @@
+"""Writes a report's files. A file whose content has not changed is left untouched."""
+
+import csv
+import io
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.runner.report import html_page, static_charts
+from gossip_jax.runner.report.document import FIRST_PAGE, Document, figure_path
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.files import write_whole
+
+
+def write_markdown(document: Document, directory: Path) -> Path:
+    """Writes the pages, `figures/*.png` and `tables/*.tex`, and returns the path of the first page."""
+    figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}
+    for path, figure in figures.items():
+        static_charts.write_png(figure, path)
+    for path in directory.glob(figure_path("*")):
+        if path not in figures and static_charts.is_generated(path):
+            path.unlink()
+    for name, grid in document.latex.items():
+        _write(directory / "tables" / f"{name}.tex", grid.latex())
+    for name, page in document.pages.items():
+        _write(directory / f"{name}.md", page.text)
+    return directory / f"{FIRST_PAGE}.md"
+
+
+def write_html(document: Document, path: Path) -> None:
+    """Writes the whole report as one page."""
+    _write(path, html_page.render(document))
+
+
+def export(document: Document, results: Results, directory: Path) -> None:
+    """Writes each figure as PDF, a line a run to `runs.csv`, and a line a validation to `curves.csv`.
+
+    Only the best choice from a grid is included. A run that several tables share has a line for each
+    of them, with the same `run`.
+    """
+    for name, figure in document.figures.items():
+        static_charts.write_pdf(figure, directory / f"{name}.pdf")
+    runs, validations = list[dict[str, Any]](), list[dict[str, Any]]()
+    paths = {id(record): "/".join(path.parts[-3:]) for path, record in results.records.items()}
+    for row in results.of(*results.tables):
+        mean = f"mean_worker_{row.table.metric.name}"
+        for record, score in zip(row.records, row.scores("mean"), strict=True):
+            key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
+            key["run"] = paths[id(record)]
+            runs.append(key | record.settings | record.result.flat() | {mean: score})
+            key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
+            validations += [key | metrics.flat() for metrics in record.metrics]
+    _write(directory / "runs.csv", _csv(runs))
+    _write(directory / "curves.csv", _csv(validations))
+
+
+def _csv(lines: Sequence[dict[str, Any]]) -> str:
+    """Formats lines whose columns may differ, since tables have different metrics."""
+    columns = [*dict.fromkeys(name for line in lines for name in line)]
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    for cells in (columns, *(map(line.get, columns) for line in lines)):
+        writer.writerow(map(escaping.csv_cell, cells))
+    return text.getvalue()
+
+
+def _write(path: Path, text: str) -> None:
+    if not (path.is_file() and path.read_bytes() == text.encode()):
+        write_whole(path, text)

@@ -1,0 +1,81 @@
+"""The plots that a report tries for every set of rows, with their captions."""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from gossip_jax.runner.report import curve_plots, score_plots
+from gossip_jax.runner.report.charts import Chart, Figure
+from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.results import RowRuns
+from gossip_jax.runner.sweep.table import slug
+
+MAX_ROWS = 100
+"""Plots show at most this many rows."""
+
+
+class Plot(NamedTuple):
+    """A kind of plot. In its name and caption, {metric} stands for the table's metric."""
+
+    name: str
+    caption: str
+    make: Callable[[Sequence[RowRuns]], Chart | None]
+
+
+CURVES = Plot(
+    "{metric}",
+    "Validation {metric} during training: the mean over workers and seeds. With up to eight rows, a "
+    "band spans the worst to the best worker",
+    curve_plots.score_over_steps,
+)
+AGAINST_BYTES = Plot(
+    "against-bytes",
+    "Test {metric} against the bytes that a worker sends; lower and further left is better. Points are "
+    "means over workers and seeds, and bars the standard deviation over seeds",
+    score_plots.score_against_bytes,
+)
+PLOTS = (
+    CURVES,
+    Plot(
+        "over-bytes",
+        "Validation {metric} over the bytes that a worker has sent: the mean over workers, and the "
+        "standard deviation over seeds",
+        curve_plots.score_over_bytes,
+    ),
+    Plot(
+        "against-p",
+        "Test {metric} of worker 0 against the communication probability",
+        score_plots.score_against_p,
+    ),
+    Plot(
+        "against-alpha",
+        "Test {metric} of worker 0 against the moving rate",
+        score_plots.score_against_alpha,
+    ),
+    AGAINST_BYTES,
+    Plot(
+        "consensus",
+        "Consensus distance √(mean ‖θ_i − θ̄‖²) of the replicas during training. A global average "
+        "resets it to 0, so with a period τ it depends on the steps since the last one",
+        curve_plots.distance_over_steps,
+    ),
+)
+
+
+def add_all(document: Document, rows: Sequence[RowRuns], name: str, source: str) -> dict[Plot, str]:
+    """Adds each plot that applies to rows of one table, and returns the Markdown that shows it.
+
+    Args:
+      document: receives the figures.
+      rows: the runs to plot.
+      name: the start of the figures' file names.
+      source: says in each file which runs it shows.
+    """
+    metric, shown = rows[0].table.metric, {}
+    cut = f" (the first {MAX_ROWS} of {len(rows)} rows)" if len(rows) > MAX_ROWS else ""
+    for plot in PLOTS:
+        chart = plot.make(rows[:MAX_ROWS])
+        if chart is not None:
+            figure = Figure(chart, plot.caption.format(metric=metric.label) + cut, source)
+            kind = plot.name.format(metric=slug(metric.name))
+            shown[plot] = document.add_figure(f"{name}-{kind}", figure)
+    return shown

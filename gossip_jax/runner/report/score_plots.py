@@ -1,0 +1,170 @@
+"""Plots of test scores against a setting or a cost. Each returns None if it has nothing to show."""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.report import labels
+from gossip_jax.runner.report.charts import (
+    DASHES,
+    MARKERS,
+    Axis,
+    Chart,
+    Panel,
+    Series,
+    chart,
+    distinct_colors,
+)
+from gossip_jax.runner.report.curve_plots import contact_rate
+from gossip_jax.runner.report.results import RowRuns, grouped
+from gossip_jax.runner.util.grids import fraction
+
+_MIN_EXCHANGES = 10  # with fewer in a run, the moving rate has almost no effect
+_MAX_TICKS = 10  # whose labels fit side by side
+
+
+def score_against_p(rows: Sequence[RowRuns]) -> Chart | None:
+    """Plots worker 0's test score against the communication probability; other rows as levels."""
+    random = [runs for runs in rows if runs.config.depends_on_p]
+    others = [runs for runs in rows if not runs.config.depends_on_p]
+
+    def line_name(config: Config) -> str:
+        fixed = ", fixed period τ" if config["period"] > 1 else ""
+        return f"{config.spec.label}, W = {config.training.workers}{fixed}"
+
+    lines = labels.lines_of(random, line_name)
+    has_line = any(len({contact_rate(runs.config) for runs in line}) > 1 for _, line in lines)
+    if len(labels.values_of(random, "alpha")) > 1 or not has_line:
+        return None
+    metric, series = rows[0].table.metric, worker0_series(lines, lambda runs: contact_rate(runs.config))
+    ticks = _spaced({contact_rate(runs.config) for runs in random} - {0})
+    has_periods = len(labels.values_of(random, "period")) > 1
+    x = Axis(
+        "communication probability p" + ", or 1 / period τ" * has_periods,
+        is_log=True,
+        ticks=tuple((p, fraction(p)) for p in ticks),
+    )
+    y = Axis(f"test {metric.heading} of worker 0")
+    levels = []
+    for number, name in enumerate(labels.legend_names(others) if others else ()):
+        level, color = _worker0(others[number]).mean(), others[number].config.spec.color
+        name += f" ({level:{metric.report_format}})"
+        levels.append(Series(name, (), [level], color, DASHES[number % len(DASHES)]))
+    # A far worse level would squeeze the lines together; the legend has its value.
+    limits = chart(x, y, [Panel("", series)]).y.limits
+    y = Axis(y.label, limits=(limits[0], None) if metric.is_higher_better else (None, limits[1]))
+    return chart(x, y, [Panel("", [*series, *levels])])
+
+
+def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
+    """Plots worker 0's test score against the moving rate."""
+    rows = [
+        runs
+        for runs in rows
+        if runs.config.spec.has("alpha") and runs.values("exchanges").min() >= _MIN_EXCHANGES
+    ]
+    if len(labels.values_of(rows, "alpha")) < 2:
+        return None
+
+    def line_name(config: Config) -> str:
+        return ", ".join(
+            [config.spec.label, f"W = {config.training.workers}", *labels.frequency(config)]
+        )
+
+    series = worker0_series(labels.lines_of(rows, line_name), lambda runs: runs.config["alpha"])
+    y = Axis(f"test {rows[0].table.metric.heading} of worker 0")
+    return chart(Axis("moving rate α"), y, [Panel("", series)])
+
+
+def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
+    """Plots the mean test loss or error against a worker's traffic, with a panel for each partition."""
+    if len({runs.config.communication.protocol for runs in rows if _megabytes(runs) > 0}) < 2:
+        return None
+    metric = rows[0].table.metric
+    is_error = metric.is_share and metric.is_higher_better
+
+    def loss(runs: RowRuns) -> np.ndarray:
+        shown = metric.scale * runs.scores("mean")
+        return 100 - shown if is_error else shown
+
+    is_log = metric.is_share and all(loss(runs).mean() > 0 for runs in rows)
+    y = Axis(
+        f"{'100 − ' * is_error}test {metric.heading}{', log scale' * is_log}",
+        is_log,
+        is_reversed=metric.is_higher_better and not is_error,
+    )
+    groups = grouped(rows, lambda runs: labels.partition(runs.config))
+    panels = [Panel(title, _traffic_series(group, loss)) for title, group in groups.items()]
+    return chart(Axis("MB sent by a worker over the run (log scale)", is_log=True), y, panels)
+
+
+def worker0_series(
+    lines: Sequence[tuple[str, list[RowRuns]]], x: Callable[[RowRuns], float]
+) -> list[Series]:
+    """Returns worker 0's test scores for each named line of rows, and the published ones."""
+    names, series = [name for name, _ in lines], []
+    for (name, line), color in zip(lines, distinct_colors(len(lines)), strict=True):
+        if names.count(name) > 1:
+            name += f": {', '.join(runs.row.label for runs in line)}"
+        line, table = sorted(line, key=x), line[0].table
+        mean, error = _mean_and_deviation([*map(_worker0, line)])
+        series.append(Series(name, [*map(x, line)], mean, color, marker="o", error=error))
+        known = {x(runs): one for runs in line if (one := runs.row.published.rank0) is not None}
+        if known and all(runs.is_full for runs in line):
+            name += ": thesis" if table.is_from_thesis else ": published"
+            scores = [table.metric.scale * one for one in known.values()]
+            series.append(Series(name, [*known], scores, color, ":", "o", is_hollow=True))
+    return series
+
+
+def _traffic_series(rows: Sequence[RowRuns], loss: Callable[[RowRuns], np.ndarray]) -> list[Series]:
+    """Returns a line for each protocol, size and graph; a level if it sends nothing."""
+    has_sizes = len(labels.values_of(rows, "workers") - {1}) > 1
+    row_names = labels.legend_names(rows, ("shards", "dirichlet_alpha"))
+    name_of = {runs.row.label: name for runs, name in zip(rows, row_names, strict=True)}
+    lines = labels.lines_of(
+        rows, lambda config: (config.spec.label, config.training.workers, labels.topology(config))
+    )
+    kinds, series = [kind for kind, _ in lines], []
+    for number, (kind, line) in enumerate(lines):
+        protocol, workers, graph = kind
+        line, spec = sorted(line, key=_megabytes), line[0].config.spec
+        name = ", ".join(filter(None, (protocol, f"W = {workers}" * has_sizes, graph)))
+        if len(line) == 1:
+            name = name_of[line[0].row.label]
+        elif kinds.count(kind) > 1:
+            name += f": {', '.join(runs.row.label for runs in line)}"
+        sent, (mean, error) = [*map(_megabytes, line)], _mean_and_deviation([*map(loss, line)])
+        if sent[-1] == 0:
+            earlier = sum(not len(one.x) for one in series)
+            dash = DASHES[1 + earlier % (len(DASHES) - 1)]
+            series.append(Series(f"{name} (sends nothing)", (), mean[-1:], spec.color, dash))
+        else:
+            marker, dash = MARKERS[number % len(MARKERS)], "-" * (len(line) > 1)
+            series.append(Series(name, sent, mean, spec.color, dash, marker, error=error))
+    return series
+
+
+def _mean_and_deviation(points: Sequence[np.ndarray]) -> tuple[list[float], list[float]]:
+    """Reduces each point over its seeds. A single run has no deviation."""
+    deviation = [scores.std(ddof=1) if len(scores) > 1 else np.nan for scores in points]
+    return [scores.mean() for scores in points], deviation
+
+
+def _spaced(probabilities: set[float]) -> list[float]:
+    """Returns those whose labels fit on a logarithmic axis, preferring short labels."""
+    ratio = (max(probabilities) / min(probabilities)) ** (1 / _MAX_TICKS)
+    kept: list[float] = []
+    for p in sorted(probabilities, key=lambda p: (len(fraction(p)), p)):
+        if not any(p / ratio < other < p * ratio for other in kept):
+            kept.append(p)
+    return sorted(kept)
+
+
+def _worker0(runs: RowRuns) -> np.ndarray:
+    return runs.table.metric.scale * runs.scores("rank0")
+
+
+def _megabytes(runs: RowRuns) -> float:
+    return float(runs.values("bytes_sent_per_worker").mean()) / 1e6

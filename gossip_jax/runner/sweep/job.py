@@ -1,0 +1,83 @@
+"""`Job`: one run of a table, with the places of its record and checkpoints."""
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.util import numerics
+from gossip_jax.runner.util.files import exists
+
+
+class Job(NamedTuple):
+    """One seed of one row, with one choice from its grid."""
+
+    label: str  # of its row
+    group: str  # of its table
+    name: str  # the folder of its record, shared by all seeds
+    config: Config
+    choice: str = ""  # the values from the grid, for progress messages
+    old_names: tuple[str, ...] = ()  # folders in which an earlier release kept its record
+
+    @property
+    def seed(self) -> int:
+        """The seed of the run."""
+        return self.config.training.seed
+
+    def record_path(self, results: Path) -> Path:
+        """Returns the path of its record, which exists once it has finished."""
+        names = (self.name, *self.old_names)
+        paths = [records.path_of(results, self.group, name, self.seed) for name in names]
+        return next(filter(exists, paths), paths[0])
+
+    def checkpoints(self, results: Path) -> Checkpoints:
+        """Returns its checkpoints, which are kept until it has finished."""
+        return Checkpoints(results / "checkpoints" / self.group / self.name / f"seed-{self.seed}")
+
+    def record(self, results: Path) -> Record | None:
+        """Returns its record, or None if it has not finished.
+
+        Raises:
+          ValueError: the record is damaged, or has other settings.
+          OSError: it cannot be read.
+        """
+        if not exists(path := self.record_path(results)):
+            return None
+        record = records.read(path)
+        expected = expected_settings(self.config, record) | numerics.unusual()
+        records.require_equal(path, record.settings, expected)
+        return record
+
+
+def expected_settings(config: Config, record: Record) -> dict[str, Any]:
+    """Returns the settings that a record must have to count as a run of `config`.
+
+    It may differ in `on_nan`, which the report marks, and in settings that the run does not read.
+    """
+    expected = config.settings() | {"on_nan": record.settings["on_nan"]}
+    different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
+    unread = different and different & config.unused
+    return expected | {name: record.settings[name] for name in unread}
+
+
+def distinct(jobs: Iterable[Job]) -> list[Job]:
+    """Returns the jobs without duplicates: tables of one group share their runs.
+
+    Raises:
+      ValueError: two jobs with different settings would have the same record.
+    """
+    found: dict[tuple[str, str, int], Job] = {}
+    for job in jobs:
+        first = found.setdefault((job.group, job.name, job.seed), job)
+        # A record serves every --on-nan, unless a worker diverged.
+        if first is not job and first.config.settings() != (
+            job.config.replace(on_nan=first.config.faults.on_nan).settings()
+        ):
+            raise ValueError(
+                f"the rows {first.label} and {job.label} of {job.group} are both called {job.name}, "
+                f"but their settings differ: set what differs in the rows, not in [settings]"
+            )
+    return list(found.values())

@@ -1,0 +1,215 @@
+"""A table of experiments: its rows, the settings of their runs, and the names of their folders."""
+
+import dataclasses
+import hashlib
+import itertools
+import os
+import re
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from gossip_jax.runner.config import Config, OnNan
+from gossip_jax.runner.tasks.metric import Metric
+
+_IN_EVERY_NAME = {"protocol", "workers", "p", "period", "alpha", "epochs", "steps", "train_examples"}
+_MAX_FOLDER_BYTES = 255
+_MAX_SLUG = 80
+_POINTS_PER_CURVE = 25
+
+Choice = tuple[Any, ...]
+"""One value for each setting of a row's grid, in the grid's order."""
+
+CHOSEN_BY = {"mean": "the mean over workers", "aggregate": "of the mean replica"}
+"""The validation scores by which a table can choose from a grid."""
+
+
+class Length(NamedTuple):
+    """The length of a run, in epochs or in steps, and the size of its training set."""
+
+    epochs: int | None
+    train_examples: int | None = None  # None: all
+    steps: int | None = None
+
+    @classmethod
+    def of(cls, settings: Config | Mapping[str, Any]) -> "Length":
+        """Returns the length in a config, or in the settings of a record."""
+        steps = settings["steps"]
+        return cls(None if steps else settings["epochs"], settings["train_examples"], steps)
+
+    def __str__(self) -> str:
+        number, unit = (self.steps, "step") if self.steps else (self.epochs, "epoch")
+        examples = f", {self.train_examples:,} training examples" if self.train_examples else ""
+        return f"{number:,} {unit}{'' if number == 1 else 's'}{examples}"
+
+
+@dataclasses.dataclass(frozen=True)
+class Published:
+    """Published test scores of a row, for comparison."""
+
+    rank0: float | None = None  # worker 0
+    aggregate: float | None = None  # the mean replica
+    worst: float | None = None  # the worst worker
+    mean: float | None = None  # the mean over workers
+
+
+@dataclasses.dataclass(frozen=True)
+class Row:
+    """One experiment of a table. It is run once for each seed."""
+
+    label: str
+    config: Config  # at full length, with seed 0
+    published: Published = Published()
+    own_settings: tuple[str, ...] = ()
+    """The settings that the row sets itself, or that validation chose. They name its folder."""
+    grid: tuple[tuple[str, Choice], ...] = ()
+    """The settings that are tuned on the validation set, each with its values."""
+    eval_every: int | None = None
+    """As the table gives it. The default in `config` holds only for the full length."""
+    unused_period: int | None = None
+    """The table's period, if this row's protocol has none. Release 0.1.0 put it in the folder name."""
+    suffix: str = ""
+    """Added to the folder name if an earlier row with other settings has the same name."""
+
+    def run(
+        self,
+        seed: int,
+        epochs: int | None = None,
+        train_examples: int | None = None,
+        steps: int | None = None,
+        on_nan: OnNan | None = None,
+    ) -> Config:
+        """Returns the settings of one run of this row.
+
+        An argument that is None keeps the table's value, and so does an `on_nan` that the protocol does
+        not support.
+
+        Raises:
+          ValueError: an argument is out of range, or `epochs` is given for a row that counts steps.
+        """
+        config = self.config
+        if epochs is not None and config.training.steps is not None:
+            raise ValueError(f"row {self.label} is trained for a number of steps: use --steps")
+        epochs = config.training.epochs if epochs is None else epochs
+        steps = config.training.steps if steps is None else steps
+        validation_examples = config.data.validation_examples
+        if train_examples is None:
+            train_examples = config.data.train_examples
+        elif validation_examples is not None and train_examples != config.data.train_examples:
+            # Validation should not take longer than training on so few examples.
+            validation_examples = min(validation_examples, max(train_examples // 5, 1))
+        is_supported = config.spec.may_miss_workers or on_nan in ("stop", "continue")
+        return config.replace(
+            seed=seed,
+            on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
+            epochs=epochs,
+            steps=steps,
+            eval_every=self.eval_every,
+            train_examples=train_examples,
+            validation_examples=validation_examples,
+            validate_every=1 if steps else max(1, epochs // _POINTS_PER_CURVE),
+        ).checked()
+
+    @property
+    def choices(self) -> list[Choice]:
+        """All combinations in the grid; without a grid, one empty choice."""
+        return [*itertools.product(*(values for _, values in self.grid))]
+
+    def choice_of(self, settings: Mapping[str, Any]) -> Choice:
+        """Returns the choice with which a run was made."""
+        return tuple(settings[name] for name, _ in self.grid)
+
+    def settings_of(self, choice: Choice) -> dict[str, Any]:
+        """Returns the values of a choice, by the names of their settings."""
+        return {name: value for (name, _), value in zip(self.grid, choice, strict=True)}
+
+    def at(self, choice: Choice) -> "Row":
+        """Returns the row with the values of a choice."""
+        chosen = self.settings_of(choice)
+        return dataclasses.replace(
+            self, config=self.config.replace(**chosen), own_settings=(*self.own_settings, *chosen)
+        )
+
+    def name(self, config: Config) -> str:
+        """Returns the folder name of a run's record, which all seeds share."""
+        parts = [config.communication.protocol, f"W{config.training.workers}"]
+        if config.spec.draws_rounds:
+            parts += [f"p{config.communication.p!r}"]
+        if config.options.period != 1:
+            parts += [f"tau{config.options.period}"]
+        if config.spec.has("alpha"):
+            parts += [f"alpha{config.options.alpha!r}"]
+        for name in sorted({*self.own_settings} - _IN_EVERY_NAME):
+            # --on-nan does not rename a run: its record says what was done.
+            parts += [name + _in_name(name, (self.config if name == "on_nan" else config)[name])]
+        if self.suffix:
+            parts += [self.suffix]
+        length = Length.of(config)
+        if length.train_examples is not None:
+            parts += [f"{length.train_examples}examples"]
+        parts += [f"{length.steps}steps" if length.steps else f"{length.epochs}epochs"]
+        name = "-".join(parts)
+        return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
+
+    def names(self, config: Config) -> tuple[str, ...]:
+        """Returns `name(config)`, followed by the name that release 0.1.0 used if it differs."""
+        if self.unused_period in (None, 1):
+            return (self.name(config),)
+        return self.name(config), self.name(config.replace(period=self.unused_period))
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class Table:
+    """A table of experiments."""
+
+    name: str  # safe as a file name
+    title: str
+    group: str  # the folder of its records; tables of one group share equal runs
+    order: int  # its position in the report
+    rows: tuple[Row, ...]
+    is_from_thesis: bool = False  # its published scores are the thesis's, of worker 0
+    baseline: str | None = None  # the label of the row with which the report compares the others
+    chosen_by: str = "mean"  # a key of CHOSEN_BY
+    directory: Path | None = None  # of its file
+    copy: str = dataclasses.field(default="", repr=False)  # TOML that needs no other file to be read
+
+    @property
+    def metric(self) -> Metric:
+        """The main metric of all rows."""
+        return self.rows[0].config.task.metric
+
+    def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
+        """Returns the rows with these labels, in the table's order, or all rows for None.
+
+        Raises:
+          ValueError: `labels` is empty, or has a label of no row.
+        """
+        if labels is None:
+            return self.rows
+        wanted, known = list(labels), [row.label for row in self.rows]
+        if not wanted:
+            raise ValueError(f"name a row of {self.name}; its rows are {', '.join(known)}")
+        for label in wanted:
+            if label not in known:
+                raise ValueError(f"{self.name} has no row {label!r}; its rows are {', '.join(known)}")
+        return tuple(row for row in self.rows if row.label in wanted)
+
+
+def slug(text: str) -> str:
+    """Returns a short name that is safe in paths and links. Different texts get different names."""
+    if re.fullmatch(rf"(?!\.)[A-Za-z0-9._-]{{1,{_MAX_SLUG}}}", text):
+        return text
+    readable = re.sub(r"[^A-Za-z0-9._-]+", "-", text).strip(".-")[: _MAX_SLUG - 9]
+    return "-".join(filter(None, (readable, digest(text))))
+
+
+def digest(text: str) -> str:
+    """Returns eight hexadecimal digits that identify a text."""
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:8]
+
+
+def _in_name(setting: str, value: Any) -> str:
+    """Returns a value as part of a folder name. Names that earlier releases could write are kept."""
+    text = value.name if isinstance(value, Path) else str(value)
+    is_free_text = setting in ("dataset", "task", "task_args")
+    return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

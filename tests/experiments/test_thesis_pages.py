@@ -1,0 +1,73 @@
+"""The project's report opens with the thesis's results beside ours."""
+
+import pytest
+
+from experiments import tables
+from experiments.report import build_report
+from experiments.thesis.pages import agreement_paragraphs
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep import table_file
+from tests.support.fabricated import write_run
+
+MNIST, PAIRING = map(tables.load, ("mnist_protocols", "mnist_pairing"))
+OWN = table_file.parse("mine", 'title = "My table"\n[rows]\nA = { p = 0.5 }\n')
+
+
+def write(results, label, *accuracies, table=MNIST):
+    for seed, accuracy in enumerate(accuracies):
+        write_run(results, table, table.select([label])[0], accuracy, seed)
+
+
+def agreement(results) -> str:
+    return " ".join(agreement_paragraphs(Results(results, [MNIST]).of(MNIST)))
+
+
+def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
+    write(tmp_path, "AR-4", 0.9700, 0.9701, 0.9702)
+    write(tmp_path, "EG-4-0.031", 0.9800, 0.9801, 0.9802)
+    document = build_report(Results(tmp_path, [MNIST]))
+    sentence, table, plot, *_ = document.pages["REPORT"].parts
+    assert "98.01% test accuracy with 3.1% of All-reduce's bytes" in sentence
+    assert "| Elastic Gossip, p = 1/32 | 98.61 | 98.01 ± 0.01 | 3 | 3.1% |" in table
+    assert "figures/headline.png" in plot
+    points = {one.name: (*one.x, *one.y) for one in document.figures["headline"].chart.panels[0].series}
+    assert points["Elastic Gossip"] == (3.125, 98.01)
+    assert points["Elastic Gossip: thesis"] == (3.125, 98.61)
+    text = document.pages["REPORT"].text
+    assert "| MNIST | holds | 4 of 4 |" in text  # with the comparison of the mean worker
+    assert "| CIFAR-10 | not run |  |" in text
+    assert "undecided" not in text
+    assert "10.2, then 8.6, and then 13.6" in document.pages["claims"].text
+
+
+@pytest.mark.parametrize(("seeds", "is_outside"), [((0.98, 0.99), False), ((0.98, 0.9802), True)])
+def test_a_published_score_outside_the_prediction_interval_is_named(seeds, is_outside, tmp_path):
+    write(tmp_path, "AR-4", *seeds)
+    assert ("Outside the interval: −0.60 points (AR-4, worker 0)" in agreement(tmp_path)) == is_outside
+
+
+def test_prediction_intervals_widen_with_the_number_of_published_scores(tmp_path):
+    write(tmp_path, "AR-4", 0.98, 0.98042)  # outside an interval of 95%, but within one of 98%
+    assert "Outside the interval" in agreement(tmp_path)
+    write(tmp_path, "EG-4-0.031", 0.97, 0.99)
+    assert "Outside the interval" not in agreement(tmp_path)
+
+
+def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
+    for label in (
+        "EG-4-0.031",
+        "EG-4-0.031-pairing",
+    ):  # 800 seconds each; the first is the thesis's too
+        write(tmp_path, label, 0.98, table=PAIRING)
+    text = build_report(Results(tmp_path, [PAIRING, MNIST])).pages["REPORT"].text
+    assert "have 1 runs here" in text
+    assert text.index("took 0:13:20") < text.index("took 0:26:40")
+    assert text.index(f"[{MNIST.title}]") < text.index(f"[{PAIRING.title}]")
+
+
+def test_without_runs_of_the_thesis_the_report_is_the_general_one(tmp_path):
+    write(tmp_path, "A", 0.9, table=OWN)
+    pages = build_report(Results(tmp_path, [MNIST, OWN])).pages
+    assert [*pages] == ["REPORT", "mine", "provenance"]
+    assert "thesis" not in "".join(page.text for page in pages.values())
+    assert "`gossip-jax table mine.toml`" in pages["mine"].text

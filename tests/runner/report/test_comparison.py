@@ -1,0 +1,121 @@
+"""The report's tables hold the scores of the records."""
+
+import dataclasses
+import io
+import math
+import re
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+from gossip_jax.runner.report import comparison
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.storage import records
+from gossip_jax.runner.sweep.table import Length
+from gossip_jax.runner.util.grids import Grid
+from tests.runner.report.conftest import MNIST, read
+from tests.support.fabricated import write_run
+
+
+def line_of(grid: Grid, label: str) -> dict[str, str]:
+    """Returns a line by its headings. Of equal headings, the first counts: that of worker 0."""
+    (line,) = [line for line in grid.lines if line[0] == label]
+    return dict(reversed([*zip(grid.header, line, strict=True)]))
+
+
+def test_our_score_stands_beside_the_published_one(found):
+    line = line_of(comparison.summary(found, MNIST), "AR-4")
+    assert (line["worker 0: thesis"], line["ours"], line["difference"]) == ("98.61", "97.00", "−1.61")
+    assert (line["epochs"], line["n"], line["bytes"]) == ("100", "1", "100%")
+
+
+def test_seeds_give_a_mean_and_a_standard_deviation(found):
+    line = line_of(comparison.summary(found, MNIST), "EG-4-0.031")
+    accuracies = 100 * np.array([0.975, 0.98])
+    assert line["n"] == "2"
+    assert line["ours"] == f"{accuracies.mean():.2f} ± {accuracies.std(ddof=1):.2f}"
+    assert line["difference"] == f"{accuracies.mean() - 98.61:+.2f}".replace("-", "−")
+
+
+def test_short_runs_have_a_summary_of_their_own_without_published_scores(found):
+    summaries = comparison.summaries(found, MNIST)
+    assert [*summaries] == [None, Length(5), Length(5, 2560)]
+    for label in ("SW-1", "EG-4-0.008"):  # never run, and run for five epochs
+        line = line_of(summaries[None], label)
+        assert (line["n"], line["ours"], line["difference"], line["bytes"]) == ("not run", "", "", "")
+    short = line_of(summaries[Length(5)], "EG-4-0.008")
+    assert (short["epochs"], short["worker 0"]) == ("5", "95.70")
+    assert "difference" not in short
+
+
+@pytest.mark.parametrize("gone", [{"lost": {"1": 50}}, {"isolated": {"1": 50}}, {}])
+def test_a_lost_or_isolated_worker_is_left_out_but_a_diverged_one_counts(gone, tmp_path):
+    (row,) = MNIST.select(["EG-4-0.031"])
+    path = write_run(tmp_path, MNIST, row, 0.9, provenance=gone, worker_step=0.01)
+    record = records.read(path)
+    scores = record.result.scores | {"worker_accuracy": [0.9, math.nan, 0.92, 0.94]}
+    first_start = {name: value for name, value in record.provenance[0].items() if name not in gone}
+    changed = {"result": record.result._replace(scores=scores)}
+    records.write(
+        path, dataclasses.replace(record, **changed, provenance=[first_start, *record.provenance])
+    )
+    line = line_of(comparison.details(read(tmp_path).runs(MNIST, row)), row.label)
+    found = (line["mean worker"], line["worst worker"], line["range"])
+    assert found == (("92.00", "90.00", "90.00 – 94.00") if gone else ("nan", "nan", "nan – 94.00"))
+
+
+def test_a_row_that_may_have_diverged_is_marked(tmp_path):
+    with_gap, diverged = MNIST.select(["EG-4-0.031", "AR-4"])
+    for seed in (0, 2):
+        write_run(tmp_path, MNIST, with_gap, 0.9, seed)
+    record = records.read(path := write_run(tmp_path, MNIST, diverged, 0.9))
+    result = record.result._replace(consensus_distance=math.nan)
+    records.write(path, dataclasses.replace(record, result=result))
+    grid = comparison.summary(read(tmp_path), MNIST)
+    assert [line_of(grid, row.label)["n"] for row in (with_gap, diverged)] == ["2§", "1§"]
+    assert "§" in grid.note
+
+
+def test_rows_are_compared_with_their_baseline_seed_by_seed(tmp_path):
+    table = dataclasses.replace(MNIST, baseline="AR-4")
+    baseline, row = table.select(["AR-4", "EG-4-0.031"])
+    for seed, accuracy in enumerate((0.90, 0.95, 0.92)):
+        write_run(tmp_path, table, baseline, accuracy, seed, worker_step=0)
+    for seed, accuracy in ((0, 0.91), (2, 0.94)):
+        write_run(tmp_path, table, row, accuracy, seed, worker_step=0.01)
+    grid = comparison.against_baseline(Results(tmp_path, [table]).of(table))
+    # Differences of 1 and 2 points, and Student's t with one degree of freedom: 1.5 ± 12.71 · 0.5.
+    differences = ("+3.00", "−3.35 to +9.35", "+1.50", "−4.85 to +7.85")
+    assert grid.lines == (("EG-4-0.031", "2", *differences),)
+
+
+def test_runs_on_different_data_get_a_warning(tmp_path):
+    for row, digest in zip(MNIST.select(["AR-4", "EG-4-0.031"]), ("a", "b"), strict=True):
+        write_run(tmp_path, MNIST, row, 0.97, provenance={"data": {"sha256": digest}})
+    note = comparison.details(read(tmp_path).of(MNIST)).note
+    assert re.search(r'Warning: .*mnist.*{"sha256": "a"} and {"sha256": "b"}', note)
+
+
+def test_every_cell_of_markdown_and_latex_is_in_its_column(found):
+    grid = comparison.summary(found, MNIST)
+    columns = len(grid.header)
+    for line in grid.markdown().splitlines()[: len(grid.lines) + 2]:
+        assert line.count("|") == columns + 1
+    body = grid.latex().split(r"\midrule")[1].split(r"\bottomrule")[0].strip().splitlines()
+    assert len(body) == len(grid.lines)
+    for line in body:
+        assert len(re.findall(r"(?<!\\)&", line)) == columns - 1
+        assert not re.search(r"(?<!\\)[%#_]", line)
+    assert grid.latex().isascii()
+
+
+@pytest.mark.parametrize("width", [50, 60, 63, 72, 80, 200])
+@pytest.mark.slow_but_one
+def test_a_table_fits_a_terminal_without_cutting_a_cell(width, found):
+    grid = comparison.summary(found, MNIST)
+    console = Console(file=io.StringIO(), width=width)
+    with console.capture() as shown:
+        console.print(grid.rich(width))
+    assert max(map(len, shown.get().splitlines())) <= width
+    assert {word for line in grid.lines for word in " ".join(line).split()} <= {*shown.get().split()}

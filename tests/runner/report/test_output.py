@@ -1,0 +1,168 @@
+"""The files of a report: which there are, that a user's text stays text, and that they are stable."""
+
+import csv
+import dataclasses
+import io
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+from markdown_it import MarkdownIt
+from rich.console import Console
+
+import gossip_jax
+from gossip_jax.runner.report import output, static_charts
+from gossip_jax.runner.report.build import build
+from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
+from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.grids import Grid
+from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
+from tests.support.fabricated import rows_of, write_run
+
+TEXTS = [
+    "Cost: $5 for 10% or $6",
+    "EG 2*3*4",
+    "a|b \\| c\\",
+    "<script>alert(1)</script> &amp; <b>",
+    "=1+1",
+    "_a_ __b__ c_d ~~e~~ `f` #",
+    "[g](h) ![i](j) [/k]",
+    "猫 β",
+]
+MARKDOWN = MarkdownIt("commonmark").enable(["table", "strikethrough"])
+
+
+def inline_texts(source: str) -> list[str]:
+    """Returns the text of each heading, cell and paragraph, and fails if one has markup."""
+    inlines = [token.children for token in MARKDOWN.parse(source) if token.type == "inline"]
+    assert {child.type for children in inlines for child in children} <= {"text"}
+    return ["".join(child.content for child in children) for children in inlines]
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_text_stays_text_in_markdown_and_on_the_terminal(text):
+    grid = Grid(text, (text, "n"), ((text, text),), f"Note: {text}")
+    source = f"# {escaping.markdown(text)}\n\n{grid.markdown()}"
+    assert inline_texts(source) == [text, text, "n", text, text, f"Note: {text}"]
+    assert MARKDOWN.parseInline(escaping.code_span(text))[0].children[0].content == text
+    Console(file=(shown := io.StringIO()), width=200).print(grid.rich(200))
+    assert shown.getvalue().count(text) >= 3
+
+
+def test_random_punctuation_stays_text_in_markdown(rng):
+    for _ in range(500):
+        text = "".join(rng.choice([*"\\`*_[]()<>&#|~$!;:-+=. aé1"], 8)).strip() or "a"
+        assert inline_texts(Grid("", (text,), ()).markdown()) == [text]
+
+
+def test_control_characters_and_undecodable_bytes_break_no_line():
+    assert escaping.markdown("a\r\n\nb\x1b\udcff") == "a b \ufffd"
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("$5 & 10% #1", r"\$5 \& 10\% \#1"),
+        ("[1] *", "{[}1{]} {*}"),
+        ("--p a_b", r"-{}-p a\_b"),
+        (r"\input{x}", r"\textbackslash{}input\{x\}"),
+        ("λ < β", r"$\lambda$ $<$ $\beta$"),
+    ],
+)
+def test_text_stays_text_in_latex(text, expected):
+    assert escaping.latex(text) == expected
+
+
+def test_text_stays_text_in_plots(tmp_path):
+    series = [Series(text, [1, 2], [1, number], "red") for number, text in enumerate(TEXTS)]
+    figure = Figure(chart(Axis(TEXTS[0]), Axis(TEXTS[0]), [Panel(TEXTS[0], series)]), "", TEXTS[0])
+    static_charts.write_png(figure, tmp_path / "plot.png")  # as mathematics, it could not be parsed
+    texts = static_charts.draw(figure).axes[0].get_legend().get_texts()
+    assert [(text.get_text(), text.get_parse_math()) for text in texts] == [
+        (one, False) for one in TEXTS
+    ]
+
+
+def read_csv(path: Path) -> list[dict[str, str]]:
+    with path.open(encoding="utf-8", newline="") as file:
+        return list(csv.DictReader(file))
+
+
+def test_csv_has_no_formula_and_keeps_negative_numbers(tmp_path):
+    names = ("=1+1", "+a", "-b", "@c", "\\t=d", "e,f")
+    table = rows_of(tmp_path, *(f'"{one}".p = 0.{n + 1}' for n, one in enumerate(names)))[0].table
+    output.export(Document(), Results(tmp_path, [table]), tmp_path)
+    lines = read_csv(tmp_path / "curves.csv")
+    assert [line["row"] for line in lines] == ["'=1+1", "'+a", "'-b", "'@c", "' =d", "e,f"]
+    assert float(lines[0]["validation_accuracy_aggregate"]) == -0.9
+
+
+def test_csv_has_every_run_and_validation(found, tmp_path):
+    output.export(Document(), found, tmp_path)
+    runs, curves = read_csv(tmp_path / "runs.csv"), read_csv(tmp_path / "curves.csv")
+    used = [record for row in found.of(*found.tables) for record in row.records]
+    assert len(runs) == len(used)
+    assert {line["run"] for line in runs} == {"/".join(path.parts[-3:]) for path in found.records}
+    assert len(curves) == sum(len(record.metrics) for record in used)
+    mean = np.mean(used[0].result.flat()["worker_accuracy"])
+    assert float(runs[0]["mean_worker_accuracy"]) == pytest.approx(mean)
+    assert float(runs[0]["alpha"]) == used[0].settings["alpha"]
+    assert float(curves[0]["training_loss"]) == used[0].metrics[0].training_loss
+
+
+def test_the_report_has_every_page_and_figure_that_it_links_to(found):
+    document = build(found)
+    texts = {name: page.text for name, page in document.pages.items()}
+    for table in (MNIST, ALPHA, PERIOD):
+        assert f"| [{table.title}]({table.name}.md) |" in texts["REPORT"]
+        assert all(f"| {row.label} |" in texts[table.name] for row in table.rows)
+    assert {"REPORT", *re.findall(r"\]\((\w+)\.md\)", texts["REPORT"])} == {*texts}
+    assert {*re.findall(r"\(figures/(.*?)\.png\)", "".join(texts.values()))} == {*document.figures}
+    assert re.findall(r"figures/(.*)-against-bytes", texts["bytes"]) == ["mnist_protocols-100-epochs"]
+
+
+def test_the_first_page_begins_with_the_best_row_its_table_and_a_plot(tmp_path):
+    table = rows_of(tmp_path, "Baseline.protocol = 'all_reduce'", "Gossip.p = 0.25")[0].table
+    _, headline, summary, plot, *_ = build(Results(tmp_path, [table])).pages["REPORT"].parts
+    assert re.search(r"91\.0.%.* Gossip, with 25% of All-reduce's bytes", headline)
+    assert "| Baseline |" in summary
+    assert "against-bytes.png" in plot
+
+
+def test_tables_with_the_name_of_another_page_get_a_page_of_their_own(tmp_path):
+    table = table_file.parse("t", "[rows]\nA = {}")
+    write_run(tmp_path, table, table.rows[0], 0.9)
+    tables = [
+        dataclasses.replace(table, name=one) for one in ("provenance", "report", "readme", "T", "t")
+    ]
+    pages = build(Results(tmp_path, tables)).pages
+    assert [*pages] == ["REPORT", "provenance-2", "report-2", "readme-2", "T", "t-2", "provenance"]
+
+
+def test_only_files_whose_data_changed_are_written_again(tmp_path, monkeypatch):
+    table = rows_of(tmp_path, "A.protocol = 'no_communication'")[0].table
+
+    def write(of=table) -> dict[str, int]:
+        output.write_markdown(build(Results(tmp_path, [of])), tmp_path)
+        files = (path for path in tmp_path.rglob("*") if path.suffix in (".md", ".tex", ".png"))
+        return {path.name: path.stat().st_ino + path.stat().st_mtime_ns for path in files}
+
+    (tmp_path / "figures").mkdir()
+    (tmp_path / "figures" / "own.png").write_bytes(b"a user's file")
+    before = write()
+    picture = tmp_path / "figures" / "mine-1-epochs-accuracy.png"
+    content = picture.read_bytes()
+    assert content.startswith(b"\x89PNG")
+    with monkeypatch.context() as patched:
+        patched.setattr(gossip_jax, "__version__", "9.9.9")
+        patched.delattr(static_charts, "draw")
+        assert write() == before
+    write_run(tmp_path, table, table.rows[0], 0.5)
+    assert write()["mine-1-epochs-consensus.png"] == before["mine-1-epochs-consensus.png"]
+    assert picture.read_bytes() != content
+    output.write_markdown(Document(), tmp_path)
+    assert [path.name for path in (tmp_path / "figures").iterdir()] == ["own.png"]
