@@ -13,7 +13,7 @@ from matplotlib.ticker import MaxNLocator
 from gossip_jax.runner.util import escaping
 
 DASHES = ("-", "--", ":", "-.")
-MARKERS = ("o", "s", "^", "D", "v", "P", "X")
+MARKERS = ("o", "s", "^", "D", "v")
 
 _DIGITS = 6  # more than a screen shows, and few enough to be the same on every machine
 _MAX_NAME = 70

@@ -9,15 +9,7 @@ from matplotlib.colors import to_rgb
 from gossip_jax.runner.report.charts import Axis, Chart, Heatmaps, Series
 
 _DASHES = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
-_MARKERS = {
-    "o": "circle",
-    "s": "square",
-    "^": "triangle-up",
-    "D": "diamond",
-    "v": "triangle-down",
-    "P": "cross",
-    "X": "x",
-}
+_MARKERS = {"o": "circle", "s": "square", "^": "triangle-up", "D": "diamond", "v": "triangle-down"}
 
 
 def figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:

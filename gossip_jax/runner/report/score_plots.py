@@ -104,7 +104,10 @@ def worker0_series(
 ) -> list[Series]:
     """Returns worker 0's test scores for each named line of rows, and the published ones."""
     names, series = [name for name, _ in lines], []
-    for (name, line), color in zip(lines, distinct_colors(len(lines)), strict=True):
+    colors = [line[0].config.spec.color for _, line in lines]
+    if len({*colors}) < len(lines):
+        colors = distinct_colors(len(lines))
+    for (name, line), color in zip(lines, colors, strict=True):
         if names.count(name) > 1:
             name += f": {', '.join(runs.row.label for runs in line)}"
         line, table = sorted(line, key=x), line[0].table
