@@ -30,7 +30,7 @@ class Head(NamedTuple):
 rng = np.random.default_rng(0)
 x = rng.normal(size=(160, 3)).astype(np.float32)
 y = x @ np.float32([1, -2, 3])
-body = rng.normal(size=(5, 3)).astype(np.float32).T  # not contiguous
+body = rng.normal(size=(5, 3)).T  # float64, and not contiguous
 
 def error(params, batch, frozen, state):
     hidden = batch[0] @ frozen["body"] - state["mean"][None]
@@ -127,6 +127,7 @@ def edit_last_checkpoint(run, edit):
 def test_the_file_alone_gives_the_runs_test_scores(run, finished, tasks, exported):
     tensors, metadata, shown = exported(run)
     assert set(tensors) == {WEIGHT, "params.heads.0.bias", "state.mean", "frozen.body"}
+    assert tensors["frozen.body"].dtype == np.float32
     score = finished.scores["aggregate_loss"]
     assert loss_on_test_set(tensors, tasks) == pytest.approx(score, rel=1e-5)
     assert (metadata["replica"], metadata["epoch"], float(metadata["test_loss"])) == (

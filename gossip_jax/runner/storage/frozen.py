@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.runner.storage import leaves
@@ -20,8 +21,8 @@ def fingerprint(frozen: Any) -> dict[str, Any]:
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
         shapes.update(f"{name}{np.shape(leaf)}".encode())
-        if jax.numpy.issubdtype(local.dtype, jax.numpy.number):
-            sample = np.asarray(local[(slice(_CORNER),) * local.ndim]).real.astype(np.float64)
+        if jnp.issubdtype(local.dtype, jnp.number):
+            sample = np.real(np.asarray(local[(slice(_CORNER),) * local.ndim])).astype(np.float64)
             sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
             total, magnitude = total + sample.sum(), magnitude + np.abs(sample).sum()
     return {"shapes": shapes.hexdigest()[:16], "sum": float(total), "magnitude": float(magnitude)}

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 _STRING = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
@@ -55,7 +56,7 @@ def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
         raise ValueError(f"the structures do not match: {unexpected[0]} is unexpected")
     for name, wanted in expected.items():
         leaf = found[name]
-        if _is_key(wanted) and leaf.dtype == np.uint32:
+        if is_key(wanted) and leaf.dtype == np.uint32:
             leaf = found[name] = jax.random.wrap_key_data(leaf)
         if (leaf.shape, leaf.dtype) != (wanted.shape, wanted.dtype):
             raise ValueError(
@@ -99,9 +100,10 @@ def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> Any:
     return {key: nested(child) for key, child in children.items()}
 
 
-def _is_key(leaf: Any) -> bool:
-    return hasattr(leaf, "dtype") and jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+def is_key(leaf: Any) -> bool:
+    """Returns whether a leaf is an array of random keys."""
+    return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
 
 def _without_key_type(leaf: Any) -> Any:
-    return jax.random.key_data(leaf) if _is_key(leaf) else leaf
+    return jax.random.key_data(leaf) if is_key(leaf) else leaf

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.metrics import mean_replica
@@ -105,6 +106,7 @@ class TrainedModel:
             notes = self._checkpoint.notes
             self.epoch = self._checkpoint.epoch
             self.provenance: dict[str, Any] = dict(notes["provenance"][-1])
+            self._has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
             self.validation = next((m for m in _metrics(notes) if m.epoch == self.epoch), None)
             self.workers = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
         except (KeyError, IndexError, TypeError, AttributeError) as error:
@@ -153,7 +155,7 @@ class TrainedModel:
         """Returns each leaf of `variables` with its path. It imports the task only for frozen ones."""
         found = [(self._path(name), leaf) for name, leaf in self._arrays.items()]
         if frozen and self.has_frozen:
-            named = leaves.by_name(self._frozen)
+            named = leaves.to_host(self._frozen)
             found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
         return found
 
@@ -262,7 +264,8 @@ class TrainedModel:
                 f"task was passed from Python: pass it again (--task FILE.py:NAME, or task=), or leave "
                 f"them out (--no-frozen, or frozen=False)"
             )
-        frozen = jax.tree.map(np.asarray, custom.spec(self._source, None).frozen())
+        with jax.enable_x64(self._has_x64):
+            frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
         if not are_same(fingerprint(frozen), self.provenance["frozen"]):
             self.warnings.append("the task's frozen parameters differ from those used in training")
         return frozen
@@ -286,8 +289,7 @@ class TrainedModel:
             params, state = custom.spec(source, None).make(None, frozen=frozen).init(key)
             return WorkerState(params, (), state)
 
-        has_x64 = bool(self._checkpoint.notes["settings"].get("jax_enable_x64"))
-        with jax.enable_x64(has_x64):
+        with jax.enable_x64(self._has_x64):
             like = jax.eval_shape(init, jax.random.key(0), self._frozen if needs_frozen else None)
         try:
             found = leaves.to_tree(self._arrays, like)
@@ -315,6 +317,11 @@ def _task_source(config: Config, task: Task | str | None, task_dir: Path | None)
 
 def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:
     return [records.metrics_from(stored) for stored in notes["metrics"]]
+
+
+def _as_trained(leaf: Any) -> Any:
+    """Returns a leaf on the host, in the dtype that it had on the devices: float32 for float64."""
+    return leaf if leaves.is_key(leaf) else np.asarray(leaf, jnp.result_type(leaf))
 
 
 def _mean(stacked: np.ndarray) -> np.ndarray:
