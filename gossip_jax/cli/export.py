@@ -8,6 +8,7 @@ from typing import Annotated
 
 import jax
 import tyro
+from rich import filesize
 from rich.console import Console
 
 from gossip_jax.runner.storage import export
@@ -66,8 +67,8 @@ def _export(options: Options, console: Console) -> None:
             raise ValueError("--merge needs a task that exports a folder, and a folder as --out")
         out = options.out or options.run / f"model{_SUFFIX}"
         tensors = export.write_file(model, out, options.frozen).values()
-        values, size = sum(tensor.size for tensor in tensors), out.stat().st_size / 1e6
-        content = f" ({len(tensors)} tensors, {values:,} values, {size:,.2f} MB)"
+        values = sum(tensor.size for tensor in tensors)
+        content = f" ({values:,} values, {filesize.decimal(out.stat().st_size)})"
     else:
         out, content = options.out or options.run / "model", ""
         export.write_folder(model, out, options.merge)

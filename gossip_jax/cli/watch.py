@@ -13,12 +13,14 @@ from typing import Annotated, NamedTuple
 import tyro
 from rich.console import Console, Group
 from rich.live import Live
+from rich.text import Text
 
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import make_console, reported
+from gossip_jax.runner.util.escaping import one_line
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.grids import Grid, megabytes
 
@@ -82,7 +84,7 @@ def watch(options: Options, console: Console) -> None:
             except KeyboardInterrupt:
                 break
     if all(status.error for status in statuses):
-        raise ValueError("\n".join(_printable(status.error) for status in statuses))
+        raise ValueError("\n".join(one_line(status.error) for status in statuses))
     console.print(_table(statuses, statuses, console))
 
 
@@ -136,7 +138,7 @@ def _read_status(run: RunDirectory) -> Status:
         )
         is_finished = run.has_result
         cells = (
-            str(run.path),
+            one_line(str(run.path)),
             _progress(config, last.epoch, last.updates),
             mean,
             f"{worst}-{best}",
@@ -178,15 +180,10 @@ def _duration(seconds: float) -> str:
 
 
 def _sparse_row(path: Path, progress: str, state: str) -> tuple[str, ...]:
-    return str(path), progress, *[""] * (len(_HEADER) - 3), state
+    return one_line(str(path)), progress, *[""] * (len(_HEADER) - 3), state
 
 
 def _table(shown: Sequence[Status], statuses: Sequence[Status], console: Console) -> Group:
-    rows = tuple(tuple(map(_printable, status.cells)) for status in shown)
-    errors = [_printable(status.error) for status in statuses if status.error]
-    return Grid("", _HEADER, rows, "\n".join([_NOTE, *errors])).rich(console.width)
-
-
-def _printable(text: str) -> str:
-    """Escapes control characters, so that a name cannot break the table or command the terminal."""
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+    grid = Grid("", _HEADER, tuple(status.cells for status in shown), _NOTE)
+    errors = [Text(one_line(status.error)) for status in statuses if status.error]
+    return Group(grid.rich(console.width), *errors)

@@ -105,7 +105,7 @@ def test_a_damaged_run_is_named_and_does_not_hide_the_others(metrics, watched):
 
 def test_names_are_printed_as_text(watched):
     make_run(line(1), name="[bold]a:smile:[/x]\x1b[2J\n")
-    assert r"runs/[bold]a:smile:[/x]\x1b[2J\n epoch 1/3" in watched()[1]
+    assert "runs/[bold]a:smile:[/x] [2J epoch 1/3" in watched()[1]
 
 
 @pytest.mark.usefixtures("watched")

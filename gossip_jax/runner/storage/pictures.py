@@ -1,4 +1,4 @@
-"""A picture of how the examples are divided among the workers."""
+"""A plot of how the training examples are partitioned among workers."""
 
 from collections.abc import Mapping
 
@@ -7,16 +7,16 @@ from matplotlib.figure import Figure
 
 
 def of_shards(label_counts: Mapping[str, np.ndarray]) -> Figure:
-    """Draws, for each division, how many examples of each class each worker has.
+    """Plots each worker's number of examples of each class, with a panel for each partition.
 
     Args:
-      label_counts: by what stands above a panel, int [W, classes].
+      label_counts: int [W, classes], by the title of the panel.
     """
     figure = Figure(figsize=(5 * len(label_counts), 4), layout="constrained")
     panels = np.atleast_1d(figure.subplots(1, len(label_counts)))
-    most = max(counts.max() for counts in label_counts.values())  # one scale for all panels
+    largest = max(counts.max() for counts in label_counts.values())  # one scale for all panels
     for axes, (title, counts) in zip(panels, label_counts.items(), strict=True):
-        image = axes.imshow(counts.T, aspect="auto", origin="lower", cmap="Blues", vmin=0, vmax=most)
+        image = axes.imshow(counts.T, aspect="auto", origin="lower", cmap="Blues", vmin=0, vmax=largest)
         axes.set_title(title)
         axes.set_xlabel("worker")
         axes.set_ylabel("class")

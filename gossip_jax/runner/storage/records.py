@@ -98,14 +98,6 @@ def from_json(path: Path, content: Any) -> Record:
         raise ValueError(f"{path} is damaged; {_REMEDY}") from error
 
 
-def read_expected(path: Path, settings: dict[str, Any]) -> Record:
-    """Like `read`, but also raises ValueError if the run had other settings."""
-    record = read(path)
-    # A record serves every --on-nan; the report marks runs in which it took effect.
-    require_equal(path, record.settings, settings | {"on_nan": record.settings["on_nan"]})
-    return record
-
-
 def require_equal(path: Path, found: dict[str, Any], expected: dict[str, Any]) -> None:
     """Raises a ValueError that lists the differences, if the settings in a file are not as expected."""
     if differences := strict_json.differences(found, expected, "here"):

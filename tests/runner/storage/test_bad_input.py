@@ -27,12 +27,24 @@ def test_local_names_may_contain_colons(name, monkeypatch, tmp_path):
     assert Path(name).is_dir()
 
 
-@pytest.mark.parametrize("flags", ["train --out", "train --resume", "train --profile", "demo --out"])
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "train --out",
+        "train --resume",
+        "train --profile",
+        "demo --out",
+        "report --html",
+        "report --export",
+        "table table.toml --out",
+    ],
+)
 def test_no_command_takes_a_url_for_a_local_folder(flags, command):
+    Path("table.toml").write_text('title = "T"\ngroup = "t"\n[rows]\nA = {}\n')
     code, _, message = command(*flags.split(), "gs://bucket/run")
     assert code == 2
     assert "gs://bucket/run is a URL" in message
-    assert not list(Path().iterdir())
+    assert list(Path().iterdir()) == [Path("table.toml")]
 
 
 @pytest.mark.parametrize("depth", [strict_json.MAX_DEPTH + 1, 1_000_000])

@@ -81,7 +81,6 @@ def test_a_record_is_read_as_it_was_written(path):
     assert same(found.metrics, written.metrics)
     assert found.provenance == written.provenance
     assert math.isnan(found.result.scores["worker_accuracy"][1])
-    assert same(records.read_expected(path, written.settings), found)
 
 
 def test_a_record_is_strict_json(path):
@@ -177,17 +176,17 @@ def test_formatting_does_not_affect_the_checksum(path):
 def test_a_record_of_other_settings_is_refused_with_both_values(path):
     wanted = record(learning_rate=0.5, halve_after=(1, 3)).settings
     with pytest.raises(ValueError, match="other settings") as error:
-        records.read_expected(path, wanted)
+        records.require_equal(path, records.read(path).settings, wanted)
     for words in (str(path), "halve_after [1, 2] there, [1, 3] here", "learning_rate 0.001 there, 0.5"):
         assert words in str(error.value)
 
 
 def test_a_record_from_before_a_setting_existed_is_refused(path):
     with pytest.raises(ValueError, match="patience 'not set' there, 7 here"):
-        records.read_expected(path, record().settings | {"patience": 7})
+        records.require_equal(path, records.read(path).settings, record().settings | {"patience": 7})
     rewrite(path, lambda content: content["settings"].update(patience=7), sign=True)
     with pytest.raises(ValueError, match="patience 7 there, 'not set' here"):
-        records.read_expected(path, record().settings)
+        records.require_equal(path, records.read(path).settings, record().settings)
 
 
 @pytest.mark.parametrize("kept", [{}, {"gamma": None}])
@@ -202,7 +201,7 @@ def test_options_may_be_added_and_removed(kept):
 
 def test_a_record_without_a_drop_rate_had_none(path):
     rewrite(path, lambda content: content["settings"].pop("drop_rate"), sign=True)
-    assert records.read_expected(path, record().settings).settings["drop_rate"] == 0
+    assert records.read(path).settings["drop_rate"] == 0
 
 
 def fail_to_replace(monkeypatch) -> None:
