@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 import signal
-import sys
 from pathlib import Path
 from types import FrameType
 
@@ -17,8 +16,9 @@ from experiments.links import records as link_records
 from experiments.links import report as link_report
 from experiments.links.namespaces import UNLIMITED, bits_per_second, inside, network, require_tools
 from experiments.links.worker import Job
-from gossip_jax.cli import launch
 from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
+from gossip_jax.runner.elastic import launcher
+from gossip_jax.runner.elastic.straggler import check_slowdown
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
@@ -88,7 +88,7 @@ class Options:
         """Raises ValueError where one is out of range."""
         if not 2 <= self.workers <= 64:
             raise ValueError(f"network: --workers must be 2 to 64; got {self.workers}")
-        launch.check_straggler("network", self.straggler)
+        check_slowdown("network", self.straggler)
         if not 0 < self.accuracy < 1:
             raise ValueError(f"network: --accuracy must be between 0 and 1; got {self.accuracy}")
         for name in ("seconds", "longest"):
@@ -213,11 +213,11 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
 def _run(options: Options, rate: str, runs: dict[str, Config]) -> int:
     """Has all workers do the runs; their exit code."""
     job = _job(options, rate, runs)
-    worker = [sys.executable, "-m", "experiments.links.worker", json.dumps(dataclasses.asdict(job))]
+    worker = launcher.module_command("experiments.links.worker", json.dumps(dataclasses.asdict(job)))
     with network(job.workers, rate) as namespaces:
         commands = [inside(name, [*worker, str(i)]) for i, name in enumerate(namespaces)]
         environment = os.environ | {"JAX_PLATFORMS": "cpu"}
-        return launch.run(commands, environment, straggler=options.straggler)
+        return launcher.run(commands, environment, straggler=options.straggler)
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:

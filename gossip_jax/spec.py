@@ -101,6 +101,8 @@ class Spec:
         again from another's replica keeps its own.
       needs_all: whether the others cannot go on without one of them: they would wait for it, or lack
         what it holds.
+      can_resize: whether, despite `needs_all`, training can continue with fewer or more workers. This
+        holds if the workers only take means, and any worker's state can be copied to a new one.
       revision: the version of the algorithm. Increase it when a change alters the results of
         training runs, so that stored runs of the earlier version are recognised as outdated.
 
@@ -124,6 +126,7 @@ class Spec:
     can_be_late: bool = False
     conserved: tuple[type, ...] = ()
     needs_all: bool = False
+    can_resize: bool = False
     when: str = ""
     revision: int = 1
 
@@ -155,6 +158,11 @@ class Spec:
     def may_miss_workers(self) -> bool:
         """Whether workers can sit out updates, and sick ones be kept from the others."""
         return not self.needs_all and self.rounds != "fixed graph"
+
+    @property
+    def survives_process_loss(self) -> bool:
+        """Whether the remaining workers can continue when the process of some others is lost."""
+        return self.may_miss_workers or self.can_resize
 
     @property
     def kept_at_restart(self) -> tuple[type, ...]:

@@ -81,7 +81,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 _LONGEST = (
-    "test_processes.py",
+    "test_distributed_runs.py",
     "test_site.py",
     "test_table_cli.py",
     "test_types.py",
@@ -169,7 +169,7 @@ def compiled_once() -> Iterator[None]:
 
     make = run.Programs
 
-    def programs(dataset: Any) -> Any:
+    def programs(dataset: Any, group: Any = None) -> Any:
         known = hashlib.sha256(pickle.dumps((dataset, numerics.here()))).digest()
         return _PROGRAMS.setdefault(known, make(dataset))
 

@@ -27,7 +27,8 @@ import numpy as np
 
 from experiments.links.namespaces import DEVICE, UNLIMITED, address, inside, network
 from gossip_jax import cli
-from gossip_jax.runner.elastic.supervisor import LEFT_BEHIND, PEER_LOST, free_port
+from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -216,7 +217,7 @@ def late(times: int) -> Iterator[tuple[str, bool, str]]:
             yield what, holds, f"{codes} {said[0]}"
 
 
-def far_from_isolated(out: Path) -> float:
+def distance_from_isolated(out: Path) -> float:
     """How far the replicas of a run that lost processes are from those of one in a single process, in
     which the workers that were lost are isolated: the largest difference of a parameter.
     """
@@ -259,7 +260,7 @@ def lost(times: int) -> Iterator[tuple[str, bool, str]]:
                 started[victim].kill()
                 started[victim].communicate()
                 _set_link(names[victim], "up")
-            distance = math.inf if any(codes) else far_from_isolated(out)
+            distance = math.inf if any(codes) else distance_from_isolated(out)
             said = f"{codes}, {distance:.1e} from isolated {''.join(said)}"
             yield f"{victims} {how}", distance < 1e-6, said
 

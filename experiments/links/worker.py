@@ -15,14 +15,15 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
 from experiments.links import records as link_records
 from experiments.links.namespaces import DEVICE, UNLIMITED, address, bits_per_second
 from experiments.links.records import LinkRecord
 from gossip_jax import training
 from gossip_jax.runner.config import Config, typed
-from gossip_jax.runner.elastic.processes import Processes, is_first, joined
+from gossip_jax.runner.elastic.group import ProcessGroup
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import surroundings
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.trainer import evaluation, loop, run
@@ -72,27 +73,24 @@ def main() -> None:
     make_console()  # Ctrl-C is then told to the others
     job, process = Job(**json.loads(sys.argv[1])), int(sys.argv[2])
     memory.return_large_blocks()
-    with reported(ValueError, OSError):
-        processes = Processes(
-            f"{address(0)}:{job.port}",
-            job.workers,
-            process,
-            on_lost="stop",
-            peer_timeout=_PATIENCE,
-        )
-        make_cpu_devices(1)
+    coordinator = f"{address(0)}:{job.port}"
+    options = ProcessOptions(coordinator, job.workers, process, on_lost="stop", peer_timeout=_PATIENCE)
+    make_cpu_devices(1)
+    with reported(OSError):
         cache.use()
-        with joined(processes, numerics.here()):
-            configs = {path: _config(job, settings) for path, settings in job.runs.items()}
-            dataset = next(iter(configs.values())).load()
-            programs = Programs(dataset)
-            for path, config in configs.items():
-                with reported(ValueError):  # within, so that the others are told why
-                    setup = run.set_up(config, dataset, programs)
-                record = measure(job, config, setup)
-                if is_first():
-                    link_records.write(Path(path), record)
-                    print(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s", flush=True)
+    supervise(lambda group, _: _run_all(job, group), options, numerics.here())
+
+
+def _run_all(job: Job, group: ProcessGroup) -> None:
+    with reported(ValueError, OSError):
+        configs = {path: _config(job, settings) for path, settings in job.runs.items()}
+        dataset = next(iter(configs.values())).load()
+        programs = Programs(dataset, group)
+        for path, config in configs.items():
+            record = measure(job, config, run.set_up(config, dataset, programs, group=group))
+            if group.is_first:
+                link_records.write(Path(path), record)
+                print(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s", flush=True)
 
 
 def _config(job: Job, settings: dict[str, Any]) -> Config:
@@ -128,8 +126,8 @@ class _Measure:
         """Notes the seconds of the slowest worker, and the bytes sent and framed by each."""
         job, progress = self._job, after[0].progress
         counted = _counters()
-        own = np.array([progress.seconds - self._seconds, *(counted - self._counted)], np.float32)
-        every = multihost_utils.process_allgather(own)
+        own = [progress.seconds - self._seconds, *(counted - self._counted).tolist()]
+        every = np.array(self._setup.group.all_gather(own, "the measurement"))
         self._parts.append((progress.traffic, float(every[:, 0].max()), every[:, 1], every[:, 2]))
         first, *others = (seconds for _, seconds, *_ in self._parts)
         measured = sum(others)

@@ -19,7 +19,7 @@ from gossip_jax.runner.config.groups import (
     TrainingConfig,
 )
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
-from gossip_jax.runner.elastic.processes import Processes
+from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.tasks.pretrained import settings
 from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.util import extras
@@ -101,7 +101,7 @@ class Options:
     protocol: ProtocolOptions = field(default_factory=ProtocolOptions)
     faults: FaultConfig = field(default_factory=FaultConfig)
     output: OutputConfig = field(default_factory=OutputConfig)
-    processes: Processes = field(default_factory=Processes)
+    processes: ProcessOptions = field(default_factory=ProcessOptions)
 
 
 _RUN_GROUPS = ("text", "training", "optimization", "communication", "protocol", "faults", "output")

@@ -10,14 +10,10 @@ import tyro
 
 from gossip_jax.runner import resume, training
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.processes import (
-    DisagreementError,
-    Processes,
-    detected,
-    is_first,
-    joined,
-    on_a_loss,
-)
+from gossip_jax.runner.elastic import discovery
+from gossip_jax.runner.elastic.group import DisagreementError, ProcessGroup
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.loading import UserCodeError
@@ -38,7 +34,7 @@ class Options:
     """
 
     run: Annotated[tyro.conf.OmitArgPrefixes[Config], tyro.conf.arg(name="")]
-    processes: tyro.conf.OmitArgPrefixes[Processes]
+    processes: tyro.conf.OmitArgPrefixes[ProcessOptions]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -54,35 +50,37 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with reported(ValueError, OSError):
             stored = resume.stored_config(config.output.resume)
             # Parsed again, so that flags that were not given keep their stored values.
-            defaults = Options(stored, Processes())
+            defaults = Options(stored, ProcessOptions())
             changed = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults).run
             config = resume.checked(stored, changed)
     run(config, options.processes)
 
 
-def run(config: Config, processes: Processes) -> Record:
-    """Joins the other processes, if there are any, and trains."""
+def run(config: Config, processes: ProcessOptions) -> Record | None:
+    """Trains. With several processes, that happens in a child process, and the result is None."""
     memory.freeze_gc()
     memory.return_large_blocks()
-    with contextlib.ExitStack() as together:
-        with reported(ValueError, OSError):
-            processes = detected(processes.checked())
-            config = training.configure(config, make_console(quiet=bool(processes.process_id)))
-            local_workers = processes.share_of(config.training.workers)
-            if processes.are_several and config.asynchrony.asynchronous:
-                raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
-            if processes.are_several:
-                make_cpu_devices(1)
-            else:
-                training.make_devices(config, local_workers)
-            processes = processes.for_protocol(config.spec.name, config.spec.may_miss_workers)
-            shared = _shared_settings(config, processes)
-            out = together.enter_context(joined(processes, shared, str(training.directory_of(config))))
-            require_devices()
-        return _train(config, Path(out))
+    with reported(ValueError, OSError):
+        processes = discovery.resolve(processes.checked())
+        config = training.configure(config, make_console(quiet=bool(processes.process_id)))
+        local_workers = processes.workers_per_process(config.training.workers)
+        if processes.is_distributed and config.asynchrony.asynchronous:
+            raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
+        if processes.is_distributed:
+            make_cpu_devices(1)
+        else:
+            training.make_devices(config, local_workers)
+        processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
+        out = str(training.directory_of(config))
+    return supervise(
+        lambda group, out: _train(config, Path(out), group),
+        processes,
+        _shared_settings(config, processes),
+        out,
+    )
 
 
-def _shared_settings(config: Config, processes: Processes) -> dict[str, object]:
+def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:
     """Returns everything on which the processes of a run must agree."""
     settings = config.settings() | numerics.here()
     del settings["text_file"]  # a path on each machine; its content is compared after loading
@@ -98,16 +96,17 @@ def _shared_settings(config: Config, processes: Processes) -> dict[str, object]:
     }
 
 
-def _train(config: Config, out: Path) -> Record:
+def _train(config: Config, out: Path, group: ProcessGroup) -> Record:
     """Trains into a directory. Of several processes, the first writes the files and prints."""
-    console = make_console(quiet=not is_first())
+    console = make_console(quiet=not group.is_first)
     watch = Stopwatch("reading", seconds_of_process())
     with contextlib.ExitStack() as held:
         with reported(ValueError, OSError):
-            started = training.prepare(config, out, console, held, watch.enter)
+            require_devices()
+            started = training.prepare(config, out, console, held, watch.enter, group)
             hint = resume.hint(out, config)
             interrupts = held.enter_context(Interrupts(console, hint))
-            on_a_loss(hint)
+            group.set_interruptible(hint)
         with reported(OSError, DisagreementError, UserCodeError, kept=out):
             record = training.train(*started, console, interrupts, watch.enter)
     training.show_result(config, record, out, console)

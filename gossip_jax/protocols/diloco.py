@@ -129,4 +129,5 @@ SPEC = Spec(
         nesterov(outer_learning_rate, outer_momentum), period
     ),
     needs_all=True,
+    can_resize=True,
 )

@@ -73,4 +73,5 @@ SPEC = Spec(
     traffic=counted,
     options=(communication_period(),),
     needs_all=True,
+    can_resize=True,
 )

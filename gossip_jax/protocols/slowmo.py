@@ -127,4 +127,5 @@ SPEC = Spec(
         period, slow_momentum, slow_learning_rate, learning_rate
     ),
     needs_all=True,
+    can_resize=True,
 )

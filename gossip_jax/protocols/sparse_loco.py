@@ -174,4 +174,5 @@ SPEC = Spec(
     ),
     make=_make,
     needs_all=True,
+    can_resize=True,
 )

@@ -205,4 +205,5 @@ SPEC = Spec(
         nesterov(outer_learning_rate, outer_momentum), period, fragments, delay, merge
     ),
     needs_all=True,
+    can_resize=True,
 )

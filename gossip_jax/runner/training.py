@@ -14,20 +14,9 @@ from rich.console import Console
 from gossip_jax.runner import resume
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.processes import (
-    from_first,
-    handover,
-    has_begun,
-    has_gone_on,
-    in_memory,
-    is_first,
-    most,
-    require_one_cpu_device,
-    wait_for_all,
-    workers_there,
-)
-from gossip_jax.runner.recovery.lost_process import note, take_up
-from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.recovery.lost_process import restore_snapshot, save_snapshot
+from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
 from gossip_jax.runner.storage import journal as journals
 from gossip_jax.runner.storage import logs
 from gossip_jax.runner.storage.journal import Journal
@@ -87,6 +76,7 @@ def prepare(
     console: Console,
     held: contextlib.ExitStack,
     on_phase: OnPhase = lambda phase: None,
+    group: ProcessGroup = SINGLE_PROCESS,
 ) -> tuple[Journal, Progress, RunDirectory]:
     """Loads the data, locks the run directory for as long as `held`, and starts or restores the run.
 
@@ -94,26 +84,25 @@ def prepare(
       ValueError: the settings do not fit the data, the devices or the directory.
       OSError: a file cannot be read or written.
     """
-    require_one_cpu_device()
     # If all processes that trained are lost, those that joined since resume from their checkpoint.
-    has_files = has_begun() and RunDirectory(out).has_config
-    is_new = config.output.resume is None and in_memory() is None and not has_files
-    if is_new and is_first():
+    has_files = group.has_trained and RunDirectory(out).has_config
+    is_new = config.output.resume is None and group.recovery is None and not has_files
+    if is_new and group.is_first:
         require_free(out)
     if config.output.profile is not None:  # before the run has files
         make_directory(config.output.profile, "--profile")
     console.print(f"reading {config.task.name}", soft_wrap=True)
     dataset = config.load()
     on_phase("compiling")
-    setup = run.set_up(config, dataset, workers=workers_there(config.training.workers))
+    setup = run.set_up(config, dataset, group=group)
     del dataset  # the workers hold their shards now
     require_same_data(setup)
     for warning in advice.warnings(setup):
         console.print(f"warning: {warning}", soft_wrap=True)
     # The previous first process may be about to exit, or hang for good.
-    if is_first() and not held.enter_context(only_one_process(out, patience=handover())):
+    if group.is_first and not held.enter_context(only_one_process(out, patience=group.lock_timeout)):
         console.print(f"warning: a process that was lost still holds {out}", soft_wrap=True)
-    directory = RunDirectory(out, writes=is_first())
+    directory = RunDirectory(out, writes=group.is_first)
     if is_new:
         directory.make()
     return *begin(setup, directory, console), directory
@@ -121,7 +110,7 @@ def prepare(
 
 def write_profile(setup: Setup, console: Console) -> None:
     """Writes the trace of `--profile`, if it was asked for, at the first start of the trainer."""
-    if setup.config.output.profile is None or has_gone_on():
+    if setup.config.output.profile is None or setup.group.has_restarted:
         return
     if setup.are_all_there:
         profile(setup, setup.config.output.profile)
@@ -134,7 +123,7 @@ def require_same_data(setup: Setup) -> None:
     if not setup.about or setup.is_streamed:
         return
     here = strict_json.dumps(setup.about)
-    there = from_first(here, "the same data")
+    there = setup.group.broadcast(here, "the same data")
     if identity(json.loads(there)) != identity(setup.about):
         raise ValueError(
             f"the first process has read {there}, and this one {here}: give all the same data"
@@ -150,14 +139,13 @@ def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Jour
     """
     is_new, epochs = not directory.has_config, setup.config.training.epochs
     journal = Journal(setup, directory.checkpoints, keeps_best=True)
-    held = in_memory()
-    if held is not None:
-        progress = take_up(journal, held)
+    if setup.group.recovery is not None:
+        progress = restore_snapshot(journal)
         if progress.epoch:  # a replay cannot go back past the loss of a process
             journal.begin_to_save(progress)
     else:
         (progress,) = journals.begin([journal], lambda text: console.print(text, soft_wrap=True))
-    if most(progress.epoch, "the first epoch") != -most(-progress.epoch, "the first epoch"):
+    if len({*setup.group.all_gather(progress.epoch, "the first epoch")}) > 1:
         raise ValueError(
             f"the processes see other checkpoints in {directory.path}: it must be the same directory, "
             f"on a file system that they share"
@@ -167,14 +155,15 @@ def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Jour
             f"the run in {directory.path} has come to epoch {progress.epoch}: --epochs must be that or "
             f"more; got {epochs}"
         )
-    note(journal, progress)  # before any file exists: a restarted trainer would take it for another run
+    # Before any file exists, which a restarted trainer would take for another run's.
+    save_snapshot(journal, progress)
     if is_new:
         directory.catch_up(journal)
         if setup.label_counts is not None and setup.config.data.shards != "iid":
             directory.draw_shards(setup.label_counts)
     else:
         directory.require_checkpoints()
-        if not progress.epoch and held is None:
+        if not progress.epoch and setup.group.recovery is None:
             console.print("there is no checkpoint to resume from: the run begins again at epoch 0")
     return journal, progress
 
@@ -204,14 +193,14 @@ def train(
         console.print(text, soft_wrap=True)
 
     def append_metrics(after: Sequence[Epoch]) -> None:
-        if in_memory() is not None and not journal.checkpoints.is_writing:
+        if setup.group.recovery is not None and not journal.checkpoints.is_writing:
             journal.checkpoints.finish()  # the one that `begin` started
             directory.catch_up(journal)
         if after[0].metrics is not None:
             directory.append_metrics(after[0].metrics)
 
     def snapshot(after: Sequence[Epoch]) -> None:
-        note(journal, after[0].progress)
+        save_snapshot(journal, after[0].progress)
 
     with (
         logs.of_run(config.output.log, journal, progress, directory.path, say) as log,
@@ -233,14 +222,14 @@ def train(
                 progress = driver.train(journal, progress, directory.path, observers, say, show)
             else:
                 (progress,) = loop.train(
-                    [setup], [progress], observers, Treatment([journal], say), show
+                    [setup], [progress], observers, NanRecovery([journal], say), show
                 )
             on_phase("scoring")
             record = journal.record(progress)
             log.end(record.result)
             on_phase("saving")
             saving.finish()
-            wait_for_all("the last checkpoint")
+            setup.group.barrier("the last checkpoint")
         except Diverged as diverged:
             can_isolate = config.spec.may_miss_workers and config.faults.on_nan == "stop"
             can_isolate &= not config.asynchrony.asynchronous
@@ -256,7 +245,7 @@ def train(
     directory.write_result(record)
     if (text := evaluation.sample(setup, progress)) is not None:
         say(f"the mean replica writes:\n{as_text(text)}")
-    wait_for_all("the result")  # until then, a signal ends no process
+    setup.group.barrier("the result")  # until then, a signal ends no process
     return record
 
 

@@ -1,4 +1,4 @@
-"""Signals that come more than once: a later one ends what an epoch keeps waiting, at once."""
+"""Stop signals: the first is only recorded, and a second one ends the process at once."""
 
 import contextlib
 import io
@@ -23,13 +23,13 @@ ENDLESS = """
 import time
 from rich.console import Console
 from gossip_jax.runner.util.interrupts import Interrupts
-with Interrupts(Console(), "so it goes on") as received:
+with Interrupts(Console(), "resume with: this") as received:
     print("begins", flush=True)
     time.sleep(600)
 """
 
 
-def test_a_second_ctrl_c_ends_at_once_though_the_first_ended_who_read_the_output():
+def test_a_second_ctrl_c_ends_at_once_although_the_first_ended_the_reader_of_the_output():
     """As with `| tee log`, which a terminal interrupts as well."""
     process = subprocess.Popen(
         [sys.executable, "-c", ENDLESS], stdout=subprocess.PIPE, stderr=subprocess.STDOUT
@@ -46,21 +46,23 @@ def test_a_second_ctrl_c_ends_at_once_though_the_first_ended_who_read_the_output
 
 
 @pytest.mark.parametrize(
-    ("apart", "signals", "code"),
+    ("window", "signals", "code"),
     [
         (0, [TERM, TERM], 128 + TERM),
         (0, [INT, TERM], 128 + TERM),
         # One SIGTERM that is sent several times, as `timeout` does, is one.
         (1e9, [TERM, TERM, INT], 128 + INT),
         (1e9, [INT, INT], 128 + INT),
+        # A scheduler's warning may repeat, and is followed by a SIGTERM.
+        (0, [signal.SIGXCPU, signal.SIGXCPU, signal.SIGUSR1, TERM, INT], 128 + INT),
     ],
 )
-def test_a_second_signal_ends_at_once_but_for_an_echo_of_the_first(apart, signals, code, monkeypatch):
+def test_a_second_signal_ends_at_once_unless_it_repeats_the_first(window, signals, code, monkeypatch):
     exit_at_once = mock.Mock()
-    monkeypatch.setattr(interrupts, "_APART", apart)
+    monkeypatch.setattr(interrupts, "_REPEAT_WINDOW", window)
     monkeypatch.setattr(interrupts.os, "_exit", exit_at_once)
     console = Console(file=io.StringIO())
-    with Interrupts(console, "so it goes on") as received:
+    with Interrupts(console, "resume with: this") as received:
         os.kill(os.getpid(), signals[0])
         wait_for(lambda: received.received is not None)
         for number in signals[1:]:
@@ -71,7 +73,7 @@ def test_a_second_signal_ends_at_once_but_for_an_echo_of_the_first(apart, signal
 
 
 def test_while_it_is_imported_a_command_ends_without_a_traceback(tmp_path):
-    """A KeyboardInterrupt can be lost there: one of several processes then waited for the others."""
+    """An import can swallow a KeyboardInterrupt."""
     program = [sys.executable, "-m", "experiments.train", "--out", str(tmp_path / "out")]
     # Tests in the background ignore it, and so would what they start.
     heard = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL)"
@@ -84,15 +86,15 @@ def test_while_it_is_imported_a_command_ends_without_a_traceback(tmp_path):
     assert (started.returncode, said) == (-signal.SIGINT, b"")
 
 
-@pytest.mark.parametrize(("before", "is_heard"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
-def test_a_terminal_that_is_closed_saves_the_run_but_not_under_nohup(before, is_heard):
+@pytest.mark.parametrize(("before", "is_handled"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])
+def test_closing_the_terminal_stops_the_run_but_not_under_nohup(before, is_handled):
     was = signal.signal(signal.SIGHUP, before)
     try:
-        with Interrupts(Console(quiet=True), "so it goes on") as interrupts:
+        with Interrupts(Console(quiet=True), "resume with: this") as interrupts:
             os.kill(os.getpid(), signal.SIGHUP)
-            os.kill(os.getpid(), signal.SIGTERM)  # which is always heard, but may come second
+            os.kill(os.getpid(), signal.SIGTERM)  # which is always handled, but may arrive second
             wait_for(lambda: interrupts.received is not None)
-        assert interrupts.received == (signal.SIGHUP if is_heard else signal.SIGTERM)
+        assert interrupts.received == (signal.SIGHUP if is_handled else signal.SIGTERM)
         assert signal.getsignal(signal.SIGHUP) == before
     finally:
         signal.signal(signal.SIGHUP, was)

@@ -1,4 +1,4 @@
-"""Processes started together: their output, their signals, and the first failure."""
+"""The launcher: forwarding of output and signals, and which failure it reports."""
 
 import os
 import shlex
@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from gossip_jax.cli import launch
-from gossip_jax.runner.elastic.supervisor import LEFT_BEHIND, PEER_LOST
+from gossip_jax.runner.elastic import launcher
+from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
 from tests.support.commands import wait_for
 
 ROOT = Path(__file__).parents[2]
@@ -27,17 +28,17 @@ SLEEP = python("import time; time.sleep(600)")
 
 
 def test_output_carries_the_number_of_its_process(capfd):
-    assert launch.run([python("print('one'); print('two')"), python("print('three')")]) == 0
+    assert launcher.run([python("print('one'); print('two')"), python("print('three')")]) == 0
     shown = capfd.readouterr().out.splitlines()
     assert sorted(shown) == ["[0] one", "[0] two", "[1] three"]
     assert shown.index("[0] one") < shown.index("[0] two")
 
 
-def test_who_reads_the_output_may_go_and_the_processes_do_not(tmp_path):
+def test_the_processes_outlive_the_reader_of_the_output(tmp_path):
     """As with `| tee log`, which a terminal interrupts as well."""
     says = "import time; print(1); time.sleep(0.5); print(2); print(3)"
     says += f"; open({str(tmp_path / 'end')!r}, 'w')"
-    program = f"from gossip_jax.cli import launch; launch.run([{python(says)!r}])"
+    program = f"from gossip_jax.runner.elastic import launcher; launcher.run([{python(says)!r}])"
     command = f"{shlex.join(python(program))} | head -n 1"
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     done = subprocess.run(
@@ -48,19 +49,19 @@ def test_who_reads_the_output_may_go_and_the_processes_do_not(tmp_path):
     assert (done.stdout, done.stderr) == ("[0] 1\n", "")
 
 
-def test_one_that_fails_ends_all_and_its_message_comes_last(capfd, monkeypatch):
-    monkeypatch.setattr(launch, "_GRACE", 0.5)
+def test_a_failure_ends_all_processes_and_its_message_comes_last(capfd, monkeypatch):
+    monkeypatch.setattr(launcher, "_GRACE_PERIOD", 0.5)
     fails = python("import sys; print('error: no disk', file=sys.stderr); sys.exit(7)")
-    assert launch.run([SLEEP, fails, SLEEP]) == 7
+    assert launcher.run([SLEEP, fails, SLEEP]) == 7
     assert capfd.readouterr().err.splitlines() == [
         "[1] error: no disk",
-        "error: process 1 failed, as it says above",
+        "error: process 1 failed; see its message above",
     ]
 
 
 COMPUTES = """
 import os, time
-if not os.fork():  # what the process began
+if not os.fork():  # like a trainer
     while time.process_time() < 0.5:
         pass
     print(time.monotonic())
@@ -71,7 +72,7 @@ os.wait()
 
 def test_a_straggler_takes_so_many_times_as_long(capfd):
     began = time.monotonic()
-    assert launch.run([python(COMPUTES)] * 2, straggler=8) == 0
+    assert launcher.run([python(COMPUTES)] * 2, straggler=8) == 0
     ended = {line[:3]: float(line[4:]) - began for line in capfd.readouterr().out.splitlines()}
     assert ended["[1]"] > 2  # four, of which the machine's clock may miss some; however busy it is
 
@@ -91,19 +92,7 @@ def test_each_process_has_its_share_of_the_gpus(visible, processes, own, monkeyp
     """Numbered from 0 among those that are visible."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     monkeypatch.delenv("JAX_PLATFORMS", raising=False)
-    assert launch._with_gpus(processes)[1] == (["env", own] if own else [])
-
-
-@pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="its files say so already")
-def test_the_driver_says_which_gpus_there_are(tmp_path, monkeypatch):
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert launch._num_gpus() == 0
-    driver = tmp_path / "nvidia-smi"
-    listed = ["GPU 0: H200 (UUID: 1)", "  MIG 1g.18gb (UUID: 2)", "GPU 1: H200 (UUID: 3)"]
-    driver.write_text("#!/bin/sh\n" + "".join(f"echo '{line}'\n" for line in listed))
-    driver.chmod(0o755)
-    assert launch._num_gpus() == 2
+    assert launch._device_prefixes(processes)[1] == (["env", own] if own else [])
 
 
 KILLED = python("import os; os.kill(os.getpid(), 9)")
@@ -113,28 +102,28 @@ def ends(code: int) -> list[str]:
     return python(f"import sys, time; time.sleep(0.5); sys.exit({code})")
 
 
-def test_the_others_go_on_without_one_that_is_killed(capfd):
-    assert launch.run([KILLED, ends(0), ends(LEFT_BEHIND)]) == 0
+def test_the_others_continue_without_a_killed_process(capfd):
+    assert launcher.run([KILLED, ends(0), ends(LEFT_BEHIND)]) == 0
     assert capfd.readouterr().err.splitlines() == [
-        "warning: process 0 was ended by SIGKILL; the others went on without it",
-        f"warning: process 2 failed with exit code {LEFT_BEHIND}; the others went on without it",
+        "warning: process 0 was killed by SIGKILL; the others continued without it",
+        f"warning: process 2 failed with exit code {LEFT_BEHIND}; the others continued without it",
     ]
 
 
-def test_where_the_others_stop_the_one_that_was_killed_is_told_by_its_signal(capfd, monkeypatch):
-    monkeypatch.setattr(launch, "_GRACE", 0.5)
-    assert launch.run([SLEEP, ends(PEER_LOST), KILLED]) == 128 + 9
-    assert capfd.readouterr().err == "error: process 2 was ended by SIGKILL\n"
+def test_if_the_others_stop_the_killed_process_is_reported_with_its_signal(capfd, monkeypatch):
+    monkeypatch.setattr(launcher, "_GRACE_PERIOD", 0.5)
+    assert launcher.run([SLEEP, ends(PEER_LOST), KILLED]) == 128 + 9
+    assert capfd.readouterr().err == "error: process 2 was killed by SIGKILL\n"
 
 
 def test_the_first_failure_is_the_one_that_was_not_due_to_another(capfd):
     lost = python(f"import sys; sys.exit({PEER_LOST})")
     late = python("import sys, time; time.sleep(1); sys.exit(5)")
-    assert launch.run([lost, late]) == 5
-    assert launch.run([lost, lost]) == PEER_LOST
+    assert launcher.run([lost, late]) == 5
+    assert launcher.run([lost, lost]) == PEER_LOST
 
 
-HEARS = """
+HANDLES_SIGNAL = """
 import os, signal, sys, time
 signal.signal(int(sys.argv[1]), lambda *_: sys.exit(9))
 open(str(os.getpid()), "w").close()
@@ -143,18 +132,19 @@ time.sleep(600)
 
 
 @pytest.mark.parametrize(
-    ("sent", "heard"),
+    ("sent", "forwarded"),
     [
         (signal.SIGINT, signal.SIGINT),
         (signal.SIGTERM, signal.SIGTERM),
-        (signal.SIGHUP, signal.SIGTERM),  # so that they save their run where the terminal goes
+        (signal.SIGHUP, signal.SIGTERM),  # so that they save their run
+        (signal.SIGUSR2, signal.SIGUSR2),
     ],
 )
-def test_signals_are_passed_on(sent, heard, monkeypatch, tmp_path):
+def test_signals_are_forwarded(sent, forwarded, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
     def ignore(*_: Any) -> None:
-        """Until `launch` hears the signal: it must not end the tests, nor be ignored as under nohup."""
+        """Until the launcher handles the signal, it must neither end the tests nor be ignored."""
 
     def send() -> None:
         wait_for(lambda: len([*tmp_path.iterdir()]) == 2 and signal.getsignal(sent) != ignore)
@@ -164,15 +154,46 @@ def test_signals_are_passed_on(sent, heard, monkeypatch, tmp_path):
     sender = threading.Thread(target=send)
     sender.start()
     try:
-        assert launch.run([[*python(HEARS), str(int(heard))]] * 2) == 9
+        assert launcher.run([[*python(HANDLES_SIGNAL), str(int(forwarded))]] * 2) == 9
     finally:
         sender.join()
         signal.signal(sent, before)
 
 
+@pytest.mark.parametrize("moment", ["at once", "jaxlib"])
+def test_ctrl_c_while_the_processes_import_jax_ends_them_without_a_traceback(
+    moment, monkeypatch, tmp_path, capfd
+):
+    popen, children = subprocess.Popen, []
+
+    def start_and_interrupt(*arguments: Any, **keywords: Any) -> Any:
+        children.append(popen(*arguments, **keywords))
+        if len(children) == 2:
+            maps = Path(f"/proc/{children[0].pid}/maps")
+            wait_for(lambda: moment == "at once" or moment in maps.read_text())
+            os.kill(os.getpid(), signal.SIGINT)
+        return children[-1]
+
+    monkeypatch.setattr(launch, "_device_prefixes", lambda count: [[]] * count)
+    monkeypatch.setattr(subprocess, "Popen", start_and_interrupt)
+    with pytest.raises(SystemExit) as ended:
+        launch.main(["--processes", "2", "--", "--epochs", "100000", "--out", str(tmp_path / "out")])
+    assert ended.value.code == 128 + signal.SIGINT
+    assert capfd.readouterr().err == "error: process 0 was killed by SIGINT\n"
+
+
+@pytest.mark.parametrize(
+    ("given", "run"), [([], ["train"]), (["train"], ["train"]), (["finetune", "m"], ["finetune", "m"])]
+)
+def test_the_subcommand_is_train_unless_finetune_is_named(given, run):
+    (command,) = launch._commands(1, [*given, "--seed", "1"])
+    assert command[command.index("gossip_jax") + 1 : command.index("--seed")] == run
+
+
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
+        (["--processes", "1000000000"], "--processes must be at most 256"),
         (["--processes", "0"], "--processes must be a whole number of 1 or more"),
         (["--processes", "2", "--", "--process-id", "1"], "--process-id is set for each process"),
         (["--processes", "2", "--", "--coordinator=a:1"], "--coordinator is set for each process"),

@@ -306,7 +306,7 @@ def test_a_second_interrupt_does_not_wait(tmp_path):
     )
     assert code == 130
     how = f"resume with: gossip-jax train --resume {out}"
-    assert message == f"error: stopped at once: what came after the last checkpoint is lost; {how}\n"
+    assert message == f"error: stopped at once: progress since the last checkpoint is lost; {how}\n"
     assert "stopping after this epoch; Ctrl-C stops at once" in shown
     assert metrics_of(out) == []
 

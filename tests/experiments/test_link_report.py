@@ -303,9 +303,8 @@ def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
 def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkeypatch):
     """In the first, connections are made. Here, the second worker takes twice as long."""
     counted = [[0, 0], [100, 110], [100, 110], [250, 270], [250, 270], [450, 480], [450, 480]]
-    of_all = SimpleNamespace(process_allgather=lambda own: np.stack([own, 2 * own]))
+    of_all = SimpleNamespace(all_gather=lambda own, name: [own, [2 * one for one in own]])
     monkeypatch.setattr(worker, "_counters", map(np.array, counted).__next__)
-    monkeypatch.setattr(worker, "multihost_utils", of_all)
     scores = SimpleNamespace(scores=lambda *_: {"accuracy": np.array([0.5, 0.9])})
     monkeypatch.setattr(worker, "evaluation", scores)
     monkeypatch.setattr(worker, "link_records", SimpleNamespace(settings=lambda *_: {}))
@@ -323,7 +322,7 @@ def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkey
         data_dir=None,
     )
     program = SimpleNamespace(placement=None)
-    setup: Any = SimpleNamespace(updates_per_epoch=5, validation=None, program=program)
+    setup: Any = SimpleNamespace(updates_per_epoch=5, validation=None, program=program, group=of_all)
     measure = worker._Measure(job, Config(), setup)
     ends = []
     for epoch in (1, 2, 3):

@@ -80,7 +80,7 @@ def test_all_devices_are_put_in_contact_and_each_two(num_devices, monkeypatch):
 
     monkeypatch.setattr(jax, "devices", lambda: devices)
     monkeypatch.setattr(jax.lax, "psum", sum_of)
-    gloo.contact()()
+    gloo.compile_warm_up(jax.devices())()
     everyone = list(range(num_devices))
     assert talked[0] == everyone
     every_two = set(map(frozenset, itertools.combinations(everyone, 2)))

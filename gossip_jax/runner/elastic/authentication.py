@@ -1,118 +1,139 @@
-"""Who may come to the coordinator: whoever knows the secret, which is never sent.
+"""Mutual challenge-response authentication between supervisors and the coordinator.
 
-Each end names a number that was never used before, and is answered with an HMAC of both. Until then
-nothing that comes is looked at, and nobody is waited for.
+Each end sends a nonce and proves that it knows the shared secret by an HMAC of both nonces; the secret
+is never sent. The coordinator never blocks on a connection that has not been authenticated.
 """
 
 import contextlib
+import dataclasses
 import hmac
 import json
 import secrets
 import socket
 import time
-from typing import Any, NamedTuple
+from typing import Any
 
 from gossip_jax.runner.elastic.connection import Connection
+from gossip_jax.runner.elastic.messages import (
+    Accepted,
+    Challenge,
+    Hello,
+    Message,
+    ProtocolError,
+    Refused,
+    Response,
+)
 
-_PATIENCE = 10.0  # seconds for a guest to say who it is
-_MOST_GUESTS = 100  # that have not
-_OTHER_SECRET = (
-    "another secret: GOSSIP_JAX_SECRET, or ~/.cache/gossip_jax/secret, must be the same for all"
+_HANDSHAKE_TIMEOUT = 10.0  # seconds
+_MAX_PENDING = 100
+_WRONG_SECRET = (
+    "a different secret: GOSSIP_JAX_SECRET, or ~/.cache/gossip_jax/secret, must be the same for all "
+    "processes"
 )
 
 
-class _Guest(NamedTuple):
+@dataclasses.dataclass
+class _Pending:
+    """A connection that has not sent its `Hello` yet."""
+
     nonce: str
     deadline: float
-    is_known: bool = False
+    is_authenticated: bool = False
 
 
-class Door:
-    """Lets in who comes to a socket, once it has proved that it knows the secret."""
+class Authenticator:
+    """The coordinator's side: accepts connections and authenticates them, without blocking."""
 
     def __init__(self, listener: socket.socket, secret: bytes):
-        """Opens it."""
         listener.setblocking(False)
         self._listener, self._secret = listener, secret
-        self._guests: dict[Connection, _Guest] = {}
+        self._pending: dict[Connection, _Pending] = {}
 
     @property
-    def watched(self) -> list[Any]:
-        """What `select` is to watch for it."""
-        return [self._listener, *self._guests]
+    def sockets(self) -> list[Any]:
+        """The sockets to pass to `select`."""
+        return [self._listener, *self._pending]
 
-    def arrived(self, readable: list[Any]) -> list[tuple[Connection, dict[str, Any]]]:
-        """Who has come in: the connection, and what it said of itself."""
-        now, found = time.monotonic(), []
+    def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello]]:
+        """Advances the handshakes, given the result of `select`, and returns those that completed."""
+        now, completed = time.monotonic(), []
         if self._listener in readable:
             with contextlib.suppress(OSError):
-                self._greet(now)
-        for connection, guest in list(self._guests.items()):
+                self._accept(now)
+        for connection, pending in list(self._pending.items()):
             try:
                 messages = connection.receive() if connection in readable else []
-                for message in messages[:1]:
-                    if guest.is_known:
-                        found.append((connection, message))
-                        del self._guests[connection]
-                    else:
-                        self._guests[connection] = self._checked(connection, guest, message)
-                if now > guest.deadline and connection in self._guests:
-                    raise ConnectionError
-            except (OSError, KeyError):
-                self._dismiss(connection)
-        return found
+                if messages and (hello := self._advance(connection, pending, messages[0])):
+                    completed.append((connection, hello))
+                    del self._pending[connection]
+                elif now > pending.deadline:
+                    self._drop(connection)
+            except OSError as error:
+                if pending.is_authenticated and isinstance(error, ProtocolError):
+                    connection.try_send(Refused("the coordinator runs a different version"))
+                self._drop(connection)
+        return completed
 
     def close(self) -> None:
-        """Nobody comes in any more."""
+        """Closes the listening socket and all pending connections."""
         self._listener.close()
-        for connection in list(self._guests):
-            self._dismiss(connection)
+        for connection in list(self._pending):
+            self._drop(connection)
 
-    def _greet(self, now: float) -> None:
+    def _accept(self, now: float) -> None:
         stream, _ = self._listener.accept()
-        connection, nonce = Connection(stream, _PATIENCE), secrets.token_hex(16)
-        self._guests[connection] = _Guest(nonce, now + _PATIENCE)
-        if len(self._guests) > _MOST_GUESTS:
-            self._dismiss(next(iter(self._guests)))
-        connection.send(nonce=nonce)
+        connection, nonce = Connection(stream, _HANDSHAKE_TIMEOUT), secrets.token_hex(16)
+        self._pending[connection] = _Pending(nonce, now + _HANDSHAKE_TIMEOUT)
+        if len(self._pending) > _MAX_PENDING:
+            self._drop(next(iter(self._pending)))
+        connection.send(Challenge(nonce))
 
-    def _checked(self, connection: Connection, guest: _Guest, message: dict[str, Any]) -> _Guest:
-        nonces = guest.nonce, str(message["nonce"])
-        if not _proves(message["proof"], self._secret, "process", *nonces):
-            connection.send(refused=f"the coordinator has {_OTHER_SECRET}")
-            raise ConnectionError
-        connection.send(proof=_proof(self._secret, "coordinator", *nonces))
-        return guest._replace(is_known=True)
+    def _advance(self, connection: Connection, pending: _Pending, message: Message) -> Hello | None:
+        match message:
+            case Hello() if pending.is_authenticated:
+                return message
+            case Response(nonce, proof) if not pending.is_authenticated:
+                if not _is_valid(proof, self._secret, "process", pending.nonce, nonce):
+                    connection.send(Refused(f"the coordinator has {_WRONG_SECRET}"))
+                    raise ConnectionError
+                connection.send(Accepted(_proof(self._secret, "coordinator", pending.nonce, nonce)))
+                pending.is_authenticated = True
+                return None
+            case _:
+                raise ProtocolError
 
-    def _dismiss(self, connection: Connection) -> None:
-        self._guests.pop(connection, None)
+    def _drop(self, connection: Connection) -> None:
+        self._pending.pop(connection, None)
         connection.close()
 
 
-def introduce(connection: Connection, secret: bytes) -> None:
-    """A process's part of it.
+def authenticate(connection: Connection, secret: bytes) -> None:
+    """The supervisor's side of the handshake.
 
     Raises:
-      ValueError: the other end has another secret, or is no coordinator.
-      OSError: it does not answer.
+      ValueError: the other end has a different secret.
+      OSError: it does not answer, or is not a coordinator.
     """
     try:
-        nonces = str(connection.receive_one()["nonce"]), secrets.token_hex(16)
-        connection.send(nonce=nonces[1], proof=_proof(secret, "process", *nonces))
+        challenge = connection.receive_one()
+        if not isinstance(challenge, Challenge):
+            raise ProtocolError
+        nonces = challenge.nonce, secrets.token_hex(16)
+        connection.send(Response(nonces[1], _proof(secret, "process", *nonces)))
         answer = connection.receive_one()
-        if "refused" in answer:
-            raise ValueError(answer["refused"])
-        proof = answer["proof"]
-    except (KeyError, ConnectionError) as error:
-        raise ConnectionError("what answers there is no coordinator") from error
-    if not _proves(proof, secret, "coordinator", *nonces):
-        raise ValueError(f"what answers there has {_OTHER_SECRET}")
+        if not isinstance(answer, Accepted | Refused):
+            raise ProtocolError
+    except ConnectionError as error:
+        raise ConnectionError("the server there is not a coordinator of this version") from error
+    if isinstance(answer, Refused):
+        raise ValueError(answer.reason)
+    if not _is_valid(answer.proof, secret, "coordinator", *nonces):
+        raise ValueError(f"the server there has {_WRONG_SECRET}")
 
 
-def _proves(proof: object, secret: bytes, role: str, *nonces: str) -> bool:
-    """Whether it is the proof; in bytes, since of texts only those in ASCII are compared."""
-    own = _proof(secret, role, *nonces)
-    return hmac.compare_digest(str(proof).encode(errors="replace"), own.encode())
+def _is_valid(proof: str, secret: bytes, role: str, *nonces: str) -> bool:
+    # As bytes, because `compare_digest` accepts only ASCII strings.
+    return hmac.compare_digest(proof.encode(errors="replace"), _proof(secret, role, *nonces).encode())
 
 
 def _proof(secret: bytes, role: str, *nonces: str) -> str:

@@ -1,32 +1,36 @@
-"""A clock by which processes judge each other's silence."""
+"""The clock that heartbeat timeouts are measured with."""
 
 import math
 import time
 
-TICK = 0.5
-"""Seconds between two signs of life."""
+HEARTBEAT_INTERVAL = 0.5
+"""Seconds between two heartbeats."""
 
 
 class Clock:
-    """Stands still while this process is frozen: nobody else is to blame for that time."""
+    """A clock that stops while this process is suspended, so that no peer is blamed for that time.
 
-    def __init__(self):
-        """Begins at 0."""
+    Attributes:
+      now: the time in seconds at the last `update`, from 0.
+      resumed_at: the time at which this process was last found to have been suspended.
+    """
+
+    def __init__(self) -> None:
         self.now = 0.0
-        self.woke = -math.inf  # when this process last had been frozen
-        self._looked = time.monotonic()
+        self.resumed_at = -math.inf
+        self._updated = time.monotonic()
 
-    def look(self, timeout: float) -> float:
-        """The time in seconds, up to now.
+    def update(self, timeout: float) -> float:
+        """Advances the clock and returns the time.
 
         Args:
-          timeout: after how many seconds of silence somebody counts as lost. This process was frozen
-            where it has not looked for half of that.
+          timeout: the heartbeat timeout. A gap of more than half of it since the last update means that
+            this process was suspended.
         """
-        looked = time.monotonic()
-        passed, self._looked = looked - self._looked, looked
-        if passed > max(timeout / 2, 2 * TICK):
-            self.woke = self.now
+        updated = time.monotonic()
+        elapsed, self._updated = updated - self._updated, updated
+        if elapsed > max(timeout / 2, 2 * HEARTBEAT_INTERVAL):
+            self.resumed_at = self.now
         else:
-            self.now += passed
+            self.now += elapsed
         return self.now

@@ -1,86 +1,86 @@
-"""A connection that carries messages: JSON objects, a line each."""
+"""A socket that carries messages, one line of JSON each."""
 
 import contextlib
-import json
 import socket
 import threading
 from ipaddress import ip_address
-from typing import Any
 
-_LONGEST = 1 << 16  # bytes in a message: what is longer is none of ours
+from gossip_jax.runner.elastic.messages import Message, ProtocolError, decode, encode
+
+MAX_MESSAGE_BYTES = 1 << 16
 
 
 class Connection:
-    """Holds one end of a connection."""
+    """One end of a connection."""
 
     def __init__(self, stream: socket.socket, timeout: float):
-        """Takes over a connected socket; sending and receiving give up after so many seconds."""
+        """Takes over a connected socket. Sending and receiving give up after `timeout` seconds."""
         stream.settimeout(timeout)
         if stream.family != socket.AF_UNIX:
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket, self._read, self._sends = stream, b"", threading.Lock()
+        self._socket, self._partial_line, self._send_lock = stream, b"", threading.Lock()
         self.timeout = timeout
 
     def fileno(self) -> int:
-        """`select` asks for it."""
+        """Returns the file descriptor, for `select`."""
         return self._socket.fileno()
 
     @property
-    def own_host(self) -> str | None:
-        """This machine's address on it; None where both ends are on this machine.
+    def local_host(self) -> str | None:
+        """This machine's address on the connection; None if both ends are on this machine.
 
-        They may be so with two addresses, as Debian has 127.0.1.1 for the machine's own name.
+        The two ends may then still differ: Debian resolves the machine's own name to 127.0.1.1.
         """
-        here, there = self._socket.getsockname()[0], self._socket.getpeername()[0]
-        return None if here == there or ip_address(here).is_loopback else str(here)
+        local, remote = self._socket.getsockname()[0], self._socket.getpeername()[0]
+        return None if local == remote or ip_address(local).is_loopback else str(local)
 
-    def send(self, **message: Any) -> None:
-        """Sends a message; threads may do so at once.
+    def send(self, message: Message) -> None:
+        """Sends a message. Thread-safe.
 
         Raises:
-          OSError: the connection is lost, or nobody reads at the other end.
+          OSError: the connection is lost, or the other end does not read.
         """
-        with self._sends:
-            self._socket.sendall(json.dumps(message).encode() + b"\n")
+        with self._send_lock:
+            self._socket.sendall(encode(message) + b"\n")
 
-    def receive(self) -> list[dict[str, Any]]:
-        """Waits until something comes, and returns the messages that are complete, if any.
+    def try_send(self, message: Message) -> None:
+        """Sends a message, ignoring a lost connection: the next `receive` reports that."""
+        with contextlib.suppress(OSError):
+            self.send(message)
+
+    def receive(self) -> list[Message]:
+        """Waits for data, and returns the messages that it completes, if any.
 
         Raises:
-          ConnectionError: it was closed at the other end, or carries something else.
-          OSError: it is lost, or nothing came in time.
+          ProtocolError: a message is invalid or too long.
+          OSError: the connection is closed or lost, or nothing arrived in time.
         """
-        received = self._socket.recv(_LONGEST)
-        *lines, self._read = (self._read + received).split(b"\n")
+        received = self._socket.recv(MAX_MESSAGE_BYTES)
         if not received:
             raise ConnectionError("its connection was closed")
-        messages: list[Any]
-        try:
-            messages = [json.loads(line) for line in lines]
-        except (ValueError, RecursionError):
-            messages = [None]
-        if len(self._read) > _LONGEST or not all(isinstance(message, dict) for message in messages):
-            raise ConnectionError("it sent what is no message")
-        return messages
+        *lines, self._partial_line = (self._partial_line + received).split(b"\n")
+        if len(self._partial_line) > MAX_MESSAGE_BYTES:
+            raise ProtocolError(f"it sent a message of more than {MAX_MESSAGE_BYTES} bytes")
+        return [decode(line) for line in lines]
 
-    def receive_one(self) -> dict[str, Any]:
-        """Waits for a message, where one is due; raises as `receive`."""
+    def receive_one(self) -> Message:
+        """Waits for a reply, if exactly one is due. Raises as `receive` does."""
         while not (messages := self.receive()):
             pass
         return messages[0]
 
-    def finish(self, patience: float) -> None:
-        """Closes it, once the other end has read all, or after so many seconds.
+    def close_gracefully(self, timeout: float) -> None:
+        """Closes the connection once the other end has read everything, or after `timeout` seconds.
 
-        To close it with something left unread would have TCP drop what was sent last.
+        Closing a socket with unread data makes TCP drop what was sent last.
         """
         with contextlib.suppress(OSError):
-            self._socket.settimeout(patience)
+            self._socket.settimeout(timeout)
             self._socket.shutdown(socket.SHUT_WR)
-            while self._socket.recv(_LONGEST):
+            while self._socket.recv(MAX_MESSAGE_BYTES):
                 pass
         self.close()
 
     def close(self) -> None:
-        """Closes it at once."""
+        """Closes the connection at once."""
         self._socket.close()

@@ -1,419 +1,432 @@
-"""Where the processes of a run meet: who is there, who is lost, and from where the others go on.
+"""The coordinator: tracks the members of a run, runs its barriers, and decides where to resume.
 
-The coordinator holds a connection to the keeper of each process (`keeper.py`), and knows nothing of
-JAX: so there is nothing in it that could hang. A run is a row of generations. In each, every keeper has
-a program, and these are one JAX system. Where one breaks, all are ended; and once their keepers say so,
-the next generation begins, with the processes that are there then.
+It holds one connection to each supervisor and never calls JAX, so nothing in it can hang. A run is a
+sequence of generations. When one breaks, the coordinator has all trainers killed; once every supervisor
+is ready again, it starts the next generation with the processes that are connected then.
 """
 
-import contextlib
 import dataclasses
+import enum
 import math
 import select
 import socket
 import time
-from typing import Any, Literal
+from typing import Any, NamedTuple
 
-from gossip_jax.runner.elastic.authentication import Door
-from gossip_jax.runner.elastic.clock import TICK, Clock
+from gossip_jax.runner.elastic.authentication import Authenticator
+from gossip_jax.runner.elastic.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.runner.elastic.connection import Connection
+from gossip_jax.runner.elastic.messages import (
+    Abort,
+    AtBarrier,
+    Cause,
+    Crashed,
+    Evict,
+    Failed,
+    Finished,
+    Halt,
+    Heartbeat,
+    Hello,
+    Message,
+    Notice,
+    ProtocolError,
+    Ready,
+    Refused,
+    Released,
+    Start,
+)
 from gossip_jax.runner.util import strict_json
 
-_SILENCE = 1.5  # seconds of waiting after which it is said who is waited for
-_FAREWELL = 10.0  # seconds for the processes to go, once they are told to
-_MOST_FAILURES = 3  # without an epoch between them, after which the others go on without the last
+_NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
+_EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
+_MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
 
-_HELLO = {
-    "process": int,
-    "of": int,
-    "least": int,  # that can begin without the others
-    "expects": list,  # whom this one has trained with, or is to begin with
-    "generation": int,  # the last one in which it trained, 0 for none
-    "name": str,
-    "settings": dict,
-    "proposes": str,
-    "on_lost": str,
-    "peer_timeout": (int, float),
-    "join_timeout": (int, float),
-    "host": (str, type(None)),
-    "ready": dict,
-}
-"""What a process says of itself when it comes."""
 
-LOST, KILLED, HANGS, BROKEN = range(4)
-"""What a generation ends of. Where there are several reasons, the first in this order is told: the
-others follow from it."""
+def serve(listener: socket.socket, secret: bytes, timeout: float = math.inf) -> None:
+    """Coordinates one run, until its last process has disconnected.
+
+    If all processes stop sending heartbeats, the network may be down. They then have their join timeout
+    to reconnect, as they would to a restarted coordinator.
+
+    Args:
+      listener: the socket that supervisors connect to.
+      secret: the shared secret.
+      timeout: seconds to wait for the first process. If it is infinite, processes that were refused
+        before they began to train, for example for different settings, can try again.
+    """
+    authenticator = Authenticator(listener, secret)
+    while timeout:
+        timeout = _Coordinator(authenticator).run(timeout)
+    authenticator.close()
+
+
+class _State(enum.Enum):
+    GATHERING = enum.auto()  # waiting until enough processes are connected, and all are ready
+    TRAINING = enum.auto()
+    ENDING = enum.auto()  # waiting for the supervisors to disconnect
 
 
 @dataclasses.dataclass
 class _Member:
-    """A process, by the connection to its keeper."""
+    """A connected supervisor."""
 
     connection: Connection
-    hello: dict[str, Any]  # who it is
-    heard: float  # when it last gave a sign of life
-    ready: dict[str, Any] | None = None  # from where it can go on; None while it has a program
-    generation: int = 0  # the last one in which it trained
-    is_training: bool = False  # whether that is the present one
-    has_left: bool = False  # whether it has come to its end
-    is_on_trial: bool = False  # it came while the others trained, and has not trained with them yet
-
-    @property
-    def name(self) -> str:
-        """As messages call it."""
-        return str(self.hello["name"])
+    hello: Hello
+    last_heard: float
+    ready: Ready | None  # None while it has a trainer, or has not answered a `Halt`
+    generation: int  # the last one that it trained in
+    is_training: bool = False  # in the current generation
+    is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
+    is_on_probation: bool = False  # it joined late and has not begun an epoch: its failure ends nobody
 
 
 @dataclasses.dataclass
-class _Meeting:
-    """Programs that wait for the others."""
+class _Barrier:
+    """A barrier that some trainers have reached."""
 
-    what: str
-    since: float  # when the first came
-    patience: float  # seconds that the others have from then on
-    brought: dict[int, Any] = dataclasses.field(default_factory=dict)
+    first: AtBarrier
+    since: float
+    values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
 
 
-def serve(listener: socket.socket, secret: bytes, patience: float = math.inf) -> None:
-    """Serves one run, until the last of its processes has gone.
+class _Failure(NamedTuple):
+    cause: Cause
+    process: int
+    reason: str
 
-    Where all fall silent, the network may be down: they then have `join_timeout` to come back, as to a
-    coordinator that takes the place of another.
 
-    Args:
-      listener: the socket that they come to.
-      secret: by which all know each other.
-      patience: seconds that the first has to come. Where it is infinite, processes that were refused
-        before they began, as one with other settings has all, can come once more.
-    """
-    door = Door(listener, secret)
-    while patience:
-        patience = _Coordinator(door).run(patience)
-    door.close()
+@dataclasses.dataclass
+class _Generation:
+    """The current generation or, between two, the last one."""
+
+    number: int = 0  # 0 until this coordinator has started one
+    epoch: int = 0  # that it resumed from
+    barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
+    last_barrier: str = "the start"
+    deadline: float = math.inf  # for the next barrier
+    failures: list[_Failure] = dataclasses.field(default_factory=list)
+    is_finishing: bool = False  # a trainer has finished, so there will be no restart
+    defers_joins: bool = False  # until it has begun an epoch
 
 
 class _Coordinator:
-    """Serves the processes that come, until none is left."""
+    """The state machine behind `serve`."""
 
-    def __init__(self, door: Door):
-        """Knows of nobody yet."""
-        self._door = door
+    def __init__(self, authenticator: Authenticator):
+        self._authenticator = authenticator
+        self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
-        self._terms: dict[str, Any] = {}  # the hello of the first, or of the latest to have trained
-        self._phase: Literal["gathering", "training", "ending"] = "gathering"
-        self._generation = 0
-        self._epoch = 0  # from which it went on
-        self._failures = 0  # of generations, since an epoch was trained
+        self._generation = _Generation()
+        self._reference: Hello | None = None  # the first of those from the latest generation
+        self._proposal: str | None = None
+        self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
+        self._failures_in_a_row = 0
         self._has_trained = False
-        self._is_done = False  # some programs have come to their end
-        self._agreed: Any = None  # what the first process proposed at the start
-        self._reasons: list[tuple[int, int, str]] = []  # kind, process, text: why the last one ended
-        self._ended: str | None = None  # why, once all are to go
-        self._meetings: dict[int, _Meeting] = {}
-        self._last, self._due = "the start", math.inf  # the last meeting, and when the next is due
-        self._clock = Clock()  # of all times here, but of its own signs of life
-        self._came = self._sent = 0.0
-        self._said = 0  # for how many it was said to wait, until the first epoch
-        self._is_silent = False  # whether the last that was lost may only have been cut off
-        self._is_epoch_due = False  # before anybody else comes in: there was none since the last
+        self._may_reconnect = False  # the last process that was lost may only have been cut off
+        self._end_reason: str | None = None
+        self._num_missing = 0  # as last told to the user
+        self._clock = Clock()
+        self._last_arrival = 0.0
+        self._last_heartbeat = 0.0  # in real time: heartbeats are also due after a suspension
 
-    def run(self, patience: float) -> float:
-        """Returns once nobody is left, or nobody has come within so many seconds.
+    def run(self, timeout: float) -> float:
+        """Serves until no process is left, or none has connected within `timeout` seconds.
 
         Returns:
-          The seconds for which those that were there may yet come back, or others begin; 0 where the
-          run is over.
+          The seconds for which processes may still connect; 0 if the run is over.
         """
-        while self._members or not (self._terms or self._clock.now > patience):
-            self._turn()
-        if math.isinf(patience) and not (self._generation or self._terms["generation"]):
-            return patience
-        may_come = self._terms and self._is_silent and self._phase != "ending"
-        return float(self._terms["join_timeout"]) if may_come else 0.0
+        while self._members or not (self._reference or self._clock.now > timeout):
+            self._poll()
+        if self._reference is None:
+            return 0.0
+        if math.isinf(timeout) and not (self._generation.number or self._reference.generation):
+            return timeout
+        may_reconnect = self._may_reconnect and self._state is not _State.ENDING
+        return self._reference.join_timeout if may_reconnect else 0.0
 
-    def _turn(self) -> None:
-        connections = [member.connection for member in self._members.values()]
-        readable, _, _ = select.select([*self._door.watched, *connections], [], [], TICK / 2)
-        now = self._clock.look(self._terms.get("peer_timeout", math.inf))
-        is_due = time.monotonic() - self._sent >= TICK
-        self._sent = time.monotonic() if is_due else self._sent
+    @property
+    def _options(self) -> Hello:
+        """The `Hello` whose timeouts and policies apply to all."""
+        assert self._reference is not None
+        return self._reference
+
+    def _poll(self) -> None:
+        sockets = [*self._authenticator.sockets, *(one.connection for one in self._members.values())]
+        readable, _, _ = select.select(sockets, [], [], HEARTBEAT_INTERVAL / 2)
+        self._clock.update(self._reference.peer_timeout if self._reference else math.inf)
+        is_heartbeat_due = time.monotonic() - self._last_heartbeat >= HEARTBEAT_INTERVAL
+        if is_heartbeat_due:
+            self._last_heartbeat = time.monotonic()
         for process, member in list(self._members.items()):
-            self._attend(process, member, member.connection in readable, is_due)
-        for connection, hello in self._door.arrived(readable):
+            self._poll_member(process, member.connection in readable, is_heartbeat_due)
+        for connection, hello in self._authenticator.poll(readable):
             self._admit(connection, hello)
-        if self._phase == "training":
-            self._require_progress(now)
-        elif self._phase == "ending" and now > self._due:
-            self._members.clear()
-        elif self._phase == "gathering" and all(member.ready for member in self._members.values()):
-            self._go_on(now - self._came)
+        if self._state is _State.TRAINING:
+            self._check_progress()
+        elif self._state is _State.ENDING:
+            if self._clock.now > self._generation.deadline:
+                self._members.clear()
+        elif self._members and all(member.ready for member in self._members.values()):
+            self._try_to_start()
 
-    def _admit(self, connection: Connection, hello: dict[str, Any]) -> None:
-        """A process has come: at the start, or to a run that goes on."""
-        if not _is_hello(hello):
-            _dismiss(connection, refused="this process is of another version than the coordinator")
-            return
-        process, name = hello["process"], hello["name"]
-        before = self._members.get(process)
-        if before and before.name == name:  # its connection broke, which it has seen first
-            self._lose(process, before, "it has come anew")
+    # Membership
+
+    def _admit(self, connection: Connection, hello: Hello) -> None:
+        process = hello.process
+        if process in self._members and self._members[process].hello.name == hello.name:
+            self._lose(process, "it reconnected")  # it noticed first that its connection had broken
         if process in self._members:
-            reason = f"two processes have --process-id {process}: {name} came second"
+            refusal = f"two processes have --process-id {process}: {hello.name} connected second"
         else:
             others = [member.hello for member in self._members.values()]
-            reason = _difference([*others, hello]) or self._ended
-        if reason is None:
-            if not self._terms or hello["generation"] > self._terms["generation"]:
-                self._terms = hello
-            self._came = self._clock.now
-            member = _Member(connection, hello, self._came, hello["ready"], hello["generation"])
-            self._members[process] = member
+            refusal = _mismatch([*others, hello]) or self._end_reason
+        if refusal is None:
+            if self._reference is None or hello.generation > self._reference.generation:
+                self._reference = hello
+            now = self._last_arrival = self._clock.now
+            self._members[process] = _Member(connection, hello, now, hello.ready, hello.generation)
+            self._gpu_pools[process] = hello.gpu_pool
             return
-        _dismiss(connection, refused=reason)
-        if process not in self._members and not self._generation:
-            self._end(refused=reason)
+        connection.try_send(Refused(refusal))
+        connection.close()
+        if process not in self._members and not self._generation.number:
+            self._end(Refused(refusal))
 
-    def _attend(self, process: int, member: _Member, is_readable: bool, is_due: bool) -> None:
-        """Hears what a process says, and whether it lives."""
-        timeout, now = self._terms["peer_timeout"], self._clock.now
+    def _poll_member(self, process: int, is_readable: bool, is_heartbeat_due: bool) -> None:
+        member, timeout, now = self._members[process], self._options.peer_timeout, self._clock.now
         try:
             if is_readable:
-                member.heard = now
+                member.last_heard = now
                 for message in member.connection.receive():
-                    self._hear(process, member, message)
-            if is_due:
-                member.connection.send(alive=True)
-            if now - member.heard > timeout:
-                raise TimeoutError(f"it has given no sign of life for {timeout:g} s")
+                    self._handle(process, message)
+            if is_heartbeat_due:
+                member.connection.send(Heartbeat())
+            if now - member.last_heard > timeout:
+                raise TimeoutError(f"no heartbeat for {timeout:g} s")
         except OSError as error:
-            may_come = isinstance(error, TimeoutError) or now - self._clock.woke < timeout
-            self._is_silent = may_come and not member.has_left
-            self._lose(process, member, error.strerror or str(error))
+            was_cut_off = isinstance(error, TimeoutError) or now - self._clock.resumed_at < timeout
+            self._may_reconnect = was_cut_off and not member.is_done
+            self._lose(process, error.strerror or str(error))
 
-    def _lose(self, process: int, member: _Member, why: str) -> None:
+    def _handle(self, process: int, message: Message) -> None:
+        member = self._members[process]
+        match message:
+            case Heartbeat():
+                pass
+            case Ready():
+                member.ready, member.is_training = message, False
+            case AtBarrier():
+                if self._state is _State.TRAINING and member.is_training:
+                    self._arrive(process, message)
+            case Crashed(cause, reason):
+                self._fail(_Failure(cause, process, f"{member.hello.name} {reason}"))
+            case Finished():
+                member.is_done = self._generation.is_finishing = True
+            case Failed(reason) if member.is_on_probation:
+                raise ConnectionError(f"it failed: {reason}")
+            case Failed(reason):
+                member.is_done = True
+                self._end(Abort(f"{member.hello.name} failed: {reason}"))
+            case _:
+                raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
+
+    def _lose(self, process: int, reason: str) -> None:
+        member = self._members.pop(process)
         member.connection.close()
-        self._members.pop(process, None)
-        if member.is_training and not member.has_left:
-            self._halt(LOST, process, f"{member.name} is lost: {why}")
+        if member.is_training and not member.is_done:
+            self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} is lost: {reason}"))
 
-    def _hear(self, process: int, member: _Member, message: dict[str, Any]) -> None:
-        if "ready" in message:
-            member.ready, member.is_training = message["ready"], False
-        elif "meeting" in message and self._phase == "training":
-            self._come(process, message)
-        elif "broke" in message:
-            self._halt(int(message["kind"]), process, f"{member.name} {message['broke']}")
-        elif "left" in message:
-            member.has_left = self._is_done = True
-        elif "failed" in message and member.is_on_trial:
-            raise ConnectionError(f"it failed: {message['failed']}")
-        elif "failed" in message:
-            member.has_left = True
-            self._end(end=f"{member.name} failed: {message['failed']}")
-
-    def _halt(self, *reason: Any) -> None:
-        """All programs are to end; the reason, if any, is its kind, the process, and a text."""
-        self._reasons += [reason] if reason else []
-        if self._phase != "training":
-            return
-        if self._is_done:
-            self._end(end=reason[-1])
-            return
-        self._phase = "gathering"
-        self._meetings.clear()
+    def _broadcast(self, message: Message) -> None:
         for member in self._members.values():
-            member.ready = None  # until it answers, also where it had no program
-        self._tell_all(halt=True)
+            member.connection.try_send(message)
 
-    def _end(self, **message: Any) -> None:
-        """All processes are to go."""
-        if self._phase != "ending":
-            self._phase, self._due = "ending", self._clock.now + _FAREWELL
-            (self._ended,) = message.values()
-            self._tell_all(**message)
+    # Ending a generation, or the run
 
-    def _tell_all(self, **message: Any) -> None:
-        for member in self._members.values():
-            with contextlib.suppress(OSError):  # `_attend` finds out
-                member.connection.send(**message)
-
-    def _go_on(self, waited: float) -> None:
-        """All that are there could begin: they do, where these are enough.
-
-        Args:
-          waited: the seconds since the last one came.
-        """
-        if not self._members:
+    def _fail(self, failure: _Failure) -> None:
+        self._generation.failures.append(failure)
+        if self._state is not _State.TRAINING:
             return
-        terms = self._terms
-        missing = [str(process) for process in terms["expects"] if process not in self._members]
-        are_enough = len(self._members) >= terms["least"] and waited > terms["peer_timeout"]
-        why = None
-        if missing and not self._generation and not are_enough:
-            self._say_missing(len(missing), waited)
-            if waited <= (patience := terms["join_timeout"]):
+        if self._generation.is_finishing:
+            self._end(Abort(failure.reason))
+        else:
+            self._halt()
+
+    def _halt(self) -> None:
+        self._state = _State.GATHERING
+        for member in self._members.values():
+            member.ready = None  # until it answers, even if it had no trainer
+        self._broadcast(Halt())
+
+    def _end(self, message: Abort | Refused) -> None:
+        if self._state is not _State.ENDING:
+            self._state, self._end_reason = _State.ENDING, message.reason
+            self._generation.deadline = self._clock.now + _EXIT_TIMEOUT
+            self._broadcast(message)
+
+    # Starting a generation
+
+    def _try_to_start(self) -> None:
+        """Starts a generation, if enough processes are connected. All of them are ready."""
+        options, generation, reason = self._options, self._generation, None
+        waited = self._clock.now - self._last_arrival
+        missing = [str(process) for process in options.expected if process not in self._members]
+        has_quorum = len(self._members) >= options.min_processes and waited > options.peer_timeout
+        if missing and not generation.number and not has_quorum:
+            self._report_waiting(len(missing), waited)
+            if waited <= options.join_timeout:
                 return
-            named = f"--process-id {', '.join(missing)} (of {terms['of']} processes)"
-            why = f"{named} did not come within --join-timeout {patience:g} s"
-            # Where half are missing, those may have gone on, and ended the run, without these.
-            if not terms["generation"] or 2 * len(missing) >= len(terms["expects"]):
-                return self._end(refused=why)
-        if (self._in_memory()[1] or 0) != self._epoch:  # one was trained since the last failure
-            self._failures = 0
-        if self._reasons:
-            _, process, why = min(self._reasons, key=lambda reason: reason[0])
-            if self._terms["on_lost"] == "stop":
-                return self._end(end=why)
-            self._blame(process, why)
-        if self._members and self._phase != "ending":  # the last one may have been left behind
-            self._begin(why)
+            reason = (
+                f"--process-id {', '.join(missing)} (of {options.num_processes} processes) did not "
+                f"connect within --join-timeout {options.join_timeout:g} s"
+            )
+            # If half are missing, those may have continued, and finished the run, without these.
+            if not options.generation or 2 * len(missing) >= len(options.expected):
+                self._end(Refused(reason))
+                return
+        if (self._common_snapshot()[1] or 0) != generation.epoch:
+            self._failures_in_a_row = 0
+        if generation.failures:
+            _, process, reason = min(generation.failures, key=lambda failure: failure.cause)
+            if options.on_lost == "stop":
+                self._end(Abort(reason))
+                return
+            self._count_failure(process, reason)
+        if self._members and self._state is not _State.ENDING:  # the last one may have been evicted
+            self._start(reason)
 
-    def _blame(self, process: int, why: str) -> None:
-        """Where programs break again and again, the others go on without it, if they may."""
+    def _count_failure(self, process: int, reason: str) -> None:
+        """After repeated failures, evicts the process at fault, or aborts a run that cannot begin."""
         if process not in self._members:
             return
-        self._failures += 1
-        if self._failures < _MOST_FAILURES:
+        self._failures_in_a_row += 1
+        if self._failures_in_a_row < _MAX_FAILURES:
             return
-        why = f"{why}; these are {self._failures} failures in a row"
-        if not self._epoch and len(self._members) <= self._terms["least"]:
-            return self._end(end=why)
-        self._failures = 0
-        return _dismiss(self._members.pop(process).connection, leave=why)
+        reason = f"{reason}; {self._failures_in_a_row} failures in a row"
+        if not self._generation.epoch and len(self._members) <= self._options.min_processes:
+            self._end(Abort(reason))
+            return
+        self._failures_in_a_row = 0
+        connection = self._members.pop(process).connection
+        connection.try_send(Evict(reason))
+        connection.close()
 
-    def _latest(self) -> int:
-        """The last generation that any of them was in."""
-        return max(self._generation, *(member.generation for member in self._members.values()))
+    def _latest_generation(self) -> int:
+        return max(self._generation.number, *(one.generation for one in self._members.values()))
 
-    def _in_memory(self) -> tuple[dict[int, set[int]], int | None]:
-        """The epochs that each process has, but those who just came, and the last one that all have."""
-        held, latest = {}, self._latest()
+    def _common_snapshot(self) -> tuple[set[int], int | None]:
+        """Returns the processes with current snapshots, and the last epoch that they all have."""
+        latest = self._latest_generation()  # the snapshots of a process that missed it are stale
+        epochs = {
+            process: set(member.ready.snapshots)
+            for process, member in self._members.items()
+            if member.ready and member.ready.snapshots and member.generation == latest
+        }
+        return set(epochs), max(set.intersection(*epochs.values()), default=None) if epochs else None
+
+    def _start(self, reason: str | None) -> None:
+        processes, latest = sorted(self._members), self._latest_generation()
+        holders, epoch = self._common_snapshot()
+        current = [process for process in processes if self._members[process].generation == latest]
+        arrived = ", ".join(str(process) for process in processes if process not in current)
+        if self._proposal is None:
+            self._proposal = self._members[current[0]].hello.proposal
+        first = self._members[processes[0]]
+        assert first.ready is not None
+        port, names = first.ready.port, [self._members[process].hello.name for process in processes]
         for process, member in self._members.items():
-            kept = (member.ready or {}).get("kept")
-            # Who was away for a while remembers what the others have left behind.
-            if kept and member.generation == latest:
-                held[process] = {*kept}
-        return held, max(set.intersection(*held.values()), default=None) if held else None
-
-    def _begin(self, why: str | None) -> None:
-        """The next generation, from the last epoch that all have in memory but those who just came."""
-        processes = sorted(self._members)
-        ready = {process: self._members[process].ready or {} for process in processes}
-        latest = self._latest()
-        of_latest = [process for process in processes if self._members[process].generation == latest]
-        held, epoch = self._in_memory()
-        came = ", ".join(str(process) for process in processes if process not in of_latest)
-        why = why or (f"process {came} has come" if came else "all have met again")
-        if self._agreed is None:
-            self._agreed = self._members[min(of_latest)].hello["proposes"]
-        for process, member in self._members.items():
-            member.is_on_trial = bool(held) and process not in held
             member.ready, member.is_training, member.generation = None, True, latest + 1
-        # Who comes again and again, and fails, would else keep the others from training.
-        has_advanced = (epoch or 0) != self._epoch
-        self._is_epoch_due = self._generation > 0 and not has_advanced
-        self._generation, self._epoch, self._phase = latest + 1, epoch or 0, "training"
-        self._reasons, self._last, self._due = [], "the start", math.inf
-        self._tell_all(
-            begin={
-                "generation": self._generation,
-                "processes": processes,
-                "names": [self._members[process].name for process in processes],
-                "agreed": self._agreed,
-                "host": self._members[processes[0]].hello["host"],
-                "port": ready[processes[0]]["port"],
-                "epoch": epoch,
-                "new": [process for process in processes if process not in held],
-                "has_begun": self._has_trained,
-            },
-            why=why,
-        )
+            member.is_on_probation = bool(holders) and process not in holders
+            pool = sorted(one for one, key in self._gpu_pools.items() if key == member.hello.gpu_pool)
+            start = Start(
+                generation=latest + 1,
+                processes=processes,
+                names=names,
+                joining=[process for process in processes if process not in holders],
+                epoch=epoch,
+                has_trained=self._has_trained,
+                proposal=self._proposal,
+                host=first.hello.host,
+                port=port,
+                pool_rank=pool.index(process),
+                pool_size=len(pool),
+                reason=reason or (f"process {arrived} joined" if arrived else "all have reconnected"),
+            )
+            member.connection.try_send(start)
+        # Otherwise a process that joins and fails in a loop would keep the others from training.
+        defers_joins = self._generation.number > 0 and (epoch or 0) == self._generation.epoch
+        self._generation = _Generation(latest + 1, epoch or 0, defers_joins=defers_joins)
+        self._state = _State.TRAINING
 
-    def _come(self, process: int, coming: dict[str, Any]) -> None:
-        """A program has come to a meeting."""
-        number, what = int(coming["meeting"]), str(coming["what"])
-        first = _Meeting(what, self._clock.now, float(coming["patience"]))
-        meeting = self._meetings.setdefault(number, first)
-        if what != meeting.what:
-            text = f"{self._members[process].name} is at {what}, and others at {meeting.what}"
-            return self._end(end=text)
-        meeting.brought[process] = coming["brings"]
-        training = self._training()
-        if len(meeting.brought) < len(training):
-            return None
-        if coming["is_boundary"] and len(training) < len(self._members) and not self._is_epoch_due:
-            return self._halt()  # for those that have come: all others have just noted their state
-        del self._meetings[number]
-        if coming["is_boundary"]:
-            self._has_trained, self._is_epoch_due = True, False
+    # Barriers
+
+    def _arrive(self, process: int, arrival: AtBarrier) -> None:
+        generation, training = self._generation, self._training()
+        barrier = generation.barriers.setdefault(arrival.number, _Barrier(arrival, self._clock.now))
+        if arrival.name != barrier.first.name:
+            name = self._members[process].hello.name
+            self._end(Abort(f"{name} is at {arrival.name}, and others are at {barrier.first.name}"))
+            return
+        barrier.values[process] = arrival.value
+        if len(barrier.values) < len(training):
+            return
+        if arrival.is_epoch_start:
+            if len(training) < len(self._members) and not generation.defers_joins:
+                self._halt()  # to let the waiting processes join: all trainers have a fresh snapshot
+                return
+            self._has_trained, generation.defers_joins = True, False
             for member in self._members.values():
-                member.is_on_trial = False
-        self._last, self._due = what, self._clock.now + float(coming["limit"])
-        self._tell_all(met=number, brought=[meeting.brought[process] for process in training])
-        return None
+                member.is_on_probation = False
+        del generation.barriers[arrival.number]
+        generation.last_barrier = arrival.name
+        generation.deadline = self._clock.now + arrival.next_timeout
+        self._broadcast(Released(arrival.number, [barrier.values[process] for process in training]))
 
     def _training(self) -> list[int]:
-        """The processes of the present generation that are still there, in ascending order."""
+        """Returns the connected processes of the current generation, in ascending order."""
         return sorted(process for process, member in self._members.items() if member.is_training)
 
-    def _require_progress(self, now: float) -> None:
-        """Ends the programs where one is late or none makes progress, and a run that all have left."""
-        training = self._training()
+    def _check_progress(self) -> None:
+        """Fails the generation if a trainer is late for a barrier, or if none reaches one."""
+        generation, training, now = self._generation, self._training(), self._clock.now
         if not training:
-            return self._end(refused="the run was done before this process could take part")
-        for meeting in list(self._meetings.values()):
-            late = [process for process in training if process not in meeting.brought]
-            waited = now - meeting.since
-            self._say_missing(len(late), waited)
-            if waited > meeting.patience:
-                names = ", ".join(self._members[process].name for process in late)
-                text = (
-                    f"{names} has not come to {meeting.what} within {meeting.patience:g} s of the first"
+            self._end(Refused("the run finished before this process could join"))
+            return
+        for barrier in generation.barriers.values():
+            late = [process for process in training if process not in barrier.values]
+            self._report_waiting(len(late), now - barrier.since)
+            if late and now - barrier.since > barrier.first.timeout:
+                reason = (
+                    f"{', '.join(self._members[process].hello.name for process in late)} did not reach "
+                    f"{barrier.first.name} within {barrier.first.timeout:g} s of the first process: it "
+                    f"is slow or hung"
                 )
-                return self._halt(HANGS, late[0], f"{text}: slow, or hung")
-        if now > self._due:
-            text = (
-                f"no process has made progress since {self._last}: they hang, or need a longer "
-                f"--progress-timeout"
+                self._fail(_Failure(Cause.HUNG, late[0], reason))
+                return
+        if now > generation.deadline:
+            reason = (
+                f"no process has made progress since {generation.last_barrier}: they hang, or need a "
+                f"longer --progress-timeout"
             )
-            self._halt(HANGS, min(self._members), text)
-        return None
+            self._fail(_Failure(Cause.HUNG, min(self._members), reason))
 
-    def _say_missing(self, number: int, waited: float) -> None:
-        """Has the first process say for how many it waits, where that takes longer."""
-        if waited > _SILENCE and number != self._said and not self._has_trained:
-            self._said = number
-            text = f"waiting for {number} of {self._terms['of']} processes"
-            with contextlib.suppress(OSError):
-                self._members[min(self._members)].connection.send(say=text)
+    def _report_waiting(self, num_missing: int, waited: float) -> None:
+        """Before the first epoch, has the first process print how many others it is waiting for."""
+        if waited > _NOTICE_DELAY and num_missing != self._num_missing and not self._has_trained:
+            self._num_missing = num_missing
+            text = f"waiting for {num_missing} of {self._options.num_processes} processes"
+            self._members[min(self._members)].connection.try_send(Notice(text))
 
 
-def _dismiss(connection: Connection, **why: str) -> None:
-    """Tells a process why it cannot take part."""
-    with contextlib.suppress(OSError):
-        connection.send(**why)
-    connection.close()
-
-
-def _is_hello(said: dict[str, Any]) -> bool:
-    """Whether all is there, and of its type."""
-    if not all(name in said and isinstance(said[name], kind) for name, kind in _HELLO.items()):
-        return False
-    kept, port = said["ready"].get("kept"), said["ready"].get("port")
-    numbers = [port, *said["expects"], *(kept if isinstance(kept, list) else [None])]
-    return all(type(number) is int for number in numbers) and 0 <= said["process"] < said["of"]
-
-
-def _difference(hellos: list[dict[str, Any]]) -> str | None:
-    """Which process is not like the first one, and in what; None where all are of one run."""
-    first, *others = sorted(hellos, key=lambda hello: hello["process"])
-    here = f"process {first['process']}"
+def _mismatch(hellos: list[Hello]) -> str | None:
+    """Describes how a process differs from the first one; None if all belong to one run."""
+    first, *others = sorted(hellos, key=lambda hello: hello.process)
+    reference = f"process {first.process}"
     for hello in others:
-        if hello["of"] != first["of"]:
+        if hello.num_processes != first.num_processes:
             return (
-                f"{hello['name']} was started with --num-processes {hello['of']}, and {here} with "
-                f"{first['of']}"
+                f"{hello.name} was started with --num-processes {hello.num_processes}, and {reference} "
+                f"with {first.num_processes}"
             )
-        if differences := strict_json.differences(hello["settings"], first["settings"], f"in {here}"):
-            return f"{hello['name']} has other settings: {'; '.join(differences)}"
+        if differences := strict_json.differences(hello.settings, first.settings, f"in {reference}"):
+            return f"{hello.name} has different settings: {'; '.join(differences)}"
     return None

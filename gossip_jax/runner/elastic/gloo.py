@@ -1,6 +1,11 @@
-"""Devices of CPUs in several processes talk over gloo, which connects them when they first do."""
+"""Connects the CPU devices of several processes ahead of training.
 
-from collections.abc import Callable
+Gloo connects a group of devices at its first collective, and waits only 30 seconds for the group's
+members. Connections that are made right after a barrier cannot miss that limit, and they stay open.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import jax
 import numpy as np
@@ -10,25 +15,24 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from gossip_jax.graphs.complete import matchings
 
 
-def contact() -> Callable[[], object]:
-    """Compiles a program in which all devices talk, and then each two. Every process calls it at once.
+def compile_warm_up(devices: Sequence[Any]) -> Callable[[], object]:
+    """Compiles a collective of all devices and one of every pair: the groups that training uses.
 
-    These are the groups in which the programs of a run talk. Once connected, they stay so; to connect,
-    30 seconds is all that each waits for the others of its group.
+    Returns:
+      A function that runs them. All processes must call it at the same time.
     """
-    devices = jax.devices()
     mesh = Mesh(np.array(devices), ("devices",), axis_types=(AxisType.Auto,))
 
-    def talk(x: Array) -> Array:
+    def communicate(x: Array) -> Array:
         x = x + lax.psum(x, "devices")
         for partners in matchings(len(devices)).tolist():
-            # One after the other: each waits for the sum before. Who sits out is in a group of its own.
+            # Each sum depends on the last, which orders them. An unmatched device is its own group.
             pairs = [sorted({i, k}) for i, k in enumerate(partners) if i <= k]
             x = x + lax.psum(x, "devices", axis_index_groups=pairs)
         return x
 
     spec = PartitionSpec("devices")
-    mapped = jax.shard_map(talk, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
+    mapped = jax.shard_map(communicate, mesh=mesh, in_specs=spec, out_specs=spec, check_vma=False)
     zeros = jax.make_array_from_callback(
         (len(devices),),
         NamedSharding(mesh, spec),

@@ -1,92 +1,92 @@
-"""A program's connection to its keeper: signs of life, and meetings with the programs of the others.
+"""A trainer's connection to its supervisor: heartbeats and barriers.
 
-A thread gives signs of life also where the program itself hangs. So the programs meet, now and then:
-the coordinator sees who is late, and where nobody comes.
+The heartbeats come from a thread, so they continue while the main thread hangs in a collective. Such
+hangs are found by the barriers instead: the coordinator sees who is late, or that nobody arrives.
 """
 
-import contextlib
 import math
 import os
 import select
 import threading
 from typing import Any
 
-from gossip_jax.runner.elastic.clock import TICK, Clock
+from gossip_jax.runner.elastic.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.runner.elastic.connection import Connection
-from gossip_jax.runner.elastic.supervisor import PEER_LOST
+from gossip_jax.runner.elastic.exit_codes import PEER_LOST
+from gossip_jax.runner.elastic.messages import (
+    AtBarrier,
+    Crashed,
+    Failed,
+    Finished,
+    Heartbeat,
+    Interruptible,
+    Released,
+)
 
 
-class Lifeline:
-    """Gives signs of life from a thread of its own, from when it is made until `leave`.
+class HeartbeatClient:
+    """Sends heartbeats from a thread, from its creation until `leave`.
 
-    Where the keeper is gone, or silent, it ends this process, which would hold what others need.
+    If the supervisor is gone or silent, it ends this process, which would otherwise keep holding
+    devices and the run's lock.
     """
 
-    def __init__(self, keeper: Connection):
-        """Begins."""
-        self._keeper, self._is_over = keeper, threading.Event()
-        self._held: dict[int, list[Any]] = {}  # what was brought to meetings that all have come to
-        self._changed, self._number = threading.Condition(), 0
-        threading.Thread(target=self._live, name="lifeline", daemon=True).start()
+    def __init__(self, supervisor: Connection):
+        self._supervisor, self._has_left = supervisor, threading.Event()
+        self._released: dict[int, list[Any]] = {}  # the gathered values, by barrier
+        self._on_release, self._num_barriers = threading.Condition(), 0
+        threading.Thread(target=self._run, name="heartbeat", daemon=True).start()
 
-    def tell(self, **message: Any) -> None:
-        """Tells the keeper something."""
-        with contextlib.suppress(OSError):  # `_live` ends this process
-            self._keeper.send(**message)
+    def set_interruptible(self, resume_hint: str) -> None:
+        """Tells the supervisor that signals now save the run, and how the user can resume it."""
+        self._supervisor.try_send(Interruptible(resume_hint))
 
-    def leave(self, **how: Any) -> None:
-        """Says that this program is about to end by itself, and how."""
-        self._is_over.set()  # first: the keeper may answer by closing the connection
-        self.tell(**how)
+    def leave(self, outcome: Finished | Failed | Crashed) -> None:
+        """Tells the supervisor that this trainer is about to exit."""
+        self._has_left.set()  # first, because the supervisor may respond by closing the connection
+        self._supervisor.try_send(outcome)
 
-    def meet(
+    def all_gather(
         self,
-        what: str,
-        brings: Any = None,
-        patience: float = math.inf,
-        limit: float = math.inf,
-        is_boundary: bool = False,
+        name: str,
+        value: Any = None,
+        timeout: float = math.inf,
+        next_timeout: float = math.inf,
+        is_epoch_start: bool = False,
     ) -> list[Any]:
-        """Waits until all programs have come to this meeting.
+        """Waits at a barrier, and returns the value of each trainer. See `AtBarrier` for the arguments.
 
-        Args:
-          what: what it is before, as messages call it. All must meet for the same, in the same order.
-          brings: what this program brings, as JSON holds it.
-          patience: seconds that the others have once the first is there.
-          limit: seconds that all then have until the next meeting.
-          is_boundary: whether all have just noted their state, so that others may join.
-
-        Returns:
-          What each program brought.
+        All trainers must pass the same barriers in the same order.
         """
-        self._number += 1
-        self.tell(
-            meeting=self._number,
-            what=what,
-            brings=brings,
-            patience=patience,
-            limit=limit,
-            is_boundary=is_boundary,
+        number = self._num_barriers = self._num_barriers + 1
+        arrival = AtBarrier(
+            number=number,
+            name=name,
+            value=value,
+            timeout=timeout,
+            next_timeout=next_timeout,
+            is_epoch_start=is_epoch_start,
         )
-        with self._changed:
-            self._changed.wait_for(lambda: self._number in self._held)
-            return self._held.pop(self._number)
+        self._supervisor.try_send(arrival)  # if this fails, the thread ends the process
+        with self._on_release:
+            self._on_release.wait_for(lambda: number in self._released)
+            return self._released.pop(number)
 
-    def _live(self) -> None:
-        clock, heard = Clock(), 0.0
+    def _run(self) -> None:
+        supervisor, clock, last_heard = self._supervisor, Clock(), 0.0
         try:
-            while not self._is_over.is_set():
-                self._keeper.send(alive=True)
-                is_readable = bool(select.select([self._keeper], [], [], TICK)[0])
-                now = clock.look(self._keeper.timeout)
-                heard = now if is_readable else heard
-                if now - heard > self._keeper.timeout:
+            while not self._has_left.is_set():
+                supervisor.send(Heartbeat())
+                is_readable = bool(select.select([supervisor], [], [], HEARTBEAT_INTERVAL)[0])
+                now = clock.update(supervisor.timeout)
+                last_heard = now if is_readable else last_heard
+                if now - last_heard > supervisor.timeout:
                     raise TimeoutError
-                for message in self._keeper.receive() if is_readable else []:
-                    if "met" in message:
-                        with self._changed:
-                            self._held[int(message["met"])] = list(message["brought"])
-                            self._changed.notify_all()
+                for message in supervisor.receive() if is_readable else []:
+                    if isinstance(message, Released):
+                        with self._on_release:
+                            self._released[message.number] = message.values
+                            self._on_release.notify_all()
         except OSError:
-            if not self._is_over.is_set():
-                os._exit(PEER_LOST)  # the main thread may be waiting for another process
+            if not self._has_left.is_set():
+                os._exit(PEER_LOST)  # the main thread may be blocked in a collective

@@ -1,4 +1,4 @@
-"""The secret by which the processes of a user know each other."""
+"""The shared secret that the processes of a run authenticate with."""
 
 import contextlib
 import errno
@@ -8,37 +8,37 @@ from pathlib import Path
 
 from gossip_jax.runner.util.files import user_cache
 
-VARIABLE = "GOSSIP_JAX_SECRET"
+SECRET_VARIABLE = "GOSSIP_JAX_SECRET"
 
 
 def shared_secret() -> bytes:
-    """That of the environment, or else of a file that this user's commands share: the first makes it.
+    """Returns the secret from the environment, or else from a file that is created on first use.
 
     Raises:
-      OSError: the file cannot be made or read.
+      OSError: the file cannot be created or read.
     """
-    if given := os.environ.get(VARIABLE):
+    if given := os.environ.get(SECRET_VARIABLE):
         return os.fsencode(given)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
         if not path.exists():
-            _make(path)
-        if not (found := path.read_bytes()):  # everybody would know it
+            _create(path)
+        if not (secret := path.read_bytes()):  # anybody could guess an empty one
             raise OSError(errno.ENODATA, "it is empty")
-        return found
+        return secret
     except OSError as error:
         raise OSError(
-            f"{path}, the secret by which processes know each other, cannot be used: {error.strerror}; "
-            f"set {VARIABLE} in the environment of all"
+            f"the shared secret {path} cannot be used: {error.strerror}; set {SECRET_VARIABLE} in the "
+            f"environment of all processes"
         ) from error
 
 
-def _make(path: Path) -> None:
-    """Several processes may do so at once: the file is there whole, and the first one's stays."""
+def _create(path: Path) -> None:
+    """Creates the file atomically. If several processes do so at once, the first one wins."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    own = path.with_name(f"secret.{secrets.token_hex(8)}")
-    with open(os.open(own, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as file:
+    temporary = path.with_name(f"secret.{secrets.token_hex(8)}")
+    with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as file:
         file.write(secrets.token_hex(32))
     with contextlib.suppress(FileExistsError):
-        os.link(own, path)
-    own.unlink()
+        os.link(temporary, path)
+    temporary.unlink()

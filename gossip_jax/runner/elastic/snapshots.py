@@ -1,4 +1,4 @@
-"""What the program of a process leaves in memory for the next one, which goes on from there."""
+"""In-memory snapshots of a process's training state, which outlive its trainer."""
 
 import json
 import os
@@ -8,80 +8,85 @@ from typing import Any
 
 import numpy as np
 
-_HEAD = 16  # bytes: the epoch plus one, and the length of the notes; no epoch while it is written
+# A slot starts with two 8-byte integers: the epoch plus one, and the length of the metadata. Both are 0
+# while the slot is empty or being written.
+_HEADER_BYTES = 16
 
 
-class Memory:
-    """The last two states that a process's program noted; they outlive it, however it ends.
+class SnapshotStore:
+    """The last two snapshots, in memory files that the supervisor holds open.
 
-    They are in memory that belongs to the process's keeper. While one is written, the other is whole.
+    While one is being written the other is complete, so the trainer may be killed at any moment.
     """
 
-    def __init__(self):
-        """Holds nothing yet."""
-        self._slots = [_file(), _file()]
+    def __init__(self) -> None:
+        self._slots = [_memory_file(), _memory_file()]
 
     def epochs(self) -> list[int]:
-        """Those that are there."""
-        return [epoch for slot in self._slots if (epoch := _head(slot)[0] - 1) >= 0]
+        """Returns the epochs that have a snapshot."""
+        return [epoch for slot in self._slots if (epoch := _epoch(slot)) >= 0]
 
     def close(self) -> None:
-        """Lets go of it, in a process that has no use for it."""
+        """Releases the memory, in a forked process that does not need it."""
         for slot in self._slots:
             os.close(slot)
 
-    def forget_after(self, epoch: int | None) -> None:
-        """Forgets the states after later epochs; all, for None."""
+    def discard_after(self, epoch: int | None) -> None:
+        """Discards the snapshots of later epochs; all of them if `epoch` is None."""
         for slot in self._slots:
-            if epoch is None or _head(slot)[0] > epoch + 1:
-                os.pwrite(slot, bytes(_HEAD), 0)
+            if epoch is None or _epoch(slot) > epoch:
+                _clear(slot)
 
-    def write(self, epoch: int, notes: dict[str, Any], arrays: Iterable[np.ndarray]) -> None:
-        """Notes the state after an epoch, in the place of the older one; then forgets what was noted of
-        it before: until the new one is whole, the process still has it in common with others.
+    def write(self, epoch: int, metadata: dict[str, Any], arrays: Iterable[np.ndarray]) -> None:
+        """Replaces the older snapshot.
+
+        An earlier snapshot of the same epoch is discarded only afterwards, so that the process has that
+        epoch in common with the others at all times.
 
         Args:
-          epoch: after which it is.
-          notes: what JSON holds of it.
-          arrays: the rest, in an order that the reader knows.
+          epoch: the epoch that has just ended.
+          metadata: anything that JSON can hold.
+          arrays: the state, in an order that the reader knows.
         """
-        before = [slot for slot in self._slots if _head(slot)[0] == epoch + 1]
-        slot, text = min(self._slots, key=_head), json.dumps(notes).encode()
-        os.pwrite(slot, bytes(_HEAD), 0)
+        superseded = {slot for slot in self._slots if _epoch(slot) == epoch}
+        slot, text = min(self._slots, key=_epoch), json.dumps(metadata).encode()
+        _clear(slot)
         with open(slot, "r+b", closefd=False) as file:
-            file.seek(_HEAD)
+            file.seek(_HEADER_BYTES)
             file.write(text)
             for array in arrays:
-                file.write(_bytes(np.ascontiguousarray(array)))
-        head = (number.to_bytes(8, "little") for number in (epoch + 1, len(text)))
-        os.pwrite(slot, b"".join(head), 0)
-        for old in {*before} - {slot}:
-            os.pwrite(old, bytes(_HEAD), 0)
+                file.write(_as_bytes(np.ascontiguousarray(array)))
+        os.pwrite(slot, (epoch + 1).to_bytes(8, "little") + len(text).to_bytes(8, "little"), 0)
+        for old in superseded - {slot}:
+            _clear(old)
 
     def read(self, epoch: int, into: Sequence[np.ndarray]) -> dict[str, Any]:
-        """The notes of that epoch; its arrays are read into those given, which have their shapes."""
-        slot = next(slot for slot in self._slots if _head(slot)[0] == epoch + 1)
+        """Fills `into`, arrays of the written shapes and dtypes, and returns the metadata."""
+        slot = next(slot for slot in self._slots if _epoch(slot) == epoch)
         with open(slot, "rb", closefd=False) as file:
-            file.seek(_HEAD)
-            notes = json.loads(file.read(_head(slot)[1]))
+            file.seek(_HEADER_BYTES)
+            metadata = json.loads(file.read(int.from_bytes(os.pread(slot, 8, 8), "little")))
             for array in into:
-                file.readinto(_bytes(array))
-        return notes
+                file.readinto(_as_bytes(array))
+        return metadata
 
 
-def _file() -> int:
-    """Of memory, where the system has such; it goes with the last process that holds it."""
+def _memory_file() -> int:
+    """Returns an anonymous file, in RAM if the system allows. It ends with its last process."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("gossip_jax")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
 
 
-def _head(slot: int) -> tuple[int, int]:
-    """The epoch plus one, 0 for none, and the length of the notes."""
-    head = os.pread(slot, _HEAD, 0)
-    return int.from_bytes(head[:8], "little"), int.from_bytes(head[8:], "little")
+def _epoch(slot: int) -> int:
+    """Returns the epoch of a slot's snapshot, or -1."""
+    return int.from_bytes(os.pread(slot, 8, 0), "little") - 1
 
 
-def _bytes(array: np.ndarray) -> memoryview:
+def _clear(slot: int) -> None:
+    os.pwrite(slot, bytes(_HEADER_BYTES), 0)
+
+
+def _as_bytes(array: np.ndarray) -> memoryview:
     return array.reshape(-1).view(np.uint8).data

@@ -1,4 +1,4 @@
-"""A worker that is slower than the others, made by stopping its program again and again."""
+"""Simulates a slow worker, by suspending its trainer for a fraction of the time."""
 
 import contextlib
 import os
@@ -7,29 +7,35 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-_GO = 0.01  # seconds that it runs at a time: less than an update
+_TIME_SLICE = 0.01  # seconds that the trainer runs at a time: less than a step
+
+
+def check_slowdown(command: str, factor: float) -> None:
+    """Raises ValueError if the value of a command's --straggler is out of range."""
+    if not 1 <= factor <= 100:
+        raise ValueError(f"{command}: --straggler must be 1 to 100; got {factor}")
 
 
 @contextlib.contextmanager
-def slowed(keeper: int, times: float) -> Iterator[None]:
-    """Has the programs that a process began take so many times as long, as on a slower machine.
+def slowed(supervisor: int, factor: float) -> Iterator[None]:
+    """Makes the children of a process take `factor` times as long. Linux only.
 
     Args:
-      keeper: the PID of the process, which itself runs on: it gives signs of life.
-      times: as long; with 1, nothing is done.
+      supervisor: the PID of the process. It keeps running, and sending heartbeats.
+      factor: with 1, nothing is done.
     """
-    if times == 1:
+    if factor == 1:
         yield
         return
     is_over = threading.Event()
 
-    def stop_and_go() -> None:
-        while not is_over.wait(_GO):
-            _signal(keeper, signal.SIGSTOP)
-            is_over.wait(_GO * (times - 1))
-            _signal(keeper, signal.SIGCONT)
+    def throttle() -> None:
+        while not is_over.wait(_TIME_SLICE):
+            _signal_children(supervisor, signal.SIGSTOP)
+            is_over.wait(_TIME_SLICE * (factor - 1))
+            _signal_children(supervisor, signal.SIGCONT)
 
-    thread = threading.Thread(target=stop_and_go)
+    thread = threading.Thread(target=throttle)
     thread.start()
     try:
         yield
@@ -38,9 +44,8 @@ def slowed(keeper: int, times: float) -> Iterator[None]:
         thread.join()
 
 
-def _signal(keeper: int, number: int) -> None:
-    """Signals the children of a process."""
-    with contextlib.suppress(OSError):  # it has ended
-        for child in Path(f"/proc/{keeper}/task/{keeper}/children").read_text().split():
+def _signal_children(parent: int, number: int) -> None:
+    with contextlib.suppress(OSError):  # the parent has ended
+        for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(child), number)

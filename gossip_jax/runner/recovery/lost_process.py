@@ -1,83 +1,86 @@
-"""What a run goes on from where a process is lost: the state that its processes have in memory.
+"""Recovery from a lost process, using the snapshots that the processes hold in memory.
 
-Each notes the state of its own workers after every epoch. Those that are left take theirs up again; one
-that comes anew begins with the replica of another.
+After every epoch, each process takes a snapshot of its own workers. After a restart, the survivors
+restore theirs, and the workers of a joining process copy the state of another worker.
 """
 
 import json
-from typing import Any
 
 import jax
 import numpy as np
-from jax.experimental import multihost_utils
 
-from gossip_jax.runner.elastic import processes
-from gossip_jax.runner.elastic.supervisor import Generation
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.replicas import copied, donor_of
+from gossip_jax.runner.trainer.replicas import copy_replica, donor_of
 from gossip_jax.runner.trainer.run import Progress, Setup
 
 
-def note(journal: Journal, progress: Progress) -> None:
-    """Has this process hold in memory where the run is, if the others go on when one is lost."""
-    if generation := processes.generation():
-        own = map(_own, jax.tree.leaves(progress.state))  # one at a time takes memory
-        generation.memory.write(progress.epoch, journal.notes(progress), own)
+def save_snapshot(journal: Journal, progress: Progress) -> None:
+    """Saves this process's part of the run in memory, unless the run stops when a process is lost."""
+    if snapshots := journal.setup.group.snapshots:
+        rows = _local_rows(journal.setup)
+        arrays = (_to_host(leaf, rows) for leaf in jax.tree.leaves(progress.state))  # one at a time
+        snapshots.write(progress.epoch, journal.notes(progress), arrays)
 
 
-def take_up(journal: Journal, generation: Generation) -> Progress:
-    """The run as it was after the last epoch that all processes have noted."""
-    setup, epoch = journal.setup, generation.epoch
-    assert epoch is not None
-    # Who comes anew keeps this of what each worker has for itself.
-    begun, structure = jax.tree.flatten(run.start(setup).state)
-    own = [np.array(_own(leaf)) for leaf in begun]
-    is_new = generation.process in generation.new
-    notes = {} if is_new else generation.memory.read(epoch, own)
-    if generation.new:
-        notes = _from_one_that_has_them(notes, generation)
-    rows = _rows(setup, generation)
-    leaves = [_whole(leaf.shape, of, rows) for leaf, of in zip(begun, own, strict=True)]
+def restore_snapshot(journal: Journal) -> Progress:
+    """Returns the run as it was after the last epoch that all surviving processes have saved.
+
+    Raises:
+      ValueError: all surviving workers are isolated.
+    """
+    setup, group = journal.setup, journal.setup.group
+    assert group.recovery is not None
+    assert group.snapshots is not None
+    epoch, has_snapshot, joining = group.recovery
+    # A joining process keeps the initial values of what each worker holds for itself.
+    initial, structure = jax.tree.flatten(run.start(setup).state)
+    rows = _local_rows(setup)
+    arrays = [_to_host(leaf, rows) for leaf in initial]
+    notes = group.snapshots.read(epoch, arrays) if has_snapshot else {}
+    if joining:
+        notes = json.loads(group.broadcast(json.dumps(notes), "the run's history"))
+    leaves = [_to_devices(array, rows, leaf) for array, leaf in zip(arrays, initial, strict=True)]
     state = setup.program.placement.scatter(structure.unflatten(leaves))
     progress = journal.take_up(epoch, notes, state)
-    share = rows.stop - rows.start
-    came = [process * share + i for process in generation.new for i in range(share)]
-    isolated = {worker: at for worker, at in progress.isolated.items() if worker not in came}
-    well = [worker for worker in setup.workers if worker not in {*isolated, *came}]
-    if not well:
+    joined = group.workers(setup.config.training.workers, joining)
+    isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
+    healthy = [worker for worker in setup.workers if worker not in {*isolated, *joined}]
+    if not healthy:
         raise ValueError(f"all workers that were left after epoch {epoch} are isolated")
-    for worker in came:
-        donor, row = setup.rows([donor_of(worker, well), worker])
-        state = copied(state, donor, row, setup.config.spec.kept_at_restart)
+    for worker in joined:
+        donor, row = setup.rows([donor_of(worker, healthy), worker])
+        state = copy_replica(state, donor, row, setup.config.spec.kept_at_restart)
     return progress._replace(state=state, isolated=isolated)
 
 
-def _from_one_that_has_them(notes: dict[str, Any], generation: Generation) -> dict[str, Any]:
-    """The notes of the first process that has been there, in all."""
-    text = json.dumps(notes).encode()
-    length = processes.most(len(text), "the notes")
-    sent = multihost_utils.broadcast_one_to_all(
-        np.frombuffer(text.ljust(length), np.uint8), is_source=generation.process == generation.first
-    )
-    return json.loads(np.asarray(sent).tobytes())
+def _local_rows(setup: Setup) -> range:
+    """Returns the rows of this process's workers in stacked values."""
+    first, *rest = setup.rows(setup.group.local_workers(setup.config.training.workers))
+    return range(first, first + 1 + len(rest))
 
 
-def _own(leaf: jax.Array) -> np.ndarray:
-    """The rows of this process's workers, in order."""
-    parts = {part.index[0].start or 0: part.data for part in leaf.addressable_shards}
-    return np.concatenate([np.asarray(parts[start]) for start in sorted(parts)])
+def _local_index(index: tuple[slice, ...], rows: range, num_rows: int) -> tuple[slice, ...]:
+    """Converts a shard's index into one into the local rows. A foreign shard is an error."""
+    start, stop, _ = index[0].indices(num_rows)
+    if not rows.start <= start <= stop <= rows.stop:
+        raise RuntimeError(f"this process holds rows {range(start, stop)}, but its workers are {rows}")
+    return slice(start - rows.start, stop - rows.start), *index[1:]
 
 
-def _rows(setup: Setup, generation: Generation) -> slice:
-    """Where this process's workers are among those that there are."""
-    share = len(setup.workers) // len(generation.processes)
-    first = generation.processes.index(generation.process) * share
-    return slice(first, first + share)
+def _to_host(leaf: jax.Array, rows: range) -> np.ndarray:
+    """Assembles the local rows of a stacked array from its shards."""
+    local = np.empty((len(rows), *leaf.shape[1:]), leaf.dtype)
+    for shard in leaf.addressable_shards:
+        local[_local_index(shard.index, rows, leaf.shape[0])] = np.asarray(shard.data)
+    return local
 
 
-def _whole(shape: tuple[int, ...], own: np.ndarray, rows: slice) -> np.ndarray:
-    """An array of all workers of which only the own rows take memory: no others are looked at."""
-    whole = np.zeros(shape, own.dtype)
-    whole[rows] = own
-    return whole
+def _to_devices(local: np.ndarray, rows: range, like: jax.Array) -> jax.Array:
+    """The inverse of `_to_host`: builds an array with the shape and the sharding of `like`."""
+
+    def shard(index: tuple[slice, ...] | None) -> np.ndarray:
+        assert index is not None
+        return local[_local_index(index, rows, like.shape[0])]
+
+    return jax.make_array_from_callback(like.shape, like.sharding, shard)

@@ -1,190 +1,216 @@
-"""Workers whose state turns NaN or infinite in training: `--on-nan`.
+"""`--on-nan`: recovery from workers whose state becomes NaN or infinite.
 
-Nothing is done for it inside the compiled epochs. After each, all states are looked at once. A sick one
-has the run go back to its last checkpoint and train the epoch once more, watched update by update:
-rounds are values, so it takes the same course. A worker is out from the first update that made it sick,
-and keeps the state that it had before, so that it infects nobody.
+The compiled epoch does no work for this; all states are checked once, after it. If one is non-finite,
+the run returns to its last checkpoint and replays the epoch, checking every step. Rounds are values, so
+the replay repeats the same computation. A worker is excluded from its first non-finite step on, and
+keeps the state that it had before that step, so that it affects nobody.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import jax
 import numpy as np
 
 from gossip_jax.health import finite_workers
-from gossip_jax.runner.elastic.processes import most, wait_for_all
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer import loop, run
 from gossip_jax.runner.trainer.loop import Epoch
-from gossip_jax.runner.trainer.replicas import copied, donor_of
+from gossip_jax.runner.trainer.replicas import copy_replica, donor_of
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util.interrupts import Stopped
 
+Say = Callable[[str], object]
+
 
 class Diverged(Stopped):
-    """A run was stopped because a worker turned NaN or infinite; it is saved as it was before."""
+    """A worker became NaN or infinite. The run is saved as it was before that epoch."""
 
     exit_code = 1
 
     def __init__(self, message: str, seed: int | None = None):
-        """The message is what the user sees; the seed tells the run from others that train with it."""
+        """`seed` identifies the run among those that train together."""
         super().__init__(message)
         self.seed = seed
 
 
 class Fault(NamedTuple):
-    """A worker that turned NaN or infinite, and what was done."""
+    """A worker that became NaN or infinite. The field names are keys in stored runs."""
 
     worker: int
-    update: int
+    update: int  # the step
     epoch: int
     action: str
 
     def __str__(self) -> str:
         return (
-            f"worker {self.worker} turned NaN or infinite at update {self.update}, in epoch "
+            f"worker {self.worker} became NaN or infinite at step {self.update}, in epoch "
             f"{self.epoch}: {self.action}"
         )
 
 
-class Treatment:
-    """Does with sick workers what --on-nan says, of runs that train together: `treat` of the loop."""
+class NanRecovery:
+    """Applies --on-nan to runs that train together. It is the `recover` argument of `loop.train`."""
 
-    def __init__(self, journals: Sequence[Journal], say: Callable[[str], object]):
-        """Knows of no sick worker yet.
-
-        Args:
-          journals: of the runs, which the faults are noted in.
-          say: is told of sick workers.
-        """
+    def __init__(self, journals: Sequence[Journal], say: Say):
+        """Faults are recorded in the runs' `journals`, and reported through `say`."""
         self._journals, self._say = journals, say
 
     def __call__(self, after: list[Epoch]) -> list[Epoch]:
-        """Of each run the epoch as it was, or as it is without those that turned sick in it.
+        """Returns each run's epoch; if workers diverged in it, as it turns out without them.
 
         Raises:
-          Diverged: --on-nan is stop, or no worker of a run is well.
+          Diverged: --on-nan is stop, or all workers of a run diverged.
           OSError: a checkpoint cannot be written.
         """
-        return [self._of(*one) for one in zip(self._journals, after, strict=True)]
+        return [self._recover(*pair) for pair in zip(self._journals, after, strict=True)]
 
-    def _of(self, journal: Journal, epoch: Epoch) -> Epoch:
-        setup, at = journal.setup, epoch.progress.epoch
-        sick = _not_finite(setup, epoch.progress)
-        if sick and setup.config.faults.on_nan != "continue":
-            return _treat(journal, at, self._say)
+    def _recover(self, journal: Journal, after: Epoch) -> Epoch:
+        setup, epoch = journal.setup, after.progress.epoch
+        diverged = _nonfinite_workers(setup, after.progress)
+        if diverged and setup.config.faults.on_nan != "continue":
+            saved = _checkpoint_before(journal, epoch)
+            if epoch - 1 > saved:
+                self._say(
+                    f"a worker became NaN or infinite: replaying epochs {saved + 1} to {epoch} to find "
+                    f"the worker and the step"
+                )
+            return _Replay(journal, journal.at(epoch - 1, saved), saved, self._say).run(diverged)
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
-        for worker in sorted(set(sick) - known):
-            # At which update is not looked for: the last one of the epoch will do.
-            journal.faults.append(Fault(worker, setup.steps_after(at), at, "continued")._asdict())
-            self._say(f"worker {worker} is NaN or infinite since epoch {at}")
-        return epoch
+        for worker in sorted(set(diverged) - known):
+            # There is no replay to find the step, so the epoch's last one is recorded.
+            journal.faults.append(Fault(worker, setup.steps_after(epoch), epoch, "continued")._asdict())
+            self._say(f"worker {worker} is NaN or infinite since epoch {epoch}")
+        return after
 
 
-def _not_finite(setup: Setup, progress: Progress) -> list[int]:
-    """The workers whose state is NaN or infinite, but for those that are out already."""
+def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
+    """Returns the workers whose state is NaN or infinite, except those that are already isolated."""
     finite = setup.program.placement.gather(finite_workers(progress.state))
     rows = np.flatnonzero(~np.asarray(finite))
     return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]
 
 
-def _treat(course: Journal, epoch: int, say: Callable[[str], object]) -> Epoch:
-    """The run as it is without those that turned sick in the epoch just trained."""
-    course.checkpoints.finish()
-    wait_for_all(f"the checkpoints before epoch {epoch}")
-    # Of several processes, all go back to one that each of them sees, as on a shared file system.
-    newest = max((one for one in course.checkpoints.epochs() if one < epoch), default=0)
-    saved = -most(-newest, f"the checkpoint before epoch {epoch}")
-    if saved < (since := _last_change(course)):  # from further back, it would take another course
+def _checkpoint_before(journal: Journal, epoch: int) -> int:
+    """Returns the epoch of the last earlier checkpoint that all processes see; 0 for the start.
+
+    Raises:
+      Diverged: the set of workers has changed since then, so a replay would differ.
+    """
+    group = journal.setup.group
+    journal.checkpoints.finish()
+    group.barrier(f"the checkpoints before epoch {epoch}")
+    newest = max((one for one in journal.checkpoints.epochs() if one < epoch), default=0)
+    saved = min(group.all_gather(newest, f"the checkpoint before epoch {epoch}"))
+    starts = [start.get("from_epoch", 0) for start in journal.provenance]
+    last_change = max([*starts, *(fault["epoch"] for fault in journal.faults)])
+    if saved < last_change:
         raise Diverged(
-            f"a worker turned NaN or infinite by epoch {epoch}; to find out which one, all processes "
-            f"must see the checkpoint of epoch {since}: put the run on a file system that they share",
-            course.setup.config.training.seed,
+            f"a worker became NaN or infinite by epoch {epoch}; to find out which one, all processes "
+            f"must see the checkpoint of epoch {last_change}: put the run on a shared file system",
+            journal.setup.config.training.seed,
         )
-    if epoch - 1 > saved:
-        say(
-            f"a worker turned NaN or infinite: training epochs {saved + 1} to {epoch} again, to find "
-            f"out which one, and at which update"
-        )
-    return _watched(course, course.at(epoch - 1, saved), saved, say)
+    return saved
 
 
-def _last_change(course: Journal) -> int:
-    """The epoch since which the run has had the workers that it has."""
-    began = [start.get("from_epoch", 0) for start in course.provenance]
-    return max([*began, *(fault["epoch"] for fault in course.faults)])
+class _Replay:
+    """Repeats one epoch until no further worker diverges, excluding those that do."""
 
+    def __init__(self, journal: Journal, before: Progress, saved: int, say: Say):
+        """`before` is the run before the epoch, and `saved` the epoch of its last checkpoint."""
+        self._journal, self._setup, self._saved, self._say = journal, journal.setup, saved, say
+        self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
+        # A run can be resumed from a non-finite state that --on-nan continue has saved.
+        self._nonfinite_before = _nonfinite_workers(self._setup, before)
+        # Copied, because NumPy arrays may alias buffers that will be donated.
+        state = jax.tree.map(np.array, self._setup.program.placement.gather(before.state))
+        self._before = before._replace(state=state)
+        self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
 
-def _watched(course: Journal, before: Progress, saved: int, say: Callable[[str], object]) -> Epoch:
-    """An epoch once more, with those that turn sick out from then on; one before it is saved."""
-    setup, policy, epoch = course.setup, course.setup.config.faults.on_nan, before.epoch + 1
-    # A run may go on from a state that was sick already, with --on-nan continue.
-    sick = dict.fromkeys(_not_finite(setup, before), setup.steps_after(before.epoch) + 1)
-    were_sick = {*sick}
-    # Copied: NumPy arrays may share memory with buffers that are then given up.
-    held = jax.tree.map(np.array, setup.program.placement.gather(before.state))
-    before = before._replace(state=held)
-    out, fell = dict(before.isolated), dict[int, int]()
-
-    def faults(well: Sequence[int]) -> list[Fault]:
-        """Those that fell sick, and what is done: only at the end is it known who can help them."""
-        found = [Fault(*one, epoch, _action(policy, one[0], well)) for one in fell.items()]
-        for fault in found:
-            say(str(fault))
-        return found
-
-    def watch(silent: Collection[int] = (), at: int = 0) -> tuple[Epoch, dict[int, int]]:
-        """The epoch, and who turned sick when, if some workers talk to nobody at an update."""
-        start = setup.program.placement.scatter(jax.tree.map(np.copy, before.state))
-        progress = before._replace(state=start, isolated=out)
-        after, sick_from = loop.watched_epoch(setup, progress, silent, at)
-        found = zip(setup.workers, sick_from, strict=True)
-        return after, {worker: int(since) for worker, since in found if since and worker not in out}
-
-    while True:
-        if not sick:
-            after, sick = watch()
-            if not sick:
+    def run(self, observed: Sequence[int]) -> Epoch:
+        """Returns the epoch after recovery. `observed` are the workers that diverged the first time."""
+        first_step = self._setup.steps_after(self._before.epoch) + 1
+        if self._nonfinite_before:
+            self._exclude(dict.fromkeys(self._nonfinite_before, first_step))
+        while True:
+            after, steps = self._train()
+            if not steps:
                 break
-            # The others may have it from those that fell sick first.
-            first = min(sick.values())
-            sick = {worker: update for worker, update in sick.items() if update == first}
-            if len(sick) > 1 and setup.config.spec.may_miss_workers:
-                # And of these, some from others that sent what this update has made of them.
-                _, alone = watch(sick.keys(), at=first)
-                sick = {worker: first for worker in sick if alone.get(worker) == first} or sick
-        fell |= sick
-        out |= fell
-        well = [worker for worker in before.workers if worker not in out]
-        if policy == "stop" or not well:
-            last = faults(well)[-1]
-            if before.epoch > saved:
-                course.begin_to_save(before)
-                course.checkpoints.finish()
-            stopped = f"{last}; the run is as it was after epoch {before.epoch}"
-            raise Diverged(stopped, setup.config.training.seed)
-        sick = {}
-    progress = after.progress
-    treated = faults(progress.workers)
-    course.faults += [fault._asdict() for fault in treated]
-    if policy == "restart":
-        kept = setup.config.spec.kept_at_restart
-        for fault in treated:
-            donor = donor_of(fault.worker, progress.workers)
-            donor, row = setup.rows([donor, fault.worker])
-            # What a worker keeps for itself may be NaN, too, where it was sick before this epoch.
-            own = run.start(setup).state if fault.worker in were_sick else None
-            progress = progress._replace(state=copied(progress.state, donor, row, kept, own))
-        progress = progress._replace(isolated=before.isolated)
-    return after._replace(progress=progress)
+            self._exclude(self._origins(steps))
+        if not self._excluded:
+            self._report_transient(observed)
+        faults = self._report(after.progress.workers)
+        self._journal.faults += [fault._asdict() for fault in faults]
+        return self._restart(after) if self._policy == "restart" else after
+
+    def _train(self, silent: Collection[int] = (), at: int = 0) -> tuple[Epoch, dict[int, int]]:
+        """Returns the epoch, and the first non-finite step of each worker that newly diverged in it."""
+        setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
+        state = setup.program.placement.scatter(jax.tree.map(np.copy, self._before.state))
+        start = self._before._replace(state=state, isolated=isolated)
+        after, steps = loop.watched_epoch(setup, start, silent, at)
+        found = zip(setup.workers, steps, strict=True)
+        return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
+
+    def _origins(self, steps: dict[int, int]) -> dict[int, int]:
+        """Returns the workers that diverged first and by themselves, not through a peer's values."""
+        first = min(steps.values())
+        earliest = {worker: step for worker, step in steps.items() if step == first}
+        if len(earliest) == 1 or not self._setup.config.spec.may_miss_workers:
+            return earliest
+        # A value can be produced and sent in one step, so try that step without communication.
+        _, alone = self._train(silent=earliest.keys(), at=first)
+        return {worker: first for worker in earliest if alone.get(worker) == first} or earliest
+
+    def _exclude(self, steps: dict[int, int]) -> None:
+        self._excluded |= steps
+        healthy = [worker for worker in self._before.workers if worker not in self._excluded]
+        if self._policy == "stop" or not healthy:
+            self._stop(str(self._report(healthy)[-1]))
+
+    def _report(self, healthy: Sequence[int]) -> list[Fault]:
+        """Reports the faults. This comes last, because only then are the donors known."""
+        faults = [
+            Fault(worker, step, self._epoch, _action(self._policy, worker, healthy))
+            for worker, step in self._excluded.items()
+        ]
+        for fault in faults:
+            self._say(str(fault))
+        return faults
+
+    def _report_transient(self, observed: Sequence[int]) -> None:
+        who = f"worker{'s' * (len(observed) > 1)} {', '.join(map(str, observed))}"
+        text = (
+            f"{who} became NaN or infinite in epoch {self._epoch}, but not in its replay, which points "
+            f"to non-deterministic operations or faulty hardware"
+        )
+        if self._policy == "stop":
+            self._stop(text)
+        self._say(f"warning: {text}; continuing from the replay")
+
+    def _stop(self, reason: str) -> NoReturn:
+        if self._before.epoch > self._saved:
+            self._journal.begin_to_save(self._before)
+            self._journal.checkpoints.finish()
+        message = f"{reason}; the run is as it was after epoch {self._before.epoch}"
+        raise Diverged(message, self._setup.config.training.seed)
+
+    def _restart(self, after: Epoch) -> Epoch:
+        setup, state = self._setup, after.progress.state
+        for worker in self._excluded:
+            donor, row = setup.rows([donor_of(worker, after.progress.workers), worker])
+            # If it was non-finite before this epoch, what it keeps for itself may be so too.
+            own = run.start(setup).state if worker in self._nonfinite_before else None
+            state = copy_replica(state, donor, row, setup.config.spec.kept_at_restart, own)
+        progress = after.progress._replace(state=state, isolated=self._before.isolated)
+        return after._replace(progress=progress)
 
 
-def _action(policy: str, worker: int, well: Sequence[int]) -> str:
-    if not well:
-        return "no worker is well"
+def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:
+    if not healthy:
+        return "all workers diverged"
     return {
         "stop": "stopped",
         "isolate": "isolated",
-        "restart": f"restarted from worker {donor_of(worker, well)}",
+        "restart": f"restarted from worker {donor_of(worker, healthy)}",
     }[policy]

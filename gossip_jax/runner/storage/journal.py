@@ -9,14 +9,13 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change
-from gossip_jax.runner.elastic.processes import is_first
 from gossip_jax.runner.storage import frozen, records
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.provenance import identity, surroundings
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.trainer import evaluation, loop, run
-from gossip_jax.runner.trainer.replicas import of_all_workers
+from gossip_jax.runner.trainer.replicas import with_lost_workers
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util import numerics
@@ -55,8 +54,8 @@ class Journal:
           OSError: the one before could not be written; those before it are as they were.
         """
         state = self.setup.program.placement.gather(progress.state)
-        state = of_all_workers(self.setup, state, progress.workers)
-        if not is_first():
+        state = with_lost_workers(self.setup, state, progress.workers)
+        if not self.setup.group.is_first:
             return
         spared = self._best_epoch(progress.epoch) if self._keeps_best else []
         self.checkpoints.begin_to_save(progress.epoch, state, self.notes(progress), spared)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import LogName, names_that_may_change
-from gossip_jax.runner.elastic.processes import is_first
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
@@ -129,7 +128,7 @@ def of_run(
       say: prints a warning if logging fails.
     """
     step = journal.setup.steps_after(progress.epoch)
-    if name is None or not is_first():
+    if name is None or not journal.setup.group.is_first:
         writer = contextlib.nullcontext(lambda step, scalars: None)
     elif name == "tensorboard":
         writer = _tensorboard(directory / name, step)

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Sequence
 from types import TracebackType
 
-from gossip_jax.runner.elastic.processes import is_first, most, wait_for_all
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
@@ -33,6 +32,7 @@ class Saving:
         """
         self._journals, self._config = journals, journals[0].setup.config
         self._keeps_last, self._interrupts, self._then = keeps_last, interrupts, then
+        self._group = journals[0].setup.group
         self._num_faults = self._faults()
         self._received = 0
         self._saved: float | None = None  # when the last one was begun
@@ -61,7 +61,9 @@ class Saving:
         is_last = epoch == last
         # Of several processes, all stop after the same epoch, whichever got the signal.
         if self._interrupts is not None and not is_last:
-            self._received = most(self._interrupts.received or 0, f"what follows epoch {epoch}")
+            self._received = self._group.all_reduce_max(
+                self._interrupts.received or 0, f"what follows epoch {epoch}"
+            )
         is_due = self._is_due(epoch, is_last)
         num_faults, before = self._faults(), self._num_faults
         self._num_faults = num_faults
@@ -75,7 +77,7 @@ class Saving:
             if is_first_one or self._received:
                 # There is one as soon as the run's files tell of epochs.
                 self.finish()
-                wait_for_all(f"what follows the checkpoint of epoch {epoch}")
+                self._group.barrier(f"what follows the checkpoint of epoch {epoch}")
                 self._then()
 
     def keep(self, after: Sequence[Epoch]) -> None:
@@ -89,7 +91,7 @@ class Saving:
         if epoch == self._config.training.epochs and not self._keeps_last:
             return
         self.finish()  # the one before
-        wait_for_all(f"the checkpoint of epoch {epoch}")
+        self._group.barrier(f"the checkpoint of epoch {epoch}")
         self._saved, self._epoch = time.monotonic(), epoch
         for journal, (progress, _) in zip(self._journals, after, strict=True):
             journal.begin_to_save(progress)
@@ -123,8 +125,8 @@ class Saving:
             interval = (self._waited + sum(one.seconds for one in checkpoints)) / _SHARE
         is_time = time.monotonic() - self._saved >= interval
         # Of several processes, the first writes them, and says when.
-        is_due = is_first() and is_time and not any(one.is_writing for one in checkpoints)
-        return bool(most(int(is_due), f"whether epoch {epoch} is saved"))
+        is_due = self._group.is_first and is_time and not any(one.is_writing for one in checkpoints)
+        return bool(self._group.all_reduce_max(int(is_due), f"whether epoch {epoch} is saved"))
 
     def _faults(self) -> list[int]:
         return [len(journal.faults) for journal in self._journals]

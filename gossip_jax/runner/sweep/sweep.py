@@ -8,7 +8,7 @@ from typing import Any
 
 from rich.console import Console
 
-from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
+from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal, begin
 from gossip_jax.runner.storage.provenance import different_data
@@ -216,7 +216,7 @@ def _train(
             setups,
             progress,
             (saving, write_records, shown.update, save_if_stopping),
-            Treatment(journals, lambda text: say(f"{_label(batch)}: {text}")),
+            NanRecovery(journals, lambda text: say(f"{_label(batch)}: {text}")),
             show,
         )
     say(f"{_label(batch)}, took {watch}")

@@ -13,6 +13,7 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import gossip_jax as gj
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.training import Loss
 from gossip_jax.workers import Mapped
 
@@ -87,7 +88,9 @@ class ShardedPlacement(gj.Placement):
         return PartitionSpec(*[None] * max(divisible, key=lambda axis: shape[axis]), AXIS)
 
 
-def place(num_workers: int, devices_per_worker: int) -> ShardedPlacement:
+def place(
+    num_workers: int, devices_per_worker: int, group: ProcessGroup = SINGLE_PROCESS
+) -> ShardedPlacement:
     """Gives each worker devices of one process; raises ValueError if there are too few."""
     needed, devices = num_workers // jax.process_count() * devices_per_worker, []
     for process in range(jax.process_count()):
@@ -98,7 +101,7 @@ def place(num_workers: int, devices_per_worker: int) -> ShardedPlacement:
                 f"process {process} has {len(local)}"
             )
         devices += local[:needed]
-    grid = np.array(devices).reshape(num_workers, devices_per_worker)
+    grid = np.array(group.sort_devices(devices)).reshape(num_workers, devices_per_worker)
     mesh = Mesh(grid, ("workers", AXIS), axis_types=(AxisType.Auto,) * 2)
     return ShardedPlacement(**vars(gj.place(num_workers, mesh=mesh)))
 

@@ -13,7 +13,6 @@ import gossip_jax as gj
 from gossip_jax import training
 from gossip_jax.absence import among, draw_absences, without
 from gossip_jax.runner.config.schedules import without_one_way_edges
-from gossip_jax.runner.elastic.processes import together
 from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import WORKERS
 from gossip_jax.runner.trainer.results import EpochMetrics
@@ -146,7 +145,7 @@ def _train_epoch(
     on_phase("training" if program.is_compiled_for(*inputs) else "compiling")
     compiled = program.compile_epoch(*inputs)  # ahead of time, so that it is not timed as training
     on_phase("training")
-    with together(compiled, schedule, f"epoch {runs[0].epoch + 1}"):
+    with setups[0].group.synchronised_epoch(compiled, schedule, f"epoch {runs[0].epoch + 1}"):
         before = time.perf_counter()
         states, losses, first_nonfinite = jax.block_until_ready(compiled(*inputs))
         seconds = (time.perf_counter() - before) / len(setups)

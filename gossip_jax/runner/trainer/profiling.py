@@ -9,7 +9,6 @@ import numpy as np
 import gossip_jax as gj
 from gossip_jax import training
 from gossip_jax.rounds import in_contact
-from gossip_jax.runner.elastic.processes import is_first, together
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Setup
 from gossip_jax.runner.util.files import in_utf8
@@ -45,12 +44,12 @@ def profile(setup: Setup, directory: Path) -> None:
     first = setup.program.placement.map(lambda of_worker: jax.tree.map(lambda x: x[:batch], of_worker))
     examples, rest = first(setup.examples(1)), (*share((setup.key, setup.traced)), None)
     update = setup.program.compile_epoch(state, examples, share(each[0]), *rest)
-    with together(update, rounds, "the profile"):  # warms up
+    with setup.group.synchronised_epoch(update, rounds, "the profile"):  # warms up
         state, *_ = jax.block_until_ready(update(state, examples, share(each[0]), *rest))
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
     with in_utf8(directory) as here, contextlib.ExitStack() as traced:
-        if is_first():  # several would write into one file
+        if setup.group.is_first:  # several would write into one file
             trace = jax.profiler.trace(here, create_perfetto_trace=True, profiler_options=options)
             traced.enter_context(trace)
         for index in sorted(each):

@@ -15,6 +15,7 @@ from gossip_jax.absence import sitting_out
 from gossip_jax.health import Watched
 from gossip_jax.rounds import silence
 from gossip_jax.runner.config import Config, TrainingConfig
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import fsdp
@@ -31,8 +32,8 @@ FROZEN = "frozen"  # the task's frozen parameters, if it has any
 class Programs:
     """Builds and caches the programs of one dataset."""
 
-    def __init__(self, dataset: Dataset):
-        self._dataset = dataset
+    def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
+        self._dataset, self._group = dataset, group
         self._programs: dict[tuple[Config, int], Program] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
@@ -40,7 +41,7 @@ class Programs:
         """Returns the program for these settings. Raises ValueError if the devices do not fit."""
         key = config.compiled(), updates_per_epoch
         if key not in self._programs:
-            placement = _place(config.training)
+            placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
             if where not in self._frozen:
                 self._frozen[where] = fsdp.for_all_workers(placement, config.task.frozen())
@@ -240,12 +241,16 @@ def _signature(states: Any, shards: Any, rounds: Any, keys: Array, traced: Any, 
     return keys.shape, jax.tree.leaves(shards)[0].shape, rounds.step.shape, static, absent is not None
 
 
-def _place(settings: TrainingConfig) -> gj.Placement:
+def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
     """Places the workers. Spare CPU devices were created for other rows of a table, and stay idle."""
     num_workers, backend = settings.workers, settings.backend
     if settings.devices_per_worker > 1:
-        return fsdp.place(num_workers, settings.devices_per_worker)
+        return fsdp.place(num_workers, settings.devices_per_worker, group)
     devices = None
     if jax.process_count() == 1 and jax.default_backend() == "cpu" and backend != "vmap":
         devices = jax.devices()[:num_workers]
+    placement = gj.place(num_workers, backend, devices=devices)
+    devices = group.sort_devices(placement.devices)
+    if devices == [*placement.devices]:
+        return placement
     return gj.place(num_workers, backend, devices=devices)

@@ -1,4 +1,4 @@
-"""Workers that begin again from another one's replica, after they fell sick or were lost."""
+"""Restarts a worker that diverged, or was lost, from the replica of another worker."""
 
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -10,54 +10,54 @@ from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Setup
 
 
-def donor_of(worker: int, well: Sequence[int]) -> int:
-    """The next worker that is well, counted in a circle."""
-    return next((other for other in well if other > worker), well[0])
+def donor_of(worker: int, healthy: Sequence[int]) -> int:
+    """Returns the next healthy worker, in cyclic order."""
+    return next((other for other in healthy if other > worker), healthy[0])
 
 
-def copied(state: Any, donor: int, row: int, kept: tuple[type, ...], own: Any = None) -> Any:
-    """The state, a row replaced by another, but for the types of which each worker keeps its own.
+def copy_replica(state: Any, donor: int, row: int, kept: tuple[type, ...], own: Any = None) -> Any:
+    """Returns a stacked state in which one row is overwritten by another.
 
     Args:
-      state: stacked.
-      donor: the row that replaces the other.
-      row: the other.
-      kept: those types.
-      own: the state that the row of these is taken from; by default, this one.
+      state: the stacked state.
+      donor: the row to copy.
+      row: the row to overwrite.
+      kept: types of state that are not copied, because each worker must keep its own.
+      own: the state that those parts are taken from. Default: `state`.
     """
 
     def is_kept(node: Any) -> bool:
         return isinstance(node, kept)
 
-    def of(node: Any, own: Any) -> Any:
+    def copy(node: Any, own_node: Any) -> Any:
         if is_kept(node):
-            return jax.tree.map(lambda leaf, mine: leaf.at[row].set(mine[row]), node, own)
+            return jax.tree.map(lambda leaf, mine: leaf.at[row].set(mine[row]), node, own_node)
         return node.at[row].set(node[donor])
 
-    return jax.tree.map(of, state, state if own is None else own, is_leaf=is_kept)
+    return jax.tree.map(copy, state, state if own is None else own, is_leaf=is_kept)
 
 
-def of_all_workers(setup: Setup, state: Any, well: Collection[int]) -> Any:
-    """The state of all W workers, of NumPy arrays, from that of those that there are.
+def with_lost_workers(setup: Setup, state: Any, healthy: Collection[int]) -> Any:
+    """Extends the state of the present workers, as NumPy arrays, to all W workers.
 
-    One that was lost has what it would begin again with: the replica of another, and what each worker
-    keeps for itself as at the start of a run.
+    A lost worker gets the state that it would rejoin with: another worker's replica, and the initial
+    values of what each worker keeps for itself.
     """
     if setup.are_all_there:
         return state
-    there, kept = sorted(well), setup.config.spec.kept_at_restart
-    of_all = range(setup.config.training.workers)
-    rows = setup.rows([w if w in setup.workers else donor_of(w, there) for w in of_all])
-    is_lost = np.array([worker not in setup.workers for worker in of_all])
-    start = setup.program.placement.gather(run.start(setup).state)
+    donors, kept = sorted(healthy), setup.config.spec.kept_at_restart
+    everyone = range(setup.config.training.workers)
+    rows = setup.rows([w if w in setup.workers else donor_of(w, donors) for w in everyone])
+    is_lost = np.array([worker not in setup.workers for worker in everyone])
+    initial = setup.program.placement.gather(run.start(setup).state)
 
     def is_kept(node: Any) -> bool:
         return isinstance(node, kept)
 
-    def first(leaf: np.ndarray, began: np.ndarray) -> np.ndarray:
-        return np.where(is_lost.reshape(-1, *[1] * (leaf.ndim - 1)), began[:1], leaf[rows])
+    def reset_lost(leaf: np.ndarray, initial_leaf: np.ndarray) -> np.ndarray:
+        return np.where(is_lost.reshape(-1, *[1] * (leaf.ndim - 1)), initial_leaf[:1], leaf[rows])
 
-    def of(node: Any, began: Any) -> Any:
-        return jax.tree.map(first, node, began) if is_kept(node) else node[rows]
+    def extend(node: Any, initial_node: Any) -> Any:
+        return jax.tree.map(reset_lost, node, initial_node) if is_kept(node) else node[rows]
 
-    return jax.tree.map(of, state, start, is_leaf=is_kept)
+    return jax.tree.map(extend, state, initial, is_leaf=is_kept)

@@ -9,12 +9,12 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array
-from jax.experimental import multihost_utils
 
 import gossip_jax as gj
 from gossip_jax import keys, traffic
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset
@@ -45,6 +45,7 @@ class Setup(NamedTuple):
     label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
     stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
+    group: ProcessGroup = SINGLE_PROCESS
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -113,6 +114,7 @@ def set_up(
     dataset: Dataset,
     programs: Programs | None = None,
     workers: Sequence[int] | None = None,
+    group: ProcessGroup = SINGLE_PROCESS,
 ) -> Setup:
     """Partitions the data, places the workers, and builds the functions of a run.
 
@@ -120,7 +122,8 @@ def set_up(
       config: the settings.
       dataset: the dataset that they name.
       programs: the programs built so far for that dataset; runs that share them compile less.
-      workers: the present workers in ascending order, if others were lost.
+      workers: the present workers in ascending order. Default: those of the group's processes.
+      group: the processes that train the run.
 
     Raises:
       ValueError: the settings do not fit each other, the dataset, the devices or the memory.
@@ -129,14 +132,14 @@ def set_up(
     settings, key = config.training, keys.run_key(config.training.seed)
     _check_protocol(config, key)
     parts = partition(config, dataset, key)
-    workers = tuple(range(settings.workers) if workers is None else workers)
+    workers = tuple(group.workers(settings.workers) if workers is None else workers)
     local_batch = settings.batch_size // settings.workers
     present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
-    program = (programs or Programs(dataset))(present, parts.updates_per_epoch)
+    program = (programs or Programs(dataset, group))(present, parts.updates_per_epoch)
     shards = None if parts.stream is not None else parts.shards
     validation, test = parts.validation, dataset.test
-    if parts.shards is None and jax.process_count() > 1:  # each may have read its own file
-        validation, test = multihost_utils.broadcast_one_to_all((validation, test))
+    if parts.shards is None:  # each process may have read its own file
+        validation, test = group.broadcast_arrays((validation, test), "the validation data")
     if len(workers) < settings.workers:
         shards = jax.tree.map(lambda leaf: leaf[list(workers)], shards)
     setup = Setup(
@@ -153,6 +156,7 @@ def set_up(
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         stream=parts.stream,
+        group=group,
     )
     capacity.require_fit(
         jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen

@@ -16,6 +16,7 @@ from rich.console import Console
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
 
 
 def make_console(quiet: bool = False) -> Console:
@@ -27,9 +28,7 @@ def make_console(quiet: bool = False) -> Console:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    return Console(
-        file=Outlived(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
-    )  # type: ignore[arg-type]
+    return Console(file=Outlived(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet)  # type: ignore[arg-type]
 
 
 class Outlived:
@@ -58,6 +57,11 @@ class Outlived:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
+
+
+def announce(text: str) -> None:
+    """Prints a line at once, and does not fail if the reader is gone."""
+    print(text, file=Outlived(sys.stdout), flush=True)
 
 
 def flag(name: str) -> str:
@@ -100,14 +104,11 @@ def reported(*mistakes: type[Exception], kept: Path | None = None) -> Iterator[N
         _fail(str(stopped), stopped.exit_code)
     except KeyboardInterrupt:
         _fail("interrupted" + (f"; what was measured so far is in {kept}" if kept else ""), code=130)
-    except (jax.errors.JaxRuntimeError, MemoryError) as error:
-        # XLA says so with this code; an "illegal memory access" is no such thing.
-        if not isinstance(error, MemoryError) and "RESOURCE_EXHAUSTED" not in str(error):
-            raise
-        first, *_ = str(error).splitlines() or ["in Python"]
-        _fail(f"out of memory: use a smaller model, a smaller batch or fewer workers ({first})")
-    except mistakes as error:
-        if "Gloo" in str(error):  # no mistake: another process is lost
+    except Exception as error:
+        if is_out_of_memory(error):
+            first, *_ = str(error).splitlines() or ["in Python"]
+            _fail(f"out of memory: use a smaller model, a smaller batch or fewer workers ({first})")
+        if is_runtime_failure(error) or not isinstance(error, mistakes):  # such as a lost peer
             raise
         _fail(str(error))
 

@@ -1,6 +1,4 @@
-"""Ctrl-C, SIGTERM, and a terminal that is closed: a run finishes what it is at and is saved; a second
-signal does not wait.
-"""
+"""Graceful stops: at the first signal a run finishes its epoch and is saved; at a second it exits."""
 
 import contextlib
 import os
@@ -13,29 +11,61 @@ from types import FrameType, TracebackType
 
 from rich.console import Console
 
-_APART = 5.0  # seconds: schedulers, and `timeout`, send one SIGTERM several times
+_REPEAT_WINDOW = 5.0  # seconds in which schedulers, and `timeout`, send one SIGTERM several times
+
+_WARNINGS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
+"""The signals that SLURM, LSF and Grid Engine send some time before they end a job."""
 
 
-def signals_heard() -> list[signal.Signals]:
-    """Ctrl-C, SIGTERM and, but under nohup, that of a terminal that is closed."""
-    heard = [signal.SIGINT, signal.SIGTERM]
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
-        heard.append(signal.SIGHUP)
-    return heard
+def stop_signals() -> list[signal.Signals]:
+    """Returns the signals that stop a run gracefully.
 
-
-def is_another(number: int, since_first: float) -> bool:
-    """Whether a signal, so many seconds after the first one, is meant to be a second one."""
-    return number == signal.SIGINT or since_first > _APART
+    These are SIGINT and SIGTERM and, unless they are ignored as under nohup, SIGHUP and the warnings of
+    schedulers.
+    """
+    optional = [one for one in (signal.SIGHUP, *_WARNINGS) if signal.getsignal(one) != signal.SIG_IGN]
+    return [signal.SIGINT, signal.SIGTERM, *optional]
 
 
 def exit_code(code: int) -> int:
-    """That of a process, as a shell has it: 128 + n where signal n ended it, which Python calls -n."""
+    """Converts Python's -n for a process that signal n ended into the shell's 128 + n."""
     return code if code >= 0 else 128 - code
 
 
+class StopRequest:
+    """The stop signals that a process has received.
+
+    Attributes:
+      signal: the first one; None before any.
+      received: all of them.
+    """
+
+    def __init__(self) -> None:
+        self.signal: int | None = None
+        self.received: set[int] = set()
+        self._demanded_at: float | None = None  # when the first came that is not a warning
+
+    def add(self, number: int) -> bool:
+        """Records a signal, and returns whether it demands an immediate exit.
+
+        Ctrl-C does after any other signal, and SIGTERM or SIGHUP when they are repeated after a while.
+        A warning never does, because SIGXCPU repeats every second, and neither does the SIGTERM after
+        it.
+        """
+        is_first, now = self.signal is None, time.monotonic()
+        self.signal = self.signal or number
+        self.received.add(number)
+        if number in _WARNINGS:
+            return False
+        if self._demanded_at is None:
+            self._demanded_at = now
+        if number == signal.SIGINT:
+            return not is_first
+        return now - self._demanded_at > _REPEAT_WINDOW
+
+
 class Stopped(Exception):
-    """A run ends before its last epoch, and is saved; the program exits with a code of its own."""
+    """A run ended before its last epoch and has been saved. The command exits with `exit_code`."""
 
     exit_code: int
 
@@ -43,32 +73,36 @@ class Stopped(Exception):
 class Interrupted(Stopped):
     """A run was stopped by a signal."""
 
-    def __init__(self, signal_number: int, how_to_go_on: str):
-        """`how_to_go_on` ends the message that the user sees."""
-        super().__init__(f"interrupted; {how_to_go_on}")
+    def __init__(self, signal_number: int, resume_hint: str):
+        super().__init__(f"interrupted; {resume_hint}")
         self.exit_code = 128 + signal_number
 
 
 class Interrupts:
-    """While this context is entered, a signal is noted, and the program goes on until it looks."""
+    """A context in which stop signals are only recorded; the program polls `received`."""
 
-    received: int | None = None
-    """The number of the first signal that came."""
+    def __init__(self, console: Console, resume_hint: str):
+        """Creates the context.
 
-    def __init__(self, console: Console, how_to_go_on: str):
-        """`console` is told that this epoch comes to its end first.
-
-        `how_to_go_on` ends the message of a second signal, which does not wait.
+        Args:
+          console: shows that the first signal has arrived.
+          resume_hint: ends the error message if a second signal forces an exit.
         """
-        self._console, self._how_to_go_on = console, how_to_go_on
+        self._console, self._resume_hint = console, resume_hint
+        self._request = StopRequest()
+
+    @property
+    def received(self) -> int | None:
+        """The number of the first signal, if one has arrived."""
+        return self._request.signal
 
     def __enter__(self) -> "Interrupts":
-        # A handler of Python's runs only once the compiled program returns, which may take an epoch. So
-        # it does nothing, and a thread of its own reads what arrives here at once.
-        self._read, self._write = socket.socketpair()
-        self._write.setblocking(False)
-        self._before = {number: signal.signal(number, _ignore) for number in signals_heard()}
-        self._wakeup = signal.set_wakeup_fd(self._write.fileno(), warn_on_full_buffer=False)
+        # A Python handler runs only when the compiled program returns, which may take an epoch. So the
+        # handler does nothing, and a thread reads the signals from the wakeup socket at once.
+        self._reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self._old_wakeup = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
+        self._old_handlers = {number: signal.signal(number, _do_nothing) for number in stop_signals()}
         self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
         return self
@@ -76,37 +110,34 @@ class Interrupts:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        signal.set_wakeup_fd(self._wakeup)
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
-        self._write.close()  # ends the thread
+        signal.set_wakeup_fd(self._old_wakeup)
+        for number, handler in self._old_handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+        self._writer.close()  # ends the thread
         self._thread.join()
-        self._read.close()
+        self._reader.close()
 
     def _watch(self) -> None:
-        first = time.monotonic()
-        while arrived := self._read.recv(1):
-            number = arrived[0]
-            if number not in self._before:
+        while arrived := self._reader.recv(1):
+            number, is_first = arrived[0], self.received is None
+            if number not in self._old_handlers:
                 continue
-            if self.received is None:
-                self.received, first = number, time.monotonic()
-                with contextlib.suppress(OSError, SystemExit):  # Ctrl-C ends who reads a pipe, too
+            if self._request.add(number):
+                self._exit(number)
+            elif is_first:
+                with contextlib.suppress(OSError, SystemExit):  # Ctrl-C also ends the reader of a pipe
                     self._console.print(
                         "stopping after this epoch; Ctrl-C stops at once", soft_wrap=True
                     )
-            elif is_another(number, time.monotonic() - first):
-                try:
-                    self._console.show_cursor(True)
-                    said = (
-                        f"stopped at once: what came after the last checkpoint is lost; "
-                        f"{self._how_to_go_on}"
-                    )
-                    print(f"error: {said}", file=sys.stderr)
-                    sys.stderr.flush()
-                finally:  # the main thread may be waiting for the compiled program
-                    os._exit(128 + number)
+
+    def _exit(self, number: int) -> None:
+        try:
+            self._console.show_cursor(True)
+            reason = "stopped at once: progress since the last checkpoint is lost"
+            print(f"error: {reason}; {self._resume_hint}", file=sys.stderr, flush=True)
+        finally:  # the main thread may be waiting for the compiled program
+            os._exit(128 + number)
 
 
-def _ignore(number: int, frame: FrameType | None) -> None:
-    """The signal has been noted."""
+def _do_nothing(number: int, frame: FrameType | None) -> None:
+    pass

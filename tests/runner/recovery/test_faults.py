@@ -23,14 +23,14 @@ from gossip_jax.protocols._pushing import PushState
 from gossip_jax.runner import training as runner_training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery import nonfinite as faults
-from gossip_jax.runner.recovery.nonfinite import Diverged, Treatment
+from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import loop, program, run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.replicas import copied
+from gossip_jax.runner.trainer.replicas import copy_replica
 
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 updates an epoch
 _MOST = 4  # updates at which workers turn sick in a test
@@ -80,7 +80,7 @@ def programs(digits) -> Programs:
 def poison(programs, monkeypatch) -> Callable[..., None]:
     """Has workers turn NaN, or infinite, at certain updates."""
     start = run.start
-    monkeypatch.setattr(run, "Programs", lambda _: programs)
+    monkeypatch.setattr(run, "Programs", lambda *_: programs)
 
     def at(*where: tuple[int, int], value: float = np.nan) -> None:
         key = gj.keys.run_key(CONFIG.training.seed)
@@ -151,7 +151,7 @@ def test_stop_names_the_worker_and_the_update_and_saves_the_run_as_it_was(
     worker, update, value, poison, digits, tmp_path
 ):
     poison((worker, update), value=value)
-    said = f"worker {worker} turned NaN or infinite at update {update}, in epoch 2: stopped"
+    said = f"worker {worker} became NaN or infinite at step {update}, in epoch 2: stopped"
     with pytest.raises(Diverged, match=said) as error:
         go(tmp_path, digits, on_nan="stop", checkpoint_every=0)
     assert "the run is as it was after epoch 1; resume with: gossip-jax train --resume" in str(
@@ -171,7 +171,7 @@ def test_stop_names_the_worker_and_the_update_and_saves_the_run_as_it_was(
 def test_protocols_that_take_only_rounds_of_all_stop_so_too(poison, digits, tmp_path):
     """Their rounds say of nobody that it is away, also where updates are watched."""
     poison((2, 10))
-    with pytest.raises(Diverged, match="turned NaN or infinite at update 10, in epoch 2: stopped"):
+    with pytest.raises(Diverged, match="became NaN or infinite at step 10, in epoch 2: stopped"):
         go(tmp_path, digits, on_nan="stop", protocol="exact_diffusion", momentum=0.0, epochs=2)
 
 
@@ -180,7 +180,7 @@ def test_an_isolated_worker_infects_nobody_and_counts_no_more(backend, poison, d
     """Everybody contacts somebody at every update, so that the sickness would spread at once."""
     poison((2, 10))  # the first of epoch 2
     shown = go(tmp_path, digits, p=1.0, backend=backend)
-    assert shown.count("turned NaN") == 1
+    assert shown.count("became NaN") == 1
     assert "worker 2 is isolated since step 10" in shown
     last = checkpoint(tmp_path, digits, 4, p=1.0, backend=backend)
     assert last.isolated == {2: 10}
@@ -219,7 +219,7 @@ def test_each_worker_is_out_from_its_own_first_sick_update(poison, digits, tmp_p
     poison((1, 12), (3, 15), (0, 30))
     shown = go(tmp_path, digits, p=1.0)
     for worker, update, epoch in ((1, 12, 2), (3, 15, 2), (0, 30, 4)):
-        said = f"worker {worker} turned NaN or infinite at update {update}, in epoch {epoch}: isolated"
+        said = f"worker {worker} became NaN or infinite at step {update}, in epoch {epoch}: isolated"
         assert said in shown
     assert checkpoint(tmp_path, digits, 4, p=1.0).isolated == {1: 12, 3: 15, 0: 30}
 
@@ -233,7 +233,7 @@ def test_a_restarted_worker_goes_on_from_a_healthy_one(sick, donor, poison, digi
     poison(*sick)
     shown = go(tmp_path, digits, on_nan="restart")
     for worker, update in sick:
-        said = f"worker {worker} turned NaN or infinite at update {update}, in epoch 3: restarted from"
+        said = f"worker {worker} became NaN or infinite at step {update}, in epoch 3: restarted from"
         assert f"{said} worker {donor}" in shown
     third, last = (checkpoint(tmp_path, digits, epoch, on_nan="restart") for epoch in (3, 4))
     assert of_worker(third.state, 3) == of_worker(third.state, donor)
@@ -292,8 +292,8 @@ def test_one_that_turns_sick_in_an_epoch_that_is_not_validated_is_found(
         for every in (None, 1)
     ]
     for text in shown:
-        assert "worker 1 turned NaN or infinite at update 12, in epoch 2" in text
-        assert "worker 3 turned NaN or infinite at update 22, in epoch 3" in text
+        assert "worker 1 became NaN or infinite at step 12, in epoch 2" in text
+        assert "worker 3 became NaN or infinite at step 22, in epoch 3" in text
     assert lines(tmp_path / "None") == lines(tmp_path / "1")
     assert result(tmp_path / "None") == result(tmp_path / "1")
 
@@ -306,10 +306,10 @@ def test_a_run_that_went_on_with_a_sick_worker_can_be_resumed_with_another_polic
     poison((2, 10))
     go(tmp_path, digits, p=0.0, on_nan="continue", epochs=2)
     shown = go(tmp_path, digits, p=0.0, on_nan=policy)
-    assert re.findall(r"worker . turned NaN.*: (\w+)", shown) == [
+    assert re.findall(r"worker . became NaN.*: (\w+)", shown) == [
         {"isolate": "isolated", "restart": "restarted"}[policy]
     ]
-    assert "worker 2 turned NaN or infinite at update 19, in epoch 3" in shown
+    assert "worker 2 became NaN or infinite at step 19, in epoch 3" in shown
     last = checkpoint(tmp_path, digits, 4, p=0.0, on_nan=policy)
     assert last.isolated == ({2: 19} if policy == "isolate" else {})
     finite = np.asarray(health.finite_workers(last.state))
@@ -319,11 +319,11 @@ def test_a_run_that_went_on_with_a_sick_worker_can_be_resumed_with_another_polic
 def test_a_restarted_worker_keeps_its_own_share_of_what_is_conserved():
     weights = PushState(jnp.array([0.5, 1.5, 1.0, 1.0]))
     kept = SPECS["push_sum"].kept_at_restart
-    (found, params) = copied((weights, jnp.arange(4)), donor=1, row=0, kept=kept)
+    (found, params) = copy_replica((weights, jnp.arange(4)), donor=1, row=0, kept=kept)
     assert found.weight.tolist() == weights.weight.tolist()
     assert params.tolist() == [1, 1, 2, 3]
     in_flight = InFlight(jnp.arange(4.0), jnp.arange(4.0), weights)
-    assert copied(in_flight, donor=1, row=0, kept=kept).weight.tolist() == [0, 1, 2, 3]
+    assert copy_replica(in_flight, donor=1, row=0, kept=kept).weight.tolist() == [0, 1, 2, 3]
 
 
 @pytest.mark.slow
@@ -351,16 +351,16 @@ def test_seeds_that_train_together_stay_together_where_a_worker_of_one_is_sick(
         setups,
         runner_training.journals.begin(journals, said.append),
         [lambda after: seen.append([epoch.progress.epoch for epoch in after])],
-        Treatment(journals, said.append),
+        NanRecovery(journals, said.append),
     )
     assert seen == [[1, 1], [2, 2], [3, 3]]
-    assert any("worker 1 turned NaN or infinite at update 12, in epoch 2" in text for text in said)
+    assert any("worker 1 became NaN or infinite at step 12, in epoch 2" in text for text in said)
 
 
 @pytest.mark.parametrize("policy", [pytest.param("isolate", marks=pytest.mark.slow), "restart"])
 def test_where_no_worker_is_well_the_run_stops(policy, digits, tmp_path):
     with pytest.raises(
-        Diverged, match="epoch 1: no worker is well; the run is as it was after epoch 0"
+        Diverged, match="epoch 1: all workers diverged; the run is as it was after epoch 0"
     ):
         go(tmp_path, digits, on_nan=policy, learning_rate=1e30)
 
@@ -427,8 +427,8 @@ def test_workers_that_drop_out_talk_less_and_resume_to_the_bit(digits, tmp_path)
 def test_a_worker_makes_those_updates_only_that_its_pace_leaves_it(poison, digits, tmp_path):
     poison((2, 4), (3, 17), (2, 6))
     shown = go(tmp_path, digits, pace=(1, 1, 3, 18), epochs=2)
-    assert re.findall(r"worker . turned NaN or infinite at update \d+", shown) == [
-        "worker 2 turned NaN or infinite at update 6"
+    assert re.findall(r"worker . became NaN or infinite at step \d+", shown) == [
+        "worker 2 became NaN or infinite at step 6"
     ]
 
 

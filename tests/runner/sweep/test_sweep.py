@@ -630,7 +630,7 @@ def test_what_would_have_been_done_with_the_sick_makes_no_other_run_of_a_healthy
 def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatch, tmp_path):
     """And the other seed is to rounding what it is alone."""
     wanted = jobs(WELL, seeds=(0, 1), on_nan="isolate")
-    treat = faults.Treatment._of
+    treat = faults.NanRecovery._recover
 
     def fall_sick(self: Any, journal: Any, epoch: loop.Epoch) -> loop.Epoch:
         if (journal.setup.config.training.seed, epoch.progress.epoch) == (1, 2):
@@ -643,10 +643,10 @@ def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatc
         after, sick_from = watched(setup, progress, *silent)
         return after, sick_from if progress.isolated else np.array([0, 0, 12, 0])
 
-    monkeypatch.setattr(faults.Treatment, "_of", fall_sick)
+    monkeypatch.setattr(faults.NanRecovery, "_recover", fall_sick)
     monkeypatch.setattr(loop, "watched_epoch", sick_once)
     shown = finish(wanted, tmp_path / "together", together=2)
-    assert "worker 2 turned NaN or infinite at update 12, in epoch 2: isolated" in shown
+    assert "worker 2 became NaN or infinite at step 12, in epoch 2: isolated" in shown
     healthy, isolated = (read(job, tmp_path / "together") for job in wanted)
     assert (healthy.settings["on_nan"], isolated.settings["on_nan"]) == ("stop", "isolate")
     finish(wanted[:1], tmp_path / "alone")

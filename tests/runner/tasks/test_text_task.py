@@ -233,10 +233,11 @@ def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
     assert setup.test is dataset.test
 
 
-def test_processes_that_read_another_text_are_told(monkeypatch):
-    setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False)
+def test_processes_that_read_another_text_are_told():
+    group = SimpleNamespace(broadcast=lambda text, name: text)
+    setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False, group=group)
     training.require_same_data(cast(run.Setup, setup))
-    monkeypatch.setattr(training, "from_first", lambda text, what: text.replace('"a"', '"b"'))
+    group.broadcast = lambda text, name: text.replace('"a"', '"b"')
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
         training.require_same_data(cast(run.Setup, setup))
 

@@ -1,36 +1,16 @@
-"""Whoever waits is told what for: for an epoch; and after a loss, how to go on."""
+"""The progress display."""
 
 import io
 import re
-import socket
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from rich.console import Console
 
-from gossip_jax.runner import resume
-from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.connection import Connection
-from gossip_jax.runner.elastic.supervisor import PEER_LOST, Address, Keeper
 from gossip_jax.runner.trainer import progress as console
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
-
-
-def test_a_process_that_ends_for_another_says_how_to_resume(capsys, tmp_path):
-    keeper = Keeper(Address("localhost", 1), b"", {"process": 1, "of": 2, "peer_timeout": 5}, print)
-    keeper._how_to_go_on = resume.hint(tmp_path / "my run", Config())
-    own, other = socket.socketpair()
-    other.close()
-    keeper._connection = Connection(own, 5)
-    with pytest.raises(SystemExit) as ended:
-        keeper._obey({"end": "process 0 failed: the disk is full"})
-    assert ended.value.code == PEER_LOST
-    assert capsys.readouterr().err == (
-        "error: process 0 failed: the disk is full; this process ends too; resume with: "
-        f"gossip-jax train --resume '{tmp_path}/my run'\n"
-    )
 
 
 class Clock:

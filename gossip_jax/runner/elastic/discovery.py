@@ -1,0 +1,132 @@
+"""`--coordinator auto`: takes the coordinator's address and the process IDs from a cluster."""
+
+import dataclasses
+import importlib
+import json
+import os
+import socket
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from gossip_jax.runner.elastic import collectives
+from gossip_jax.runner.elastic.address import Address, free_port
+from gossip_jax.runner.elastic.gpus import LOCAL_DEVICES_VARIABLE
+from gossip_jax.runner.elastic.options import AUTO, ProcessOptions
+from gossip_jax.runner.util import extras
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.files import brief
+
+_MAX_TEXT_BYTES = 1024  # room for two host names and a port
+
+
+class _Cluster(NamedTuple):
+    coordinator: str
+    process_id: int
+    num_processes: int
+    is_tpu: bool
+    gpus: str | None  # this process's, if it shares its host with others
+
+
+def resolve(options: ProcessOptions) -> ProcessOptions:
+    """Replaces `--coordinator auto` by what JAX detects. Other options are returned unchanged.
+
+    If processes share a host, this also sets JAX_LOCAL_DEVICE_IDS for the trainers.
+
+    Raises:
+      ValueError: there is no cluster, a package that its detection needs is missing, or not all
+        processes started.
+    """
+    if options.coordinator != AUTO:
+        return options
+    method = _detection_method()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):  # it sees only its own
+        os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(map(str, range(1 + visible.count(",")))))
+    cluster = _detect_in_child(method, options.join_timeout)
+    on_lost = (
+        "stop" if cluster.is_tpu else options.on_lost
+    )  # a slice cannot start without all its hosts
+    if cluster.gpus:
+        os.environ[LOCAL_DEVICES_VARIABLE] = cluster.gpus
+    if cluster.process_id == 0 and on_lost == "continue":
+        announce(
+            f"a lost process can rejoin with --coordinator {cluster.coordinator} --num-processes "
+            f"{cluster.num_processes} --process-id I instead of auto"
+            + (f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else "")
+        )
+    return dataclasses.replace(
+        options,
+        coordinator=cluster.coordinator,
+        process_id=cluster.process_id,
+        num_processes=cluster.num_processes,
+        on_lost=on_lost,
+    )
+
+
+def _detection_method() -> str | None:
+    """Returns JAX's `cluster_detection_method`. Raises ValueError if it needs a missing package."""
+    environment = os.environ
+    if "OMPI_MCA_orte_hnp_uri" in environment:  # Open MPI up to version 4
+        return None
+    if "OMPI_COMM_WORLD_SIZE" in environment:
+        extras.require("mpi4py", "mpi", "--coordinator auto under Open MPI 5")
+        return "mpi4py"
+    # JAX detects these two by their variables, even inside Kubernetes.
+    has_other_method = {"SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES"}
+    if "KUBERNETES_SERVICE_HOST" in environment and not has_other_method & environment.keys():
+        extras.require("kubernetes", "k8s", "--coordinator auto under Kubernetes")
+    return None
+
+
+def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
+    """Detection creates a JAX backend, which a supervisor must not have."""
+    reader, writer = os.pipe()
+    child = os.fork()
+    if not child:
+        try:
+            os.close(reader)
+            try:
+                answer: dict[str, Any] = _detect(method, timeout)._asdict()
+            except BaseException as error:
+                answer = {"error": brief(error)}
+            os.write(writer, json.dumps(answer).encode())
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        answer = json.loads(pipe.read() or b"{}")
+    os.waitpid(child, 0)
+    if not answer:  # JAX's runtime aborted the child
+        raise ValueError(
+            f"train: --coordinator auto: not all processes started within --join-timeout {timeout:g} "
+            f"s. To rejoin a run, give the --coordinator HOST:PORT that process 0 printed, with "
+            f"--num-processes and --process-id"
+        )
+    if "error" in answer:
+        raise ValueError(
+            f"train: --coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
+            f"a TPU pod ({answer['error']}); give --coordinator HOST:PORT of process 0, with "
+            f"--num-processes and --process-id"
+        )
+    return _Cluster(**answer)
+
+
+def _detect(method: str | None, timeout: float) -> _Cluster:
+    jax.distributed.initialize(cluster_detection_method=method, initialization_timeout=int(timeout))
+    if method == "mpi4py":  # mpirun fails a job whose processes exit without this
+        importlib.import_module("mpi4py.MPI").Finalize()
+    host = socket.gethostname()
+    # A pod can reach another one only by a name that includes its service.
+    reachable = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
+    text = json.dumps([host, str(Address(reachable, free_port()))]).encode().ljust(_MAX_TEXT_BYTES)
+    rows = collectives.all_gather(np.frombuffer(text, np.uint8), collectives.first_devices())
+    hosts, addresses = zip(*(json.loads(row.tobytes()) for row in rows), strict=True)
+    gpus = None
+    if jax.default_backend() == "gpu" and hosts.count(host) > 1:
+        gpus = ",".join(str(device.local_hardware_id) for device in jax.local_devices())
+    is_tpu = jax.default_backend() == "tpu"
+    cluster = _Cluster(addresses[0], jax.process_index(), jax.process_count(), is_tpu, gpus)
+    jax.distributed.shutdown()
+    return cluster

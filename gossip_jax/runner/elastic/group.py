@@ -1,0 +1,235 @@
+"""The process group: how a trainer synchronises with the trainers of the other processes."""
+
+import base64
+import contextlib
+import hashlib
+import json
+import time
+import zlib
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from typing_extensions import override
+
+from gossip_jax.runner.elastic import collectives
+from gossip_jax.runner.elastic.connection import MAX_MESSAGE_BYTES
+from gossip_jax.runner.elastic.heartbeat import HeartbeatClient
+from gossip_jax.runner.elastic.messages import Start
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.snapshots import SnapshotStore
+
+_EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
+_BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
+_MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
+_CHUNK = MAX_MESSAGE_BYTES // 2  # characters of a broadcast in one message
+
+
+class DisagreementError(ValueError):
+    """The processes drew different communication rounds, and would deadlock."""
+
+
+class Recovery(NamedTuple):
+    """Where a generation of trainers resumes from."""
+
+    epoch: int  # of the snapshots
+    has_snapshot: bool  # whether this process has one
+    joining: list[int]  # the processes that have none
+
+
+class ProcessGroup:
+    """The processes of a run. This base class is the group of a single process, which never waits.
+
+    Methods with a `name` are barriers: all processes must call them in the same order. The name
+    completes messages such as "process 2 did not reach ...".
+
+    Attributes:
+      is_first: whether this process writes the run's files and prints its progress.
+      has_restarted: whether a process was lost, or has joined, since the command started.
+      has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
+      snapshots: where to put the state after each epoch; None if the run stops when a process is lost.
+      recovery: the snapshots to resume from; None at the start of a run.
+      lock_timeout: seconds that a lost process has to release the run's directory; None if none is
+        lost.
+    """
+
+    is_first: bool = True
+    has_restarted: bool = False
+    has_trained: bool = False
+    snapshots: SnapshotStore | None = None
+    recovery: Recovery | None = None
+    lock_timeout: float | None = None
+
+    def all_gather(self, value: Any, name: str) -> list[Any]:
+        """Returns a small JSON value of each process, in the order of their IDs."""
+        return [value]
+
+    def all_reduce_max(self, number: int, name: str) -> int:
+        """Returns the largest of the processes' numbers."""
+        return max(self.all_gather(number, name))
+
+    def broadcast(self, text: str, name: str) -> str:
+        """Returns the text of the first process; after a restart, of the first one with a snapshot."""
+        return text
+
+    def broadcast_arrays(self, tree: Any, name: str) -> Any:
+        """Like `broadcast`, for a pytree of host arrays. Only their shapes may differ by process."""
+        return tree
+
+    def barrier(self, name: str) -> None:
+        """Waits for all processes, up to --progress-timeout."""
+
+    @contextlib.contextmanager
+    def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
+        """Puts barriers before and after an epoch. New processes can join at the first of them.
+
+        Args:
+          program: the compiled epoch. Its earlier durations set the timeouts.
+          schedule: a pytree of local arrays that determines who communicates with whom.
+          name: of the epoch.
+
+        Raises:
+          DisagreementError: the processes' schedules differ.
+        """
+        yield
+
+    def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
+        """Returns the workers of some processes; by default, of all that have not been lost."""
+        return list(range(num_workers))
+
+    def local_workers(self, num_workers: int) -> list[int]:
+        """Returns the workers of this process."""
+        return list(range(num_workers))
+
+    def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
+        """Sorts devices by --process-id, so that a placement gives each process its own workers.
+
+        JAX orders them by `process_index`, which is not that ID everywhere: on a TPU pod it comes from
+        the position in the slice.
+        """
+        return list(devices)
+
+    def set_interruptible(self, resume_hint: str) -> None:
+        """Declares that signals now save the run. The hint ends the message if a lost peer stops it."""
+
+
+SINGLE_PROCESS = ProcessGroup()
+
+
+class DistributedGroup(ProcessGroup):
+    """The trainers of one generation. Their barriers go through the coordinator, not through JAX."""
+
+    def __init__(
+        self, start: Start, options: ProcessOptions, client: HeartbeatClient, snapshots: SnapshotStore
+    ):
+        assert options.process_id is not None
+        self._process, self._start = options.process_id, start
+        self._options, self._client = options, client
+        self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
+        self._longest = 0.0  # that of the current program
+        self._rank_by_jax_index: dict[int, int] = {}
+        self.is_first = self._process == start.processes[0]
+        self._source = min({*start.processes} - {*start.joining}, default=start.processes[0])
+        self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
+        if options.on_lost == "continue":
+            self.snapshots = snapshots
+            if start.epoch is not None:
+                self.recovery = Recovery(start.epoch, self._process not in start.joining, start.joining)
+        if self.has_restarted:  # less than the others wait
+            self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
+
+    def exchange_jax_indices(self) -> None:
+        """Learns each process's `jax.process_index()`, for `sort_devices`. This is a barrier."""
+        indices = self.all_gather(jax.process_index(), "the start")
+        self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
+
+    @override
+    def all_gather(self, value: Any, name: str) -> list[Any]:
+        return self._client.all_gather(
+            name, value, self._barrier_timeout(), self._options.progress_timeout
+        )
+
+    @override
+    def broadcast(self, text: str, name: str) -> str:
+        packed = ""
+        if self._process == self._source:
+            packed = base64.b64encode(zlib.compress(text.encode(errors="surrogatepass"))).decode()
+        chunks: list[str] = []
+        while not chunks or len(chunks[-1]) == _CHUNK:
+            chunk = packed[len(chunks) * _CHUNK :][:_CHUNK]
+            chunks.append(self.all_gather(chunk, name)[self._start.processes.index(self._source)])
+        return zlib.decompress(base64.b64decode("".join(chunks))).decode(errors="surrogatepass")
+
+    @override
+    def broadcast_arrays(self, tree: Any, name: str) -> Any:
+        leaves, structure = jax.tree.flatten(jax.tree.map(np.asarray, tree))
+        shapes = json.loads(self.broadcast(json.dumps([leaf.shape for leaf in leaves]), name))
+        devices = self.sort_devices(collectives.first_devices())
+
+        def broadcast(leaf: np.ndarray, shape: list[int]) -> np.ndarray:
+            sent = leaf if self._process == self._source else np.zeros(shape, leaf.dtype)
+            content = np.frombuffer(sent.tobytes(), np.uint8)  # as bytes, so that every dtype survives
+            return collectives.all_reduce_max(content, devices).view(leaf.dtype).reshape(shape)
+
+        return structure.unflatten(map(broadcast, leaves, shapes))
+
+    @override
+    def barrier(self, name: str) -> None:
+        timeout = self._options.progress_timeout
+        self._client.all_gather(name, None, timeout, timeout)
+
+    @override
+    @contextlib.contextmanager
+    def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
+        self._longest = self._longest_by_program.get(program, 0.0)
+        content = b"".join(np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(schedule))
+        digest = hashlib.sha256(content).hexdigest()
+        digests = self._client.all_gather(
+            name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
+        )
+        if others := [
+            who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]
+        ]:
+            raise DisagreementError(
+                f"{', '.join(others)} drew different rounds than process {self._start.processes[0]} "
+                f"for {name}"
+            )
+        began = time.monotonic()
+        yield
+        self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
+        self._client.all_gather(
+            f"the end of {name}", None, self._epoch_timeout(), self._options.progress_timeout
+        )
+
+    @override
+    def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
+        each = self._options.workers_per_process(num_workers)
+        processes = self._start.processes if processes is None else processes
+        return [process * each + i for process in processes for i in range(each)]
+
+    @override
+    def local_workers(self, num_workers: int) -> list[int]:
+        return self.workers(num_workers, [self._process])
+
+    @override
+    def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
+        return sorted(devices, key=lambda device: self._rank_by_jax_index[device.process_index])
+
+    @override
+    def set_interruptible(self, resume_hint: str) -> None:
+        self._client.set_interruptible(resume_hint)
+
+    def _barrier_timeout(self) -> float:
+        options = self._options
+        if self._longest:
+            return _BARRIER_TIMEOUT_FACTOR * options.peer_timeout
+        # At first, some processes read and compile for longer than others.
+        return max(options.join_timeout, options.peer_timeout)
+
+    def _epoch_timeout(self) -> float:
+        options = self._options
+        if not self._longest:
+            return options.progress_timeout
+        # Over slow links, the first epoch with communication takes much longer than those before it.
+        return max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)

@@ -1,0 +1,224 @@
+"""The messages between trainers, supervisors and the coordinator, and their encoding as JSON."""
+
+import enum
+import json
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+_Count = Annotated[int, msgspec.Meta(ge=0)]
+_Seconds = Annotated[float, msgspec.Meta(gt=0)]
+_Port = Annotated[int, msgspec.Meta(gt=0, lt=2**16)]
+
+
+class ProtocolError(ConnectionError):
+    """The other end of a connection sent something that is not a valid message."""
+
+
+class Cause(enum.IntEnum):
+    """Why a generation ended. Of several causes the lowest is reported: the others follow from it."""
+
+    LOST = 0  # a supervisor disconnected, or sent no heartbeat
+    KILLED = 1  # a signal ended a trainer
+    HUNG = 2  # a trainer sent no heartbeat, or missed a barrier
+    ERROR = 3  # JAX's runtime failed, as it does when another trainer ends
+
+
+class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+    """A message; on the wire, the field `type` holds the name of its class."""
+
+
+class Heartbeat(_Message, frozen=True):
+    """Sent twice a second in both directions of every connection."""
+
+
+# Authentication
+
+
+class Challenge(_Message, frozen=True):
+    """Coordinator to a new connection: the coordinator's nonce."""
+
+    nonce: str
+
+
+class Response(_Message, frozen=True):
+    """Supervisor to coordinator: the supervisor's nonce, and an HMAC of both nonces."""
+
+    nonce: str
+    proof: str
+
+
+class Accepted(_Message, frozen=True):
+    """Coordinator to supervisor: the coordinator's HMAC of both nonces."""
+
+    proof: str
+
+
+# From a supervisor to the coordinator
+
+
+class Ready(_Message, frozen=True):
+    """The supervisor has no trainer and can start one."""
+
+    snapshots: list[_Count]  # the epochs that it holds in memory
+    port: _Port  # a free one, for the coordination service of `jax.distributed`
+
+
+class Hello(_Message, frozen=True, kw_only=True):
+    """The first message after authentication. It holds all that a restarted coordinator needs."""
+
+    process: _Count
+    num_processes: _Count
+    min_processes: _Count  # how many may start without the others
+    expected: list[_Count]  # the processes of its last generation; at first, all
+    generation: _Count  # the last one that it trained in; 0 for none
+    name: str  # for messages to the user
+    settings: dict[str, Any]  # must be equal in all processes
+    proposal: str  # the first process's proposal is given to all trainers
+    on_lost: Literal["continue", "stop"]
+    peer_timeout: _Seconds
+    join_timeout: _Seconds
+    host: str | None  # its address; None if it is on the coordinator's machine
+    gpu_pool: str | None  # equal in processes that must divide the same GPUs
+    ready: Ready
+
+    def __post_init__(self) -> None:
+        if self.process >= self.num_processes:
+            raise ValueError(f"there is no process {self.process} among {self.num_processes}")
+
+
+# From a trainer, through its supervisor, to the coordinator
+
+
+class AtBarrier(_Message, frozen=True, kw_only=True):
+    """The trainer waits at a barrier."""
+
+    number: _Count  # counts the barriers of this generation
+    name: str
+    value: Any  # its contribution to the all-gather
+    timeout: _Seconds  # for the others to arrive after the first
+    next_timeout: _Seconds  # for all to pass the next barrier
+    is_epoch_start: bool  # all have a snapshot here, so waiting processes may join
+
+
+class Finished(_Message, frozen=True):
+    """The trainer has ended its run in an orderly way."""
+
+    exit_code: int
+
+
+class Failed(_Message, frozen=True):
+    """The trainer met an error that a restart would not cure, such as bad input."""
+
+    reason: str
+
+
+class Crashed(_Message, frozen=True):
+    """The trainer has ended unexpectedly, and should be restarted."""
+
+    cause: Cause
+    reason: str  # continues a sentence that begins with the process's name
+
+
+# From a trainer to its supervisor
+
+
+class Interruptible(_Message, frozen=True):
+    """From now on the trainer saves the run when it gets a signal."""
+
+    resume_hint: str  # ends the supervisor's error messages
+
+
+# From the coordinator to a supervisor
+
+
+class Start(_Message, frozen=True, kw_only=True):
+    """Start the trainer of a new generation."""
+
+    generation: _Count  # from 1
+    processes: list[_Count]  # its members, in ascending order
+    names: list[str]  # of the members
+    joining: list[_Count]  # the members without a snapshot
+    epoch: _Count | None  # the snapshot to resume from; None if nobody has one
+    has_trained: bool  # whether an earlier generation began an epoch
+    proposal: str
+    host: str | None  # of the first member, which runs JAX's coordination service
+    port: _Port  # of that service
+    pool_rank: _Count  # the receiver's position among the processes of its GPU pool
+    pool_size: _Count
+    reason: str  # why there is a new generation
+
+
+class Released(_Message, frozen=True):
+    """All trainers have reached a barrier. The supervisor forwards this to its trainer."""
+
+    number: _Count
+    values: list[Any]  # one for each member, in ascending order
+
+
+class Halt(_Message, frozen=True):
+    """Kill the trainer and answer with `Ready`."""
+
+
+class Notice(_Message, frozen=True):
+    """Print this line."""
+
+    text: str
+
+
+class Refused(_Message, frozen=True):
+    """This process cannot join the run."""
+
+    reason: str
+
+
+class Evict(_Message, frozen=True):
+    """The run continues without this process."""
+
+    reason: str
+
+
+class Abort(_Message, frozen=True):
+    """The run has failed, and all processes exit."""
+
+    reason: str
+
+
+Message = (
+    Heartbeat
+    | Challenge
+    | Response
+    | Accepted
+    | Ready
+    | Hello
+    | AtBarrier
+    | Finished
+    | Failed
+    | Crashed
+    | Interruptible
+    | Start
+    | Released
+    | Halt
+    | Notice
+    | Refused
+    | Evict
+    | Abort
+)
+
+
+def encode(message: Message) -> bytes:
+    """Returns one line of JSON, without a newline."""
+    # Unlike msgspec's encoder, Python's keeps infinity and paths that are not valid UTF-8.
+    return json.dumps(msgspec.to_builtins(message)).encode()
+
+
+def decode(line: bytes) -> Message:
+    """Parses and validates what `encode` returned.
+
+    Raises:
+      ProtocolError: the line is not JSON, or a field is missing, unknown or invalid.
+    """
+    try:
+        return msgspec.convert(json.loads(line), Message)
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError("it sent an invalid message") from error

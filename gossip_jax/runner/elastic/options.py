@@ -1,0 +1,149 @@
+"""The flags of a run with several processes."""
+
+import dataclasses
+import os
+from typing import Literal
+
+from gossip_jax import checks
+from gossip_jax.limits import MAX_WORKERS
+from gossip_jax.runner.elastic.address import Address
+from gossip_jax.runner.util.cli import announce, flag
+
+AUTO = "auto"
+
+# The variables for a process's rank and the number of processes. Open MPI comes first, because its
+# processes also inherit the variables of a SLURM job.
+_RANK_VARIABLES = (
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class ProcessOptions:
+    """Training with several processes."""
+
+    coordinator: str | None = None
+    """HOST:PORT of process 0, or of a standalone coordinator (gossip-jax launch --coordinator-only).
+    With "auto", JAX detects the cluster: SLURM, Open MPI, Kubernetes or a TPU pod."""
+
+    num_processes: int | None = None
+    """Number of processes. Start each one yourself, with the same settings. Default under srun and
+    mpirun: the number of tasks."""
+
+    process_id: int | None = None
+    """ID of this process, from 0. Default under srun and mpirun: the rank of the task."""
+
+    min_processes: int | None = None
+    """Start with this many processes, once no other has connected for --peer-timeout seconds. The rest
+    can join at any later epoch. Default: wait for all."""
+
+    on_lost: Literal["continue", "stop"] = "continue"
+    """What to do when a process is lost: continue without its workers, from the end of the last epoch,
+    or stop. Protocols that need every worker always stop."""
+
+    peer_timeout: float = 20.0
+    """Seconds without a heartbeat after which a process counts as lost. Before an epoch, the others
+    wait three times as long for a process that is alive but late.
+    """
+
+    progress_timeout: float = 3600.0
+    """Seconds that the first epoch may take before the processes count as hung. A later epoch may take
+    ten times as long as the longest one so far, and at least --join-timeout."""
+
+    join_timeout: float = 300.0
+    """Seconds to wait for the other processes at the start, and for a lost coordinator. Loading the
+    devices' drivers and every epoch may also take this long."""
+
+    def checked(self) -> "ProcessOptions":
+        """Returns these options, completed from the environment of srun or mpirun.
+
+        Raises:
+          ValueError: an option is missing or out of range, or contradicts another one.
+        """
+        for name in ("peer_timeout", "progress_timeout", "join_timeout"):
+            if not 1 <= (seconds := getattr(self, name)) <= 1e6:
+                raise ValueError(f"train: {flag(name)} must be 1 to 1e6 seconds; got {seconds}")
+        if self.coordinator not in (None, AUTO):
+            options = self._with_rank_from_environment()
+            options._check_numbers()
+            return options
+        for name in ("num_processes", "process_id", "min_processes"):
+            if getattr(self, name) is None:
+                continue
+            if self.coordinator is None:
+                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
+            raise ValueError(f"train: {flag(name)} must be left out with --coordinator {AUTO}")
+        return self
+
+    def _with_rank_from_environment(self) -> "ProcessOptions":
+        if self.num_processes is None and self.process_id is None:
+            for names in _RANK_VARIABLES:
+                rank, size = (os.environ.get(name, "") for name in names)
+                if rank.isdecimal() and size.isdecimal():
+                    return dataclasses.replace(self, process_id=int(rank), num_processes=int(size))
+        return self
+
+    def _check_numbers(self) -> None:
+        if self.num_processes is None or self.process_id is None:
+            missing = [
+                flag(one) for one in ("num_processes", "process_id") if getattr(self, one) is None
+            ]
+            raise ValueError(f"train: --coordinator {self.coordinator} needs {' and '.join(missing)}")
+        Address.parse(self.coordinator or "")
+        count = checks.at_least_one("train", "--num-processes", self.num_processes)
+        if count > MAX_WORKERS:
+            raise ValueError(f"train: --num-processes must be at most {MAX_WORKERS}; got {count}")
+        if not 0 <= self.process_id < count:
+            raise ValueError(
+                f"train: --process-id must be 0 to {count - 1}, since there are {count} processes; got "
+                f"{self.process_id}"
+            )
+        if not 1 <= self.quorum <= count:
+            raise ValueError(
+                f"train: --min-processes must be 1 to {count}, since there are {count} processes; got "
+                f"{self.min_processes}"
+            )
+
+    @property
+    def quorum(self) -> int:
+        """The number of processes that is enough to start."""
+        return (self.num_processes or 1) if self.min_processes is None else self.min_processes
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether the run has a coordinator."""
+        return self.coordinator is not None
+
+    def for_protocol(self, name: str, survives_process_loss: bool) -> "ProcessOptions":
+        """Returns these options, with `on_lost="stop"` if the protocol needs every worker.
+
+        Raises:
+          ValueError: --min-processes is given, although no process may be missing.
+        """
+        if self.on_lost == "continue" and survives_process_loss:
+            return self
+        if self.min_processes not in (None, self.num_processes):
+            culprit = name if self.on_lost == "continue" else "--on-lost stop"
+            raise ValueError(
+                f"train: --min-processes cannot be used with {culprit}, which needs every process"
+            )
+        if not self.is_distributed or self.on_lost == "stop":
+            return self
+        if not self.process_id:
+            announce(f"{name} needs every worker: if a process is lost, the others stop")
+        return dataclasses.replace(self, on_lost="stop")
+
+    def workers_per_process(self, num_workers: int) -> int:
+        """Returns the number of workers of each process.
+
+        Raises:
+          ValueError: the workers cannot be divided equally.
+        """
+        num_processes = self.num_processes or 1
+        if num_workers % num_processes:
+            raise ValueError(
+                f"train: the workers are divided equally among the processes, so --workers must be a "
+                f"multiple of --num-processes; got {num_workers} for {num_processes} processes"
+            )
+        return num_workers // num_processes

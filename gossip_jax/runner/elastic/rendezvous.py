@@ -1,0 +1,119 @@
+"""Connects a supervisor to the coordinator, which process 0 starts if none is running."""
+
+import os
+import signal
+import socket
+import time
+
+from gossip_jax.runner.elastic.address import Address, is_local, listen
+from gossip_jax.runner.elastic.authentication import authenticate
+from gossip_jax.runner.elastic.connection import Connection
+from gossip_jax.runner.elastic.coordinator import serve
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.snapshots import SnapshotStore
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.interrupts import stop_signals
+
+_RETRY_INTERVAL = 0.2  # seconds
+_NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
+
+
+class Rendezvous:
+    """Makes a supervisor's connections to the coordinator: the first one, and those after a loss."""
+
+    def __init__(self, options: ProcessOptions, secret: bytes, snapshots: SnapshotStore):
+        """`snapshots` are the supervisor's; a forked coordinator must not keep them alive."""
+        self.address = Address.parse(options.coordinator or "")
+        self._options, self._secret, self._snapshots = options, secret, snapshots
+        self._may_serve = options.process_id == 0  # until it has found a standalone coordinator
+        self._has_served = False
+
+    def connect(self) -> Connection:
+        """Returns an authenticated connection.
+
+        Raises:
+          ValueError: no coordinator answered within --join-timeout, or it has a different secret.
+          OSError: this process should start the coordinator, but the port is in use.
+        """
+        options, address = self._options, self.address
+        began, has_announced = time.monotonic(), False
+        # A coordinator on another host may be about to start. But the name of a service may also lead
+        # back to this host, so process 0 does not wait for long.
+        is_remote = not (self._has_served or is_local(address.host))
+        serve_after = min(options.peer_timeout, options.join_timeout) if is_remote else 0.0
+        while True:
+            try:
+                connection = self._connect_once(address)
+            except OSError as error:
+                waited = time.monotonic() - began
+                is_absent = isinstance(error, ConnectionRefusedError) and waited >= serve_after
+                if is_absent and self._may_serve:
+                    self._fork_coordinator()
+                    address = Address("localhost", address.port)
+                    continue
+                if waited > options.join_timeout:
+                    raise ValueError(
+                        f"no answer from --coordinator {self.address} for {options.join_timeout:g} s: "
+                        f"{error.strerror or error}. Is process 0 running there?"
+                    ) from error
+                if waited > _NOTICE_DELAY and not has_announced:
+                    announce(f"waiting for the coordinator at {self.address}")
+                    has_announced = True
+                time.sleep(_RETRY_INTERVAL)
+            else:
+                self._may_serve = self._has_served
+                return connection
+
+    def _connect_once(self, address: Address) -> Connection:
+        timeout = self._options.peer_timeout
+        connection = Connection(socket.create_connection(address, timeout), timeout)
+        try:
+            authenticate(connection, self._secret)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _fork_coordinator(self) -> None:
+        """Starts the coordinator as a daemon, which outlives this process."""
+        listener = listen(self.address)
+        if os.fork():
+            listener.close()
+            if not self._has_served:
+                self._warn_if_confined()
+            self._has_served = True
+            return
+        try:
+            os.setsid()
+            self._snapshots.close()
+            for number in stop_signals():
+                signal.signal(number, signal.SIG_IGN)
+            null = os.open(os.devnull, os.O_RDWR)
+            for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
+                os.dup2(null, stream)
+            serve(listener, self._secret, self._options.join_timeout)
+        finally:
+            os._exit(0)
+
+    def _warn_if_confined(self) -> None:
+        """SLURM kills the daemons of a node's last task, and a container those of its main process."""
+        if self._options.on_lost == "stop" or self.address.host == "localhost":
+            return
+        if "SLURM_STEP_ID" in os.environ:
+            confinement = "SLURM step"
+        elif _is_in_container():
+            confinement = "container"
+        else:
+            return
+        announce(
+            f"note: the coordinator runs in the {confinement} of process 0 and can end with it. To "
+            f"survive the loss of process 0, run `gossip-jax launch --coordinator-only PORT` outside "
+            f"it, and pass that address as --coordinator"
+        )
+
+
+def _is_in_container() -> bool:
+    markers = ("/.dockerenv", "/run/.containerenv")
+    return (
+        os.getpid() == 1 or "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, markers))
+    )

@@ -1,0 +1,292 @@
+"""Real training with several processes: it gives the result of one process, even if one is lost."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+import pytest
+
+from gossip_jax.cli import train
+from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.elastic.exit_codes import PEER_LOST
+from gossip_jax.runner.elastic.group import DistributedGroup
+from gossip_jax.runner.elastic.supervisor import Supervisor
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.trainer import loop, run
+from tests.support.commands import PATIENCE, ROOT, wait_for
+from tests.support.forked import Forked
+from tools.repeat_faults import distance_from_isolated
+
+pytestmark = pytest.mark.slow
+
+
+def script(faults: dict[str, Any], arguments: list[str]) -> None:
+    """Runs `gossip-jax train` with faults.
+
+    Faults:
+      "kill", "crash": an epoch in which the process, or only its first trainer, is killed.
+      "sleep": an epoch in which the trainer is 35 s late.
+      "signal": an epoch, and a signal that the process gets in it.
+      "pause": an epoch, and a file that the trainer waits for before it.
+      "connected": a file that is created once the coordinator has admitted the process.
+      "reversed": JAX numbers the processes in reverse, as a TPU pod may.
+      "cwd", "jax": the working directory, and JAX's configuration.
+    """
+    epoch, handle, initialize = (
+        DistributedGroup.synchronised_epoch,
+        Supervisor._handle,
+        jax.distributed.initialize,
+    )
+
+    @contextlib.contextmanager
+    def faulty_epoch(group: DistributedGroup, program: Any, schedule: Any, name: str) -> Any:
+        number = int(name.split()[-1])
+        if number == faults.get("pause", [0])[0]:
+            print("paused")
+            wait_for(faults["pause"][1].exists)
+        with epoch(group, program, schedule, name):
+            if number == faults.get("signal", [0])[0]:
+                os.kill(os.getppid(), faults["signal"][1])
+            if number == faults.get("kill"):
+                os.kill(os.getppid(), signal.SIGKILL)
+            if number == faults.get("kill") or (
+                number == faults.get("crash") and not group.has_restarted
+            ):
+                os.kill(os.getpid(), signal.SIGKILL)
+            time.sleep(35 if number == faults.get("sleep") else 0)
+            yield
+
+    def handle_and_tell(supervisor: Supervisor, message: Any) -> None:
+        faults["connected"].touch()
+        handle(supervisor, message)
+
+    def initialize_reversed(address: str, count: int, process: int, **keywords: Any) -> None:
+        initialize(address, count, count - 1 - process, **keywords)
+
+    DistributedGroup.synchronised_epoch = faulty_epoch
+    if "connected" in faults:
+        Supervisor._handle = handle_and_tell
+    if "reversed" in faults:
+        jax.distributed.initialize = initialize_reversed
+    for name, value in faults.get("jax", {}).items():
+        jax.config.update(name, value)
+    os.chdir(faults.get("cwd", ROOT))
+    os.environ.pop("JAX_NUM_CPU_DEVICES", None)
+    train.main(arguments)
+
+
+class Run(list[Forked]):
+    """The processes of a run, one for each dictionary of faults."""
+
+    def __init__(self, fork, flags: str, out: Path, *faults: dict[str, Any]):
+        self._fork, self.out = fork, out
+        self._arguments = [*flags.split(), *([] if "--resume" in flags else ["--out", str(out)])]
+        self._arguments += [
+            "--coordinator",
+            f"localhost:{free_port()}",
+            "--peer-timeout",
+            str(PATIENCE),
+        ]
+        self._arguments += ["--num-processes", str(len(faults))]
+        super().__init__(self.fork(process, own) for process, own in enumerate(faults))
+
+    def fork(self, process: int, faults: dict[str, Any]) -> Forked:
+        return self._fork(script, faults, [*self._arguments, "--process-id", str(process)])
+
+    def finish(self, *codes: int) -> None:
+        assert [process.wait() for process in self] == [*codes], [process.output for process in self]
+
+    @property
+    def record(self) -> dict[str, Any]:
+        return json.loads((self.out / "result.json").read_text())
+
+
+KILLED = -signal.SIGKILL
+TWO = "--workers 2 --width 8 --epochs 4 --p 0.2"
+THREE = "--workers 3 --batch-size 96 --width 8 --epochs 5 --checkpoint-every 1"
+
+
+def results(out: Path) -> list[dict[str, Any]]:
+    """Returns the result and the metrics of each epoch, without durations."""
+    found = [json.loads((out / "result.json").read_text())["result"]]
+    found += map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
+    return [one | {"seconds": 0, "updates_per_second": 0} for one in found]
+
+
+@pytest.fixture
+def assert_as_in_one_process(train_cli, tmp_path) -> Callable[[Path, str], None]:
+    def compare(out: Path, flags: str) -> None:
+        code, _, message = train_cli("--backend", "pmap", *flags.split(), "--out", tmp_path / "one")
+        assert code == 0, message
+        for ours, expected in zip(results(out), results(tmp_path / "one"), strict=True):
+            assert ours.keys() == expected.keys()
+            for name, value in expected.items():  # sums are taken in another order
+                assert ours[name] == pytest.approx(value, rel=1e-5, abs=1e-8), name
+        assert sorted(os.listdir(out)) == sorted(os.listdir(tmp_path / "one"))
+
+    return compare
+
+
+def test_launch_gives_the_result_of_one_process(assert_as_in_one_process, tmp_path):
+    """Each process has two workers, which share its device."""
+    flags, out = "--workers 4 --width 8 --epochs 2 --p 0.5", tmp_path / "two"
+    command = [sys.executable, "-m", "gossip_jax", "launch", "--processes", "2", "--", *flags.split()]
+    done = subprocess.run(
+        [*command, "--peer-timeout", str(PATIENCE), "--out", out],
+        cwd=ROOT,
+        env={name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    assert done.returncode == 0, done.stderr
+    assert re.findall(r"\[(\d)\] 18 steps", done.stdout) == ["0"]
+    assert_as_in_one_process(out, flags)
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [
+        ("--workers 2 --backend vmap", "vmap runs all workers on one device"),
+        ("--workers 4 --backend pmap", "pmap puts one worker on each device"),
+    ],
+)
+def test_an_impossible_placement_is_refused_and_leaves_no_directory(flags, says, fork, tmp_path):
+    for process in Run(fork, flags, tmp_path / "out", {}, {}):
+        assert process.wait() in (2, PEER_LOST)
+        assert says in process.output
+        assert "Traceback" not in process.output
+    assert not (tmp_path / "out").exists()
+
+
+def test_different_settings_of_jax_are_named_in_all_processes(fork, tmp_path):
+    other = {"jax_default_matmul_precision": "highest", "jax_enable_x64": True}
+    other["jax_threefry_partitionable"] = False
+    processes = Run(fork, TWO, tmp_path / "out", {}, {"jax": other})
+    processes.finish(2, 2)
+    for process in processes:
+        process.expect(r"process 1 \(host .* has different settings: ")
+        assert all(f"{name} " in process.output for name in other)
+    assert not processes.out.exists()
+
+
+def test_a_crashed_trainer_loses_nothing_even_if_jax_numbers_the_processes_differently(
+    assert_as_in_one_process, fork, tmp_path
+):
+    processes = Run(fork, TWO, tmp_path / "two", {"reversed": 1}, {"reversed": 1, "crash": 3})
+    processes.finish(0, 0)
+    processes[0].expect("was killed by SIGKILL; all 2 processes continue from epoch 2")
+    assert_as_in_one_process(processes.out, TWO)
+
+
+def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fork, tmp_path):
+    faults = {"reversed": 1, "kill": 3}, {"reversed": 1}, {"reversed": 1}
+    processes = Run(fork, f"{THREE} --p 0.2", tmp_path / "three", *faults)
+    processes.finish(KILLED, 0, 0)
+    processes[1].expect(rf"PID {processes[0].pid}\) is lost: .*2 of 3 processes continue from epoch 2")
+    assert list(processes.record["provenance"][-1]["lost"]) == ["0"]
+    assert processes.record["result"]["worker_accuracy"].index(None) == 0
+    assert distance_from_isolated(processes.out) < 1e-6
+
+
+def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
+    """Process 1 is killed in epoch 3 and rejoins after epoch 4. Neither is at the end of a period."""
+    period, connected = 7, tmp_path / "connected"
+    flags = f"{THREE} --protocol diloco --period {period}"
+    processes = Run(fork, flags, tmp_path / "three", {"pause": (5, connected)}, {"kill": 3}, {})
+    processes[0].expect("(?s)2 of 3 processes continue from epoch 2.*paused")
+    processes[1] = processes.fork(1, {"connected": connected})
+    processes.finish(0, 0, 0)
+    processes[0].expect("process 1 joined; all 3 processes continue from epoch 4")
+    assert None not in processes.record["result"]["worker_accuracy"]
+
+    directory = RunDirectory(processes.out)
+    config = directory.read_config().replace(backend="vmap")
+    dataset = config.load()
+    three, two = (run.set_up(config, dataset, workers=these) for these in ([0, 1, 2], [0, 2]))
+    assert all(three.steps_after(epoch) % period for epoch in (2, 4))
+    expected = run.start(three)
+    # The returning worker is a copy of the next one, outer state included.
+    for setup, rows, epochs in ((three, [0, 1, 2], 2), (two, [0, 2], 2), (three, [0, 1, 1], 1)):
+        state = jax.tree.map(lambda leaf, rows=rows: np.asarray(leaf)[rows], expected.state)
+        isolated = {} if setup is three else {1: setup.steps_after(2) + 1}
+        expected = expected._replace(state=setup.program.placement.scatter(state), isolated=isolated)
+        for _ in range(epochs):
+            expected, _ = next(loop.epochs_of_one(setup, expected))
+    found = Journal(three, directory.checkpoints).restore(5)
+    differences = jax.tree.map(lambda a, b: abs(a - b).max(), found.state.params, expected.state.params)
+    assert max(jax.tree.leaves(differences)) < 1e-6
+
+
+def test_a_run_can_start_without_a_process_that_joins_later(fork, tmp_path):
+    connected, out = tmp_path / "connected", tmp_path / "two"
+    arguments = [*TWO.split(), "--out", str(out), "--coordinator", f"localhost:{free_port()}"]
+    arguments += [
+        "--num-processes",
+        "2",
+        "--min-processes",
+        "1",
+        "--peer-timeout",
+        "15",
+        "--process-id",
+    ]
+    first = fork(script, {"pause": (3, connected)}, [*arguments, "0"])
+    first.expect("(?s)starting with 1 of 2 processes.*paused")
+    second = fork(script, {"connected": connected}, [*arguments, "1"])
+    assert (first.wait(), second.wait()) == (0, 0), first.output
+    record = json.loads((out / "result.json").read_text())
+    assert [len(start.get("lost", {})) for start in record["provenance"]] == [1, 0]
+    assert None not in record["result"]["worker_accuracy"]
+
+
+def test_a_protocol_that_needs_every_worker_stops_and_resumes_from_its_checkpoint(
+    assert_as_in_one_process, fork, tmp_path
+):
+    flags = "--workers 2 --width 8 --epochs 4 --protocol all_reduce"
+    processes = Run(fork, flags, tmp_path / "two", {}, {"kill": 3})
+    processes.finish(PEER_LOST, KILLED)
+    processes[0].expect("all_reduce needs every worker")
+    processes[0].expect(rf"error: process 1 \(.*PID {processes[1].pid}\) is lost: .* --resume ")
+    assert not (processes.out / "result.json").exists()
+    Run(fork, f"--resume {processes.out}", processes.out, {}, {}).finish(0, 0)
+    assert_as_in_one_process(processes.out, flags)
+
+
+def test_a_schedulers_warning_to_one_process_saves_the_run_and_stops_all(fork, tmp_path):
+    flags = "--workers 2 --width 8 --epochs 100000 --checkpoint-every 0"
+    processes = Run(fork, flags, tmp_path / "two", {}, {"signal": (2, signal.SIGUSR1)})
+    processes.finish(*[128 + signal.SIGUSR1] * 2)
+    processes[0].expect("error: interrupted; .* --resume ")
+    assert max(RunDirectory(processes.out).checkpoints.epochs()) >= 2
+
+
+def test_a_diverged_worker_is_found_without_a_shared_file_system(fork, tmp_path):
+    """Only the first process has checkpoints to replay from."""
+    flags = "--dataset quadratic --workers 2 --batch-size 1024 --learning-rate 8 --momentum 0"
+    for name in "ab":
+        (tmp_path / name).mkdir()
+    faults = [{"cwd": tmp_path / name} for name in "ab"]
+    processes = Run(fork, f"{flags} --epochs 60 --checkpoint-every 5", Path("run"), *faults)
+    processes.finish(1, 1)
+    step = processes[0].expect(r"error: worker \d became NaN or infinite at step (\d+), in epoch \1")[1]
+    assert max(RunDirectory(tmp_path / "a" / "run").checkpoints.epochs()) == int(step) - 1
+
+
+def test_a_process_may_pause_for_longer_than_gloo_waits_for_a_connection(fork, tmp_path):
+    """Gloo gives a group 30 s to connect. Here the first exchange comes while one process is late."""
+    flags = "--workers 3 --batch-size 96 --width 8 --epochs 2 --p 0.9 --period 15"
+    processes = Run(fork, flags, tmp_path / "three", {}, {}, {"sleep": 2})
+    processes.finish(0, 0, 0)
+    assert len(processes.record["provenance"]) == 1
+    assert processes.record["result"]["exchanges"] > 0
