@@ -1,4 +1,4 @@
-"""Workers that sit out updates: nothing of them changes, nobody talks to them, and the laws hold."""
+"""Worker dropout: an inactive worker's state is unchanged, and no worker communicates with it."""
 
 import jax
 import jax.numpy as jnp
@@ -17,7 +17,7 @@ ELASTIC = next(case for case in PAIRWISE if case.conserves_sum)
 
 
 @pytest.mark.parametrize("num_workers", [1, 2, 5])
-def test_contacts_with_the_absent_fall_away_and_no_others(num_workers, rng):
+def test_masking_removes_exactly_the_contacts_of_inactive_workers(num_workers, rng):
     peers = np.stack([random_peers(rng, num_workers) for _ in range(20)])
     absent = rng.random((20, num_workers)) < 0.4
     left = absence.mask_workers(gj.Round(peers, np.arange(20)), absent)
@@ -33,13 +33,13 @@ def test_contacts_with_the_absent_fall_away_and_no_others(num_workers, rng):
 
 
 @pytest.mark.parametrize("absent", [[2], [0, 1, 2, 3], [True] * 3])
-def test_who_is_absent_is_said_by_a_flag_for_each_worker(absent):
-    """Numbers of workers would be taken for flags, and isolate others, or nobody."""
+def test_the_mask_must_be_one_boolean_for_each_worker(absent):
+    """Indices would be read as flags, and mask the wrong workers."""
     with pytest.raises(ValueError, match=r"absent must be bool \[\.\.\., 4\], true for each worker"):
         absence.mask_workers(gj.Round([1, 0, 3, 2]), absent)
 
 
-def test_who_was_absent_stays_so_where_others_are_taken_out_too():
+def test_masks_accumulate():
     one, other = np.eye(NUM_WORKERS, dtype=bool)[:2]
     round = gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
     found = gj.mixing_matrix(absence.mask_workers(absence.mask_workers(round, one), other))
@@ -60,7 +60,7 @@ def test_absences_are_drawn_at_their_rate_and_independently():
         absence.draw_absences(KEY, 1, 100, NUM_WORKERS, 30)
 
 
-def test_updates_beyond_the_absences_are_made_by_all():
+def test_all_workers_are_active_after_the_last_masked_step():
     def update(state, batch, round, key):
         return state + 1, jnp.float32(1)
 
@@ -72,7 +72,7 @@ def test_updates_beyond_the_absences_are_made_by_all():
     np.testing.assert_array_equal([made(jnp.zeros(2), step) for step in (5, 6)], [[1, 0], [1, 1]])
 
 
-def test_absences_do_not_depend_on_how_a_run_is_cut_nor_on_its_rounds():
+def test_absences_are_independent_of_epoch_boundaries_and_rounds():
     whole = absence.draw_absences(KEY, 1, 10, NUM_WORKERS, 0.5)
     parts = [absence.draw_absences(KEY, first, 5, NUM_WORKERS, 0.5) for first in (1, 6)]
     np.testing.assert_array_equal(whole, np.concatenate(parts))
@@ -99,7 +99,7 @@ def epoch(backend, optimizer, rounds, absent, loss=toy.loss, state=None):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_who_sits_out_keeps_every_bit_of_its_state(backend, rng):
+def test_an_inactive_workers_state_is_bit_identical(backend, rng):
     optimizer = ELASTIC.chain(optax.sgd(0.1, momentum=0.9))
     rounds = training.draw_rounds(gj.uniform_peers(NUM_WORKERS, 0.8), KEY, 1, toy.UPDATES)
     absent = np.zeros((toy.UPDATES, NUM_WORKERS), bool)
@@ -117,7 +117,7 @@ def test_who_sits_out_keeps_every_bit_of_its_state(backend, rng):
 
 
 @pytest.mark.slow
-def test_an_epoch_in_which_nobody_sits_out_is_the_plain_one():
+def test_an_epoch_without_inactive_workers_equals_a_plain_epoch():
     optimizer = ELASTIC.chain(optax.sgd(0.1, momentum=0.9))
     rounds = training.draw_rounds(gj.uniform_peers(NUM_WORKERS, 0.5), KEY, 1, toy.UPDATES)
     found, _ = epoch("vmap", optimizer, rounds, np.zeros((toy.UPDATES, NUM_WORKERS), bool))
@@ -130,8 +130,8 @@ def test_an_epoch_in_which_nobody_sits_out_is_the_plain_one():
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_the_sum_over_workers_is_kept_whoever_sits_out(backend, rng):
-    """Without local updates, Elastic Gossip's exchanges among those who are there are all there is."""
+def test_dropout_conserves_the_sum_over_workers(backend, rng):
+    """Without local updates, only Elastic Gossip's exchanges between active workers remain."""
 
     def no_loss(params, model_state, batch, key):
         return 0 * sum(jnp.sum(leaf) for leaf in jax.tree.leaves(params)), model_state
@@ -151,8 +151,8 @@ def test_the_sum_over_workers_is_kept_whoever_sits_out(backend, rng):
         np.testing.assert_allclose(moved[name].sum(axis=0), before.sum(axis=0), rtol=0, atol=1e-5)
 
 
-def test_what_wraps_an_update_is_told_which_rounds_are_silent():
-    """Of the smallest model, too: else a slow worker would never catch up."""
+def test_a_step_wrapper_sees_statically_silent_rounds():
+    """Even for the smallest model; otherwise a straggler could never catch up."""
     told = []
 
     def wrap(update):
@@ -171,8 +171,8 @@ def test_what_wraps_an_update_is_told_which_rounds_are_silent():
     assert range(1) in told
 
 
-def test_who_sits_out_an_update_in_which_nobody_talks_computes_nothing():
-    """So a slow worker catches up, where each has a device of its own."""
+def test_an_inactive_worker_computes_nothing_in_a_silent_round():
+    """So a straggler with its own device catches up."""
     computed, absent = [], np.array([[False, True, False, True]])
 
     def loss(params, model_state, batch, key):

@@ -1,4 +1,4 @@
-"""Property 2: one result everywhere: in vmap, in pmap and over several processes."""
+"""Results are the same under vmap, under pmap and across processes."""
 
 import os
 import subprocess
@@ -58,7 +58,7 @@ def test_the_gossip_step_gives_the_same_bits_in_every_backend(case, rng):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_rounds_drawn_by_each_worker_for_itself_are_equal_to_the_bit(law, backend):
+def test_rounds_drawn_by_each_worker_are_bit_identical(law, backend):
     draw, key = law(5, p=0.5), gj.keys.run_key(0)
     drawn = gj.place(5, backend).map(lambda key, step: draw(key, step).peer, (None, None))
     for step in range(1, 6):

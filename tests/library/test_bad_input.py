@@ -1,4 +1,4 @@
-"""What is out of range is refused at the border: the message names it, and says what is allowed."""
+"""Invalid arguments are refused with a message that names them and says what is allowed."""
 
 import math
 import re
@@ -77,12 +77,12 @@ def test_a_period_is_a_whole_number_of_one_or_more(value):
         (weights((1, [0.0, 5.0, 0.0])), "row 1 has none"),  # the diagonal is ignored
     ],
 )
-def test_weights_are_one_row_a_worker_with_somebody_to_talk_to(given, says):
+def test_peer_weights_need_a_row_with_a_positive_entry_for_each_worker(given, says):
     with refused(ValueError, "uniform_peers", "weights", says):
         gj.uniform_peers(3, 0.5, weights=given)
 
 
-def test_a_variant_and_a_backend_are_among_those_there_are():
+def test_unknown_variants_and_backends_are_refused():
     with refused(ValueError, "gossiping_sgd", "variant", "'pull'", "'push'", "'shove'"):
         gj.gossiping_sgd("shove")  # pyright: ignore[reportArgumentType]
     with refused(ValueError, "place", "backend", "pmap", "vmap", "shard_map", "'tmap'"):
@@ -114,7 +114,7 @@ def test_more_workers_than_devices_is_an_error_of_pmap_that_says_how_to_get_more
         (ValueError, [[-1, -1]], [1, 2], "leading shape of peer"),
     ],
 )
-def test_a_round_names_workers_that_exist_and_the_update_it_belongs_to(error, peer, step, says):
+def test_a_round_needs_existing_peers_and_a_valid_step(error, peer, step, says):
     with refused(error, "Round", says):
         gj.Round(peer, step)
 
@@ -150,8 +150,8 @@ def test_an_update_needs_params_and_a_round_of_as_many_workers_as_the_axis(case,
 
 
 @pytest.mark.parametrize("case", NEED_ROUND, ids=lambda case: case.name)
-def test_a_round_that_does_not_reach_the_protocol_is_noticed(case):
-    """Called without `round=`, or inside a wrapper that drops it without a word."""
+def test_a_missing_round_is_reported(case):
+    """Called without `round=`, or inside a wrapper that silently drops it."""
     optimizer = case.chain(optax.sgd(0.1))
     dropping = optax.MultiSteps(optimizer, 1).gradient_transformation()
 
@@ -185,8 +185,8 @@ def test_an_update_outside_the_worker_axis_says_how_to_bind_it(case):
             run(lambda x: protocol.update(x, protocol.init(x), x, round=SILENT)[0])
 
 
-def test_all_reduce_refuses_gradients_that_shard_map_has_summed_already():
-    """Of parameters that all share, under check_vma=True; a mean of them would be W times too large."""
+def test_all_reduce_refuses_gradients_that_shard_map_has_already_summed():
+    """Under check_vma=True with shared parameters, their mean would be W times too large."""
     mesh = jax.make_mesh((4,), ("workers",), axis_types=(jax.sharding.AxisType.Auto,))
     own, shared = jax.sharding.PartitionSpec("workers"), jax.sharding.PartitionSpec()
     optimizer = gj.all_reduce()

@@ -29,7 +29,7 @@ def sent(compressor: compression.Compressor, array: np.ndarray) -> Any:
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-def test_an_entry_arrives_as_it_was_or_as_zero(compressor, number, rng):
+def test_sparsified_entries_are_exact_or_zero(compressor, number, rng):
     array = rng.normal(size=(40, 100)).astype(np.float32)
     found = np.asarray(sent(compressor, array))
     assert (found != 0).sum() == number
@@ -71,7 +71,7 @@ def test_the_error_is_smaller_than_the_array(compressor, rng):
     assert np.linalg.norm(array - sent(compressor, array)) < 0.999 * np.linalg.norm(array)
 
 
-def test_signs_arrive_with_the_mean_magnitude(rng):
+def test_signs_are_scaled_by_the_mean_magnitude(rng):
     array = rng.normal(size=(3, 7)).astype(np.float32)
     expected = np.where(array >= 0, 1, -1) * np.abs(array).mean()
     np.testing.assert_allclose(sent(compression.sign(), array), expected, rtol=1e-6)

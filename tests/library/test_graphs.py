@@ -1,8 +1,8 @@
-"""Graphs: what their matrices do, against formulas from the literature; and how they are held.
+"""Graphs: their mixing matrices against formulas from the literature, and their representation.
 
 Sources: the table in Ying et al. (https://arxiv.org/abs/2110.13363) for rings and exponential graphs,
-Takezawa et al. (https://arxiv.org/abs/2305.11420) for Base-(k+1); eigenvalues of circulant graphs, of
-stars and of hypercubes are worked out in the comments.
+and Takezawa et al. (https://arxiv.org/abs/2305.11420) for Base-(k+1). The eigenvalues of circulant
+graphs, stars and hypercubes are derived in the comments.
 """
 
 import functools
@@ -37,8 +37,8 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_a_round_is_doubly_stochastic_and_a_period_connects_everybody(name, rng):
-    """So the mean over workers is kept, and all come to it."""
+def test_rounds_are_doubly_stochastic_and_a_cycle_is_connected(name, rng):
+    """So the mean over workers is conserved, and all workers converge to it."""
     graph = GRAPHS[name]
     matrices = measures.mixing_matrices(graph)
     x = rng.normal(size=graph.num_workers)
@@ -54,7 +54,7 @@ def test_a_round_is_doubly_stochastic_and_a_period_connects_everybody(name, rng)
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_one_route_after_the_other_is_doubly_stochastic_too(name):
+def test_round_robin_rounds_are_doubly_stochastic(name):
     graph = GRAPHS[name]
     for turn in map(graph.turn, range(graph.num_turns)):
         matrix = measures.mixing_matrix_of(turn, turn.weights)
@@ -217,7 +217,7 @@ def test_a_real_graph_of_networkx_is_read_by_its_edges():
     assert graph.num_routes == 4, "the Petersen graph is of degree 3 and no three matchings cover it"
 
 
-def test_edges_that_are_given_twice_or_turned_count_once():
+def test_duplicate_and_reversed_edges_count_once():
     graph = gj.graphs.from_edges(3, [(0, 1), (1, 0), (0, 1), (np.int64(2), 1)])
     check_edges(graph, {(0, 1), (1, 2)})
 
@@ -228,8 +228,8 @@ def test_an_edge_that_is_not_between_two_workers_is_refused(edge):
         gj.graphs.from_edges(4, [(1, 2), edge])
 
 
-def test_rounds_to_consensus_and_messages_are_those_that_can_be_counted():
-    """After one round where the mean is exact; W - 1 messages to all, as from the hub of a star."""
+def test_rounds_to_consensus_and_messages_match_known_cases():
+    """One round if the mean is exact; W - 1 messages from the hub of a star."""
     assert gj.graphs.rounds_to_consensus(gj.graphs.complete(8)) == 1
     assert gj.graphs.rounds_to_consensus(gj.graphs.base(25)) == PERIODS[25]
     # λ2^t <= 0.01 where a round multiplies what is left by λ2, for a symmetric matrix.
@@ -276,8 +276,8 @@ def test_a_graph_that_is_used_in_turns_is_measured_by_its_turns():
     assert gj.graphs.spectral_gap(gj.graphs.chain(6), in_turn=True) == pytest.approx(1 - falls)
 
 
-def test_of_several_routes_in_a_turn_a_worker_keeps_its_share():
-    """As where a torus is used one side at a time."""
+def test_a_worker_keeps_an_equal_weight_in_a_turn_of_several_routes():
+    """For example in a torus that is used one side at a time."""
     torus = gj.graphs.torus(4, 4)
     by_side = gj.Graph("by side", torus.sources, torus.weights, turns=[0, 0, 1, 1])
     np.testing.assert_allclose(by_side.turn_weights, 1 / 3)
@@ -346,7 +346,7 @@ WRONG = {
 
 
 @pytest.mark.parametrize("message", WRONG)
-def test_what_is_no_graph_is_refused(message):
+def test_malformed_graphs_are_refused(message):
     sources, weights = WRONG[message]
     weights = np.zeros(np.shape(sources)) if weights == 0 else weights
     with pytest.raises(ValueError, match=message):
@@ -362,7 +362,7 @@ def test_turns_go_up_from_zero_without_a_gap(turns):
 
 
 @pytest.mark.parametrize("wrong", [0, -1, 2.5, "4", None])
-def test_a_number_of_workers_that_is_none_is_refused(wrong):
+def test_an_invalid_number_of_workers_is_refused(wrong):
     families = [
         gj.graphs.hypercube,
         lambda w: gj.graphs.from_edges(w, []),
@@ -380,8 +380,8 @@ def test_errors_say_what_is_allowed():
         gj.graphs.complete(4, "swaps")  # pyright: ignore[reportArgumentType]
 
 
-def test_a_route_whose_source_is_gone_leads_nowhere():
-    """Of a ring of four, workers 0 and 2 have no neighbour once the others are gone."""
+def test_a_subgraph_drops_edges_from_removed_workers():
+    """In a ring of four, workers 0 and 2 have no neighbour once 1 and 3 are removed."""
     left = gj.graphs.ring(4).among([0, 2])
     with pytest.raises(ValueError, match=r"peer\[0\] is 1, but .* has no route from there"):
         gj.Round([1, -1], graph=left)
@@ -394,8 +394,8 @@ def test_the_gap_of_matcha_is_that_of_its_graph_where_all_matchings_are_used():
     assert half.gap < whole.gap / 2
 
 
-def test_matcha_uses_a_bridge_more_often_and_shrinks_disagreement_as_it_says():
-    """By every round that there can be."""
+def test_matcha_favours_a_bridge_and_contracts_by_its_reported_norm():
+    """Checked by enumerating all possible rounds."""
     graph = gj.graphs.from_edges(6, [(0, 1), (1, 2), (2, 0), (3, 4), (4, 5), (5, 3), (2, 3)])
     found, eye = gj.graphs.matcha(graph, 0.5), np.eye(6)
     laplacians = np.array([eye - eye[sources] for sources in graph.sources])

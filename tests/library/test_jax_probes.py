@@ -1,4 +1,4 @@
-"""What the library asks jax with a fallback that is empty: these fail when jax renames it."""
+"""JAX attributes that the library reads with a silent fallback. These fail if JAX renames one."""
 
 import jax
 import jax.numpy as jnp
@@ -29,7 +29,7 @@ def seen_in_shard_map(mesh, probe, **options):
     return said[-1]
 
 
-def test_shard_map_says_what_varies_where_it_checks_it_and_nothing_where_it_does_not(mesh):
+def test_varying_axes_are_reported_only_with_check_vma(mesh):
     def probe(own, shared):
         return axis.varying_over(own), axis.varying_over({"a": shared})
 
@@ -76,7 +76,7 @@ def test_the_type_of_a_value_names_its_mesh_where_axes_are_explicit():
         _mesh_of([plain], "workers")
 
 
-def test_a_replicated_leaf_tells_how_it_is_divided():
+def test_a_replicated_leaf_has_a_partition_spec():
     """`Placement.replicate` reads `.sharding.spec`."""
     mesh = jax.make_mesh((2,), ("data",), axis_types=(AxisType.Auto,))
     leaf = jax.device_put(np.zeros((4, 3), np.float32), NamedSharding(mesh, P("data")))

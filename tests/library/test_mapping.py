@@ -1,4 +1,4 @@
-"""What `Placement.map` is given and cannot use, it names, in every backend."""
+"""`Placement.map` names arguments and results that it cannot use, in every backend."""
 
 import jax
 import jax.numpy as jnp
@@ -36,14 +36,14 @@ def test_arguments_that_do_not_fit_are_named(backend, call, message):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_all_arguments_are_stacked_where_nothing_else_is_said(backend):
+def test_all_arguments_are_stacked_by_default(backend):
     total = gj.place(W, backend).map(lambda a, b, c: a + b["b"] + c)
     np.testing.assert_array_equal(total(ROWS, {"b": ROWS}, ROWS), 3 * ROWS)
     shared = gj.place(W, backend).map(lambda a, b: a + b, in_axes=None)
     np.testing.assert_array_equal(shared(1.0, 2.0), [3.0] * W)
 
 
-def test_what_cannot_be_placed_is_named():
+def test_a_leaf_that_is_not_an_array_is_named():
     workers = gj.place(W, "vmap")
     for place in (workers.replicate, workers.scatter, workers.share, workers.split):
         with pytest.raises(TypeError, match=r"only arrays.*\['f'\] is <.*equinox\.partition"):
@@ -67,7 +67,7 @@ def test_a_result_that_is_no_array_is_named(backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_an_error_of_the_functions_own_is_left_as_it_is(backend):
+def test_the_functions_own_error_is_passed_on(backend):
     def function(a):
         raise ValueError("its own")
 
@@ -113,7 +113,7 @@ def test_a_module_that_is_closed_over_and_changes_is_refused(backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_module_that_is_read_returned_or_merged_is_as_good_as_any_value(backend):
+def test_a_module_may_be_read_returned_or_merged(backend):
     placement = gj.place(W, backend)
     read = placement.map(lambda linear, x: linear(x), (0, 0))(replicas(backend), ROWS)
 
@@ -149,8 +149,8 @@ def test_a_state_of_an_optimizer_that_changes_and_is_not_returned_is_refused():
         placement.map(step)(placement.replicate(state), ROWS)
 
 
-def test_what_is_computed_of_a_changed_value_takes_its_place():
-    """As a mean over workers does, or a copy with a sharding."""
+def test_returning_a_value_derived_from_a_mutation_is_accepted():
+    """Such as its mean over workers, or a copy with a sharding."""
     graph, state = nnx.split(model())
 
     def step(state, x):
@@ -163,8 +163,8 @@ def test_what_is_computed_of_a_changed_value_takes_its_place():
     assert jax.tree.leaves(new)[0].shape[0] == W
 
 
-def test_a_copy_of_another_model_that_is_lost_is_refused():
-    """As that of a target network."""
+def test_a_lost_copy_from_another_model_is_refused():
+    """Such as the update of a target network."""
     placement, (graph, state) = gj.place(W, "vmap"), nnx.split((model(), model()))
 
     def step(state, x):
@@ -177,7 +177,7 @@ def test_a_copy_of_another_model_that_is_lost_is_refused():
         placement.map(step)(placement.replicate(state), ROWS)
 
 
-def test_a_function_that_only_evaluates_may_lose_what_dropout_counts():
+def test_evaluation_may_lose_the_dropout_counter():
     """nnx.merge shares the counter with the state it is given."""
     graph, state = nnx.split(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
     place = gj.place(W, "vmap")

@@ -1,4 +1,4 @@
-"""The 1-factorisation of K_W: each pair of workers is in one matching, of as few as there can be."""
+"""The 1-factorisation of K_W: each pair of workers is in one of the fewest possible matchings."""
 
 import itertools
 
@@ -19,7 +19,7 @@ def test_each_pair_is_in_exactly_one_matching(num_workers):
 
 
 @pytest.mark.parametrize("num_workers", range(1, 17))
-def test_a_matching_is_an_involution_in_which_at_most_one_sits_out(num_workers):
+def test_a_matching_is_an_involution_with_at_most_one_fixed_point(num_workers):
     rows = matchings(num_workers)
     for row in rows:
         np.testing.assert_array_equal(row[row], np.arange(num_workers))
@@ -29,8 +29,8 @@ def test_a_matching_is_an_involution_in_which_at_most_one_sits_out(num_workers):
 
 
 @pytest.mark.parametrize("num_workers", range(1, 12))
-def test_the_routes_of_the_complete_graph_are_its_pairs_or_its_matchings_each_once(num_workers):
-    """Pairs for up to 8 workers, since then two who talk have nobody else send anything."""
+def test_the_complete_graphs_routes_are_its_pairs_or_its_matchings(num_workers):
+    """Pairs for up to 8 workers, so that only the two workers in contact send."""
     graph = gj.graphs.complete(num_workers)
     made = [frozenset(p for p in graph.pairs(e) if p[0] < p[1]) for e in range(graph.num_routes)]
     assert len(made) == len(set(made))

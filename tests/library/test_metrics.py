@@ -1,4 +1,4 @@
-"""Accuracy scores every example; disagreement is what its formula says."""
+"""Accuracy counts every example, and the consensus distance follows its formula."""
 
 import equinox
 import jax
@@ -30,7 +30,7 @@ def test_labels_may_be_of_any_integer_type():
         assert found == 2
 
 
-def test_a_test_set_may_be_of_numpy():
+def test_a_test_set_may_be_numpy_arrays():
     assert metrics.num_correct(lambda x: x, np.eye(3, dtype=np.float32), np.array([0, 1, 1])) == 2
 
 
@@ -40,8 +40,8 @@ def test_there_is_a_label_for_each_input(shape):
         metrics.num_correct(lambda x: x, jnp.eye(3), jnp.zeros(shape, int))
 
 
-def test_a_replica_that_diverged_gets_nothing_right():
-    """The largest of several NaN is the first: it would have the share of class 0."""
+def test_a_diverged_replica_gets_no_example_right():
+    """argmax of NaNs is 0, which would count all examples of class 0."""
     scores = jnp.array([[jnp.nan, jnp.nan], [2, 1], [1, jnp.nan]])
     assert metrics.num_correct(lambda x: x, scores, jnp.zeros(3, int)) == 1
 
@@ -71,14 +71,14 @@ def test_mean_replica_and_consensus_distance_follow_their_formulas(num_workers, 
     np.testing.assert_allclose(distance, want, rtol=1e-5, atol=1e-6)
 
 
-def test_replicas_that_agree_are_at_no_distance():
+def test_equal_replicas_have_consensus_distance_zero():
     params = {"kernel": jnp.ones((4, 3)), "none": {}}
     assert metrics.consensus_distance(params) == 0
     assert metrics.consensus_distance({}) == 0
 
 
 @pytest.mark.parametrize("kind", [None, AxisType.Auto, AxisType.Explicit], ids=str)
-def test_only_what_is_of_floating_point_is_averaged(kind):
+def test_only_floating_point_leaves_are_averaged(kind):
     params = {
         "kernel": jnp.array([[1.0], [3.0]]),
         "count": jnp.array([16777217, 5]),  # which float32 cannot hold
@@ -127,7 +127,7 @@ def test_complex_replicas_are_as_far_apart_as_their_parts(rng):
 
 @pytest.mark.parametrize("of", [metrics.mean_replica, metrics.consensus_distance])
 def test_the_parameters_of_a_single_worker_are_refused(of):
-    """As a mapped step sees them: their rows are no workers."""
+    """As inside a mapped step, where the leading axis is not the workers'."""
     for params in ({"w": jnp.zeros((5, 3)), "b": jnp.zeros(3)}, {"scale": jnp.zeros(())}):
         with pytest.raises(ValueError, match="params must be those of all workers"):
             of(params)

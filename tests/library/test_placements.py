@@ -1,4 +1,4 @@
-"""Several workers a device, a worker on several devices, and what then goes over the wire."""
+"""Several workers on a device, a worker sharded over devices, and the messages that result."""
 
 import re
 import types
@@ -40,7 +40,7 @@ def sent(program: str) -> list[Any]:
     ids=lambda case: case.name,
 )
 @pytest.mark.slow_but_one
-def test_eight_workers_on_four_devices_do_what_they_do_on_one(case, rng):
+def test_eight_workers_on_four_devices_match_one_device(case, rng):
     params, updates, center = (values(rng, 8) for _ in range(3))
     center = jax.tree.map(lambda leaf: np.broadcast_to(leaf[:1], leaf.shape), center)
     draw = gj.uniform_peers(8, 0.7)
@@ -56,8 +56,8 @@ def test_eight_workers_on_four_devices_do_what_they_do_on_one(case, rng):
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_two_on_one_device_send_nothing_and_two_on_different_ones_a_replica_each(case):
-    """In the compiled program, of which the count of bytes is then right."""
+def test_only_workers_on_different_devices_send_replicas(case):
+    """Checked in the compiled program, so that the counted bytes are right."""
     place = gj.place(8, devices=jax.devices()[:4])
     replicas = jnp.zeros((8, 200, 201))
     for pair, num_bytes in (((0, 1), 0), ((6, 7), 0), ((1, 2), 200 * 201 * 4), ((0, 7), 200 * 201 * 4)):
@@ -92,7 +92,7 @@ def test_expected_traffic_of_several_workers_a_device_is_the_mean_of_what_is_cou
     assert counted.bytes_sent.sum() < traffic.point_to_point(period, params).bytes_sent.sum()
 
 
-def test_devices_without_a_worker_are_told_of_unless_the_devices_are_named():
+def test_idle_devices_give_a_warning_unless_devices_are_given():
     with pytest.warns(
         gj.IdleDevicesWarning, match="6 workers can be divided among 6 of 8 devices, so 2"
     ):
@@ -108,9 +108,7 @@ def test_devices_without_a_worker_are_told_of_unless_the_devices_are_named():
 
 
 @pytest.mark.parametrize(("backend", "devices"), [("vmap", 8), ("pmap", 8), ("shard_map", 2)])
-def test_one_tree_becomes_equal_replicas_and_a_batch_equal_parts_where_the_workers_are(
-    backend, devices
-):
+def test_replicate_and_split_put_values_on_the_workers_devices(backend, devices):
     place = gj.place(4, backend, devices=jax.devices()[:devices])
     tree = {"w": np.arange(6.0, dtype=np.float32).reshape(2, 3), "n": jnp.int32(3)}
     stacked = place.replicate(tree)
@@ -128,7 +126,7 @@ def test_one_tree_becomes_equal_replicas_and_a_batch_equal_parts_where_the_worke
 
 
 def test_each_device_makes_the_copies_of_its_own_workers(monkeypatch):
-    """A single one may not have room for those of all."""
+    """All copies may not fit on one device."""
     put, shapes = workers.Placement._put, []
 
     def noted(self, tree, spec):
@@ -141,7 +139,7 @@ def test_each_device_makes_the_copies_of_its_own_workers(monkeypatch):
     assert {shard.data.shape for shard in found.addressable_shards} == {(2, 3)}
 
 
-def test_replicas_of_an_array_that_is_divided_over_another_mesh_are_whole():
+def test_replicas_of_an_array_sharded_over_another_mesh_are_unsharded():
     """Such as a model that was loaded as FSDP."""
     other = jax.make_mesh((2,), ("data",), axis_types=(AxisType.Auto,))
     leaf = jax.device_put(jnp.arange(6.0), NamedSharding(other, PartitionSpec("data")))
@@ -151,7 +149,7 @@ def test_replicas_of_an_array_that_is_divided_over_another_mesh_are_whole():
 @pytest.mark.parametrize(
     ("num_workers", "devices", "used"), [(10, 2, 1), (8, 2, 2), (4, 8, 2), (12, 4, 3)]
 )
-def test_of_several_processes_all_have_equally_many_workers(num_workers, devices, used, monkeypatch):
+def test_all_processes_get_the_same_number_of_workers(num_workers, devices, used, monkeypatch):
     every = [types.SimpleNamespace(process_index=i // devices) for i in range(2 * devices)]
     monkeypatch.setattr(workers.jax, "devices", lambda: every)
     monkeypatch.setattr(workers.jax, "process_count", lambda: 2)
@@ -160,8 +158,8 @@ def test_of_several_processes_all_have_equally_many_workers(num_workers, devices
 
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
-def test_who_has_no_neighbour_left_stays_where_it_is(backend):
-    """The centre of a star is lost: nobody can send to anybody."""
+def test_a_worker_without_neighbours_is_unchanged(backend):
+    """The hub of a star is lost, so no worker can send."""
     round = gj.absence.restrict_to(gj.every(gj.graphs.star(4))(gj.keys.run_key(0), 1), [1, 2, 3])
     theta = np.arange(3.0, dtype=np.float32)
     place = gj.place(3, backend, devices=jax.devices()[:3])
@@ -170,15 +168,15 @@ def test_who_has_no_neighbour_left_stays_where_it_is(backend):
 
 @pytest.mark.parametrize(("dtype", "value"), [(jnp.bfloat16, 1.0), (jnp.float16, 30000.0)])
 def test_the_mean_of_many_equal_values_on_one_device_is_that_value(dtype, value):
-    """Added up in their own type, they would stop growing, or become infinite."""
+    """Summed in their own dtype, they would stop growing or overflow."""
     reduce = gj.place(512, "vmap").map(
         lambda gradient: gj.all_reduce().update(gradient, optax.EmptyState())[0]
     )
     assert (np.asarray(reduce(jnp.full((512, 2), value, dtype)), np.float32) == value).all()
 
 
-def test_the_mean_of_many_workers_on_one_device_keeps_its_bits():
-    """Added to a sum of hundreds, each value would lose some."""
+def test_the_mean_of_many_workers_on_one_device_is_accurate():
+    """Added one by one to a large sum, each value would lose precision."""
     given = np.full((512, 2), 1.9, np.float32)
     found = gj.place(512, "vmap").map(lambda own: exchange.mean(own, "workers"))(given)
     np.testing.assert_allclose(found, given, rtol=2**-22)
@@ -197,7 +195,7 @@ def step_of(optimizer: Any) -> Any:
 
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit], ids=str)
 @pytest.mark.slow_but_one
-def test_workers_that_are_fsdp_over_two_devices_do_what_they_do_on_one_and_send_shards(kind, rng):
+def test_fsdp_workers_match_unsharded_ones_and_send_only_shards(kind, rng):
     """4 workers x 2 devices: each device sends its half to its own partner, and gathers no replica."""
     mesh = jax.make_mesh((4, 2), ("workers", "data"), axis_types=(kind,) * 2)
     place = gj.place(mesh=mesh)
@@ -231,7 +229,7 @@ def test_workers_that_are_fsdp_over_two_devices_do_what_they_do_on_one_and_send_
     assert len(permuted) == 2 * 6, "each of two parts once for each pair"
 
 
-def test_stacked_values_that_are_divided_over_a_workers_devices_stay_so():
+def test_scatter_keeps_the_sharding_within_a_worker():
     mesh = jax.make_mesh((2, 2), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
     place, theta = gj.place(mesh=mesh), np.ones((2, 3, 4))
     divided = jax.device_put(theta, NamedSharding(mesh, PartitionSpec(None, None, "data")))
@@ -259,7 +257,7 @@ def test_a_mesh_can_have_several_workers_a_device():
 
 @pytest.mark.parametrize(("num_workers", "width"), [(1, 2), (2, 2), (1, 1)])
 def test_a_single_row_of_a_mesh_can_hold_all_workers(num_workers, width):
-    """As where one host is to try what several will run: XLA cannot take a mean over such an axis."""
+    """As when a multi-host program is tried on one host. XLA cannot take a mean over such an axis."""
     mesh = jax.make_mesh((1, width), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
     place, theta = gj.place(num_workers, mesh=mesh), np.arange(3.0 * num_workers).reshape(-1, 3)
 
@@ -273,7 +271,7 @@ def test_a_single_row_of_a_mesh_can_hold_all_workers(num_workers, width):
 
 @pytest.mark.parametrize("num_workers", [2, 4])
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
-def test_what_jax_set_mesh_says_makes_no_difference(kind, num_workers):
+def test_results_do_not_depend_on_jax_set_mesh(kind, num_workers):
     mesh = jax.make_mesh((2, 2), ("workers", "data"), axis_types=(kind,) * 2)
     place, theta = gj.place(num_workers, mesh=mesh), np.arange(3.0 * num_workers).reshape(-1, 3)
     with jax.set_mesh(mesh):
@@ -286,8 +284,8 @@ def test_what_jax_set_mesh_says_makes_no_difference(kind, num_workers):
     np.testing.assert_array_equal(equal, [np.arange(3.0)] * num_workers)
 
 
-def test_a_mean_over_a_single_device_is_known_to_be_the_same_on_all():
-    """As of a data-parallel step that is tried on one: its result need not be of each worker."""
+def test_a_mean_over_a_single_device_is_typed_as_replicated():
+    """As when a data-parallel step is tried on one device, with replicated results."""
     mesh = jax.make_mesh((1,), ("workers",), axis_types=(AxisType.Auto,))
 
     def mean(x: Any) -> Any:
@@ -314,7 +312,7 @@ def test_a_mesh_that_cannot_hold_the_workers_is_refused():
             gj.place(**arguments)
 
 
-def test_a_worker_knows_its_number_wherever_it_is():
+def test_worker_index_is_right_in_every_placement():
     for place in (
         gj.place(8, "vmap"),
         gj.place(8, "pmap"),

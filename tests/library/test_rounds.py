@@ -1,4 +1,4 @@
-"""A Round says who picked whom; everything else follows from it."""
+"""A round stores who picked whom, and derives the contacts from that."""
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +36,7 @@ def test_peers_and_steps_of_any_integer_type_become_int32(peer):
     assert (round.peer.tolist(), int(round.step), round.num_workers) == ([-1, 0], 3, 2)
 
 
-def test_a_round_belongs_to_update_one_unless_said_otherwise():
+def test_the_default_step_is_one():
     assert gj.Round([-1, 0]).step == 1
     assert gj.Round([[-1, 0]] * 3).step.tolist() == [1, 1, 1]
 

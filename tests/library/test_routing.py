@@ -1,4 +1,4 @@
-"""Which way a route goes, and over which devices: what a swap of two cannot tell."""
+"""The direction of routes and their hops between devices, which a swap of two cannot test."""
 
 from typing import Any
 
@@ -62,7 +62,7 @@ def test_workers_that_share_devices_receive_from_the_one_before(num_workers, num
     check_shift(num_workers, by, place, rng)
 
 
-def test_three_workers_receive_from_the_one_before_where_cpus_of_processes_do(rng, monkeypatch):
+def test_three_workers_receive_from_the_one_before_over_gloo(rng, monkeypatch):
     """The path of several processes, forced in one: test_backends_agree.py has real ones."""
     monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
     check_shift(3, 1, gj.place(3, "pmap"), rng)
@@ -106,8 +106,8 @@ def test_sources_are_handed_over_in_the_order_of_the_routes(where, rng):
     ],
     ids=str,
 )
-def test_the_hops_of_a_route_bring_each_worker_its_source_in_as_few_as_there_can_be(graph, num_devices):
-    """Played on NumPy: what is on a device is not sent, and no device sends or receives twice a hop."""
+def test_a_route_delivers_every_message_in_the_fewest_hops(graph, num_devices):
+    """Simulated in NumPy: local messages are not sent, and a device sends and receives once a hop."""
     num_replicas = graph.num_workers // num_devices
     device = np.arange(graph.num_workers) // num_replicas
     found = ways(graph, num_devices)

@@ -1,4 +1,4 @@
-"""Stacked replicas in one jit with shardings: who talks sends its replica, and nothing gathers all."""
+"""`gj.stacked`: only communicating workers send their replicas, and nothing gathers them all."""
 
 import contextlib
 import re
@@ -97,7 +97,7 @@ def test_stacked_replicas_train_as_under_vmap_and_gather_nothing(way, problem):
     assert not any(extent[0] == 4 and extent[1:] in SHAPES.values() for extent in extents)
 
 
-def test_what_is_wrong_with_a_mesh_is_said():
+def test_an_unusable_mesh_is_reported():
     params = jnp.zeros((4, 3))
     state = gj.stacked(CHAIN).init(params)
 

@@ -1,4 +1,4 @@
-"""What is sent is counted exactly from the rounds, and expected exactly from their law."""
+"""Traffic is counted exactly from rounds, and its expectation follows from the schedule."""
 
 import jax
 import jax.numpy as jnp
@@ -88,8 +88,8 @@ def test_silence_sends_nothing():
 @pytest.mark.parametrize(
     "graph", [gj.graphs.exponential(5), gj.graphs.ring(4), gj.graphs.star(4)], ids=str
 )
-def test_on_a_graph_who_receives_costs_its_source_a_replica(graph, rng):
-    """One way where the route is; and back, too, for a protocol whose both sides move."""
+def test_each_receiver_costs_its_source_one_replica(graph, rng):
+    """In the route's direction; and back too, for a protocol that moves both sides."""
     used = rng.random((20, graph.num_routes)) < 0.5
     sent = np.zeros(graph.num_workers)
     for e in np.nonzero(used)[1].tolist():
@@ -109,7 +109,7 @@ def test_on_a_graph_who_receives_costs_its_source_a_replica(graph, rng):
         np.testing.assert_array_equal(elastic.bytes_sent, swapped.bytes_sent)
 
 
-def test_where_routes_are_matchings_a_contact_costs_all_of_its_matching():
+def test_with_matching_routes_a_contact_costs_its_whole_matching():
     pairs, matchings = (
         traffic.point_to_point(gj.Round([1, -1, -1, -1], graph=gj.graphs.complete(4, kind)), PARAMS)
         for kind in ("pairs", "matchings")

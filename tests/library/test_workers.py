@@ -1,4 +1,4 @@
-"""Placing a one-worker function on devices changes where it runs, and not what it is."""
+"""Placing a function of one worker on devices changes where it runs, but not its results."""
 
 import gc
 import weakref
@@ -64,7 +64,7 @@ def test_arguments_are_stacked_or_shared_and_results_stacked(backend, num_worker
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_arguments_can_have_as_many_leaves_as_there_are_arguments(backend):
-    """Where jax.pmap by itself (0.10.2 to 0.12.0) takes the axes of the arguments for the leaves'."""
+    """In this case jax.pmap (0.10.2 to 0.12.0) mistakes the arguments' axes for the leaves'."""
     function = gj.place(4, backend).map(
         lambda none, x, rounds: x + rounds.peer.sum() + rounds.step.sum(), in_axes=(0, 0, None)
     )
@@ -93,8 +93,8 @@ def test_keys_can_be_shared_and_stacked(backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_what_is_gathered_is_freed_before_the_values_are(backend):
-    """Else a run would hold its state twice, from a checkpoint on until the next epoch."""
+def test_a_gathered_copy_is_freed_independently_of_the_array(backend):
+    """Otherwise a run would hold its state twice between a checkpoint and the next epoch."""
     state = gj.place(4, backend).scatter({"kernel": np.ones((4, 100), np.float32)})
     gathered = gj.place(4, backend).gather(state)["kernel"]
     np.testing.assert_array_equal(gathered, np.ones((4, 100)))
@@ -116,7 +116,7 @@ def test_donated_arguments_are_used_up_and_others_are_not(backend):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_function_placed_is_compiled_once(backend):
+def test_a_mapped_function_is_compiled_once(backend):
     traces = []
 
     def function(x):
@@ -162,8 +162,8 @@ def test_a_placement_needs_a_device(backend):
 
 
 @pytest.mark.parametrize("backend", ["pmap", "shard_map"])
-def test_what_is_compiled_goes_by_the_devices_and_not_by_those_that_jax_prefers(backend, monkeypatch):
-    """As on a host with a GPU, or for a TPU that is not there."""
+def test_compilation_follows_the_placements_devices_not_the_default_backend(backend, monkeypatch):
+    """As on a host with a GPU, or when compiling for an absent TPU."""
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     found = []
 

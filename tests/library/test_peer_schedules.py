@@ -1,7 +1,7 @@
-"""Property 7: rounds are drawn by the laws that are stated.
+"""Peer schedules draw rounds from their documented distributions.
 
-Statistical tests are of fixed keys, so they always say the same. Had the draws been random, each
-would fail by chance with probability `ERROR`; there are about thirty of them.
+The statistical tests use fixed keys, so they are deterministic. With random keys, each of the thirty or
+so would fail with probability `ERROR`.
 """
 
 import collections
@@ -82,7 +82,7 @@ def law_of_pairing(num_workers: int, p: float) -> Law:
 @pytest.mark.parametrize("p", [0.3, 1.0])
 @pytest.mark.parametrize("num_workers", [2, 3, 4])
 @pytest.mark.slow_but_one
-def test_uniform_peers_are_drawn_by_their_law(num_workers, p):
+def test_uniform_peers_has_the_documented_distribution(num_workers, p):
     assert_drawn_from(law_of_uniform_peers(num_workers, p), sample(gj.uniform_peers(num_workers, p)))
 
 
@@ -94,7 +94,7 @@ def test_weighted_peers_are_drawn_in_proportion_and_those_of_weight_zero_never(p
 @pytest.mark.parametrize("p", [0.5, 1.0])
 @pytest.mark.parametrize("num_workers", [2, 3, 4, 5, 6])
 @pytest.mark.slow_but_one
-def test_pairing_is_drawn_by_its_law(num_workers, p):
+def test_pairing_has_the_documented_distribution(num_workers, p):
     assert_drawn_from(law_of_pairing(num_workers, p), sample(gj.pairing(num_workers, p)))
 
 
@@ -109,10 +109,8 @@ def test_pairing_draws_every_perfect_matching_equally_often(num_workers, count):
 @pytest.mark.parametrize("num_workers", [5, 8])
 @pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
 @pytest.mark.slow_but_one
-def test_each_worker_initiates_with_the_stated_probability_and_each_peer_is_as_frequent(
-    law, num_workers
-):
-    """Where W is too large for a law of whole rounds."""
+def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(law, num_workers):
+    """For a W too large to test the distribution of whole rounds."""
     p = 1 / 32
     peers = sample(law(num_workers, p))
     takes_part = (num_workers - 1) / num_workers if law is gj.pairing and num_workers % 2 else 1
@@ -164,7 +162,7 @@ def test_pairing_gives_a_worker_at_most_one_partner(num_workers, p):
     ids=["uniform", "weighted", "pairing"],
 )
 @pytest.mark.slow_but_one
-def test_a_draw_gives_the_same_bits_eagerly_jitted_and_vmapped(draw):
+def test_a_schedule_gives_the_same_bits_eagerly_jitted_and_vmapped(draw):
     key, steps = gj.keys.run_key(7), range(1, 9)
     eager = [draw(key, step) for step in steps]
     jitted = [jax.jit(draw)(key, step) for step in steps]
@@ -178,7 +176,7 @@ def test_a_draw_gives_the_same_bits_eagerly_jitted_and_vmapped(draw):
 
 @pytest.mark.parametrize("num_workers", [1, 2, 3, 4])
 @pytest.mark.parametrize("p", [0.0, 0.3, 1.0])
-def test_the_probability_of_contact_follows_from_the_law(num_workers, p):
+def test_contact_probability_matches_the_distribution(num_workers, p):
     draws: list[tuple[gj.Draw, Law]] = [
         (gj.uniform_peers(num_workers, p), law_of_uniform_peers(num_workers, p)),
         (gj.pairing(num_workers, p), law_of_pairing(num_workers, p)),

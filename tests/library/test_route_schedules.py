@@ -1,6 +1,6 @@
-"""Property 7 for graphs: which routes a law has in use, how often, and what is known of it beforehand.
+"""Route schedules: which routes they use, how often, and their static bounds.
 
-Statistical tests are of fixed keys, so they always say the same; see test_draws.py.
+The statistical tests use fixed keys, so they are deterministic; see test_peer_schedules.py.
 """
 
 import collections
@@ -67,7 +67,7 @@ def sample(draw: gj.Draw, num_rounds: int = SAMPLES) -> gj.Round:
     "name", [pytest.param(n, marks=pytest.mark.slow) if n in REPEATED else n for n in DRAWS]
 )
 @pytest.mark.slow_but_one
-def test_routes_and_contacts_are_as_frequent_as_is_stated_and_as_many_as_is_known(name):
+def test_routes_and_contacts_match_their_probabilities_and_static_bounds(name):
     draw = DRAWS[name]()
     drawn = sample(draw)
     in_use = np.asarray(rounds.routes_in_use(drawn))
@@ -97,7 +97,7 @@ def test_between_periods_no_route_is_in_use(name):
         assert 0 in round.num_routes
 
 
-def test_every_has_all_routes_and_in_turn_one_turn_after_the_other():
+def test_static_uses_all_routes_and_round_robin_cycles_through_the_turns():
     graph = gj.graphs.base(5, k=2)
     assert (np.bincount(graph.turns) > 1).any(), "this test is about turns of several routes, too"
     for period in (1, 3):
@@ -109,7 +109,7 @@ def test_every_has_all_routes_and_in_turn_one_turn_after_the_other():
 
 
 @pytest.mark.parametrize("p", [0.3, 1.0])
-def test_at_random_has_each_turn_equally_often_and_independently_of_the_last(p):
+def test_random_turn_draws_turns_uniformly_and_independently(p):
     graph = gj.graphs.exponential(8)
     drawn = np.asarray(sample(gj.at_random(graph, p)).routes)
     assert set(drawn.sum(axis=1).tolist()) == ({0, 1} if p < 1 else {1})
@@ -124,8 +124,8 @@ def test_at_random_has_each_turn_equally_often_and_independently_of_the_last(p):
 
 
 @pytest.mark.parametrize("num_workers", [9, 10])
-def test_pairing_of_many_draws_one_of_the_compiled_matchings_each_as_often(num_workers):
-    """And so pairs each two of the workers equally often, for an odd number of them, too."""
+def test_pairing_of_many_workers_draws_the_compiled_matchings_uniformly(num_workers):
+    """So all pairs are equally frequent, also for an odd number of workers."""
     peers = np.asarray(sample(gj.pairing(num_workers, 1.0)).peer)
     partners = np.where(peers < 0, np.arange(num_workers), peers)
     seen = collections.Counter(map(tuple, partners.tolist()))
@@ -175,7 +175,7 @@ def test_a_round_of_a_compiled_pairing_is_one_exchange_and_in_no_loop(among):
 
 @pytest.mark.parametrize("name", ["every", "in turn, base", "at random, base", "pairing of nine"])
 @pytest.mark.slow_but_one
-def test_a_draw_of_routes_gives_the_same_bits_eagerly_jitted_vmapped_and_in_64_bits(name):
+def test_a_route_schedule_gives_the_same_bits_eagerly_jitted_vmapped_and_in_x64(name):
     draw, key = DRAWS[name](), gj.keys.run_key(7)
     together = jax.vmap(draw, (None, 0))(key, jnp.arange(1, 7))
     for step in range(1, 7):
@@ -209,7 +209,7 @@ def test_a_graph_that_is_made_for_turns_is_not_used_all_at_once(graph):
         gj.every(graph)
 
 
-def test_arguments_of_the_laws_of_routes_are_checked():
+def test_arguments_of_route_schedules_are_checked():
     ring = gj.graphs.ring(3)
     wrong: Any = "ring(3)"
     for law in (gj.every, gj.in_turn, lambda graph: gj.at_random(graph, 0.5)):
