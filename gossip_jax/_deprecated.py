@@ -7,6 +7,7 @@ To rename something public, add a row to `OLD_NAMES`. Then put
 `@_deprecated.with_old_members` on the class.
 """
 
+import inspect
 import pkgutil
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -130,5 +131,5 @@ def with_old_members(cls: _Class) -> _Class:
     for old, new in OLD_NAMES[f"{cls.__module__}:{cls.__name__}"].items():
         member = getattr(cls, new, None)
         alias = property(lambda self, new=new: getattr(self, new), doc=f"The old name of `{new}`.")
-        setattr(cls, old, member if callable(member) else alias)
+        setattr(cls, old, member if inspect.isroutine(member) else alias)
     return cls

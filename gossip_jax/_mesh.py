@@ -1,12 +1,13 @@
 """Helpers for meshes: finding an array's mesh, and working with Auto and Explicit axes."""
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 import jax
 from jax.core import Tracer
-from jax.sharding import AbstractMesh, PartitionSpec
+from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 R = TypeVar("R")
 
@@ -41,6 +42,14 @@ def as_constant(value: Any) -> Any:
     return value
 
 
+def setting(mesh: Mesh | None) -> contextlib.AbstractContextManager[Any]:
+    """`with jax.set_mesh(mesh)`, or nothing while JAX is tracing, which forbids that."""
+    try:
+        return jax.set_mesh(mesh)
+    except ValueError:
+        return contextlib.nullcontext()
+
+
 def inner_axes() -> tuple[str, ...]:
     """Inside shard_map, the mesh axes over which one worker's arrays may be sharded, as with FSDP."""
     mesh = jax.sharding.get_abstract_mesh()
@@ -69,4 +78,5 @@ def with_auto_axes(function: Callable[..., R], arguments: tuple[Any, ...], like:
     if not axes:
         return function(*arguments)
     specs = jax.tree.map(spec_of, like)
-    return jax.sharding.auto_axes(function, axes=axes, out_sharding=specs)(*arguments)
+    wrapped: Any = jax.sharding.auto_axes(function, axes=axes, out_sharding=specs)
+    return wrapped(*arguments)

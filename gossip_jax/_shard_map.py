@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import axis
-from gossip_jax._mesh import spec_of
+from gossip_jax._mesh import setting, spec_of
 
 
 def shard_map_workers(
@@ -65,6 +65,29 @@ def shard_map_workers(
     return resharded
 
 
+class WithoutSetMesh:
+    """A jitted function that is called and lowered with the mesh of `jax.set_mesh` unset.
+
+    JAX lowers a nested shard_map, which `axis_index` needs beside Auto axes, on the mesh that is set.
+    That fails if the function's own mesh has other axis names.
+    """
+
+    def __init__(self, jitted: Any):
+        self._jitted = jitted
+
+    def __call__(self, *arguments: Any, **keywords: Any) -> Any:
+        with setting(None):
+            return self._jitted(*arguments, **keywords)
+
+    def lower(self, *arguments: Any) -> jax.stages.Lowered:
+        """As the method of a jitted function."""
+        with setting(None):
+            return self._jitted.lower(*arguments)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_jitted"), name)
+
+
 def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
     """Gives traced arrays types on `mesh`, keeping their sharding over its other Explicit axes.
 
@@ -85,7 +108,7 @@ def reshard(tree: Any, mesh: Mesh | AbstractMesh, mesh_axis: str | None) -> Any:
         return jax.tree.map(of_leaf, tree)
 
 
-def restricted(spec: Sequence[Any], allowed: set[Any]) -> list[Any]:
+def restricted(spec: Any, allowed: set[Any]) -> list[Any]:
     """The entries of a PartitionSpec, with None for those that name any axis outside `allowed`."""
     names = [{axes} if isinstance(axes, str) else {*(axes or ())} for axes in spec]
     return [axes if used and used <= allowed else None for axes, used in zip(spec, names, strict=True)]

@@ -1,5 +1,6 @@
 """Protocols for code that keeps all replicas stacked in sharded arrays, inside one jit."""
 
+import contextlib
 from typing import Any
 
 import jax
@@ -7,7 +8,7 @@ import optax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh
 
-from gossip_jax._mesh import mesh_of
+from gossip_jax._mesh import mesh_of, setting
 from gossip_jax._shard_map import shard_map_workers
 
 
@@ -24,8 +25,8 @@ def stacked(
     so a worker sends its replica only to its peer. The mesh's other axes stay Auto or Explicit, so a
     replica can be sharded over several devices.
 
-    A mesh with Explicit axes needs `jax.set_mesh`, as everywhere in JAX. Without it, values that depend
-    on no argument, such as the initial momentum, have no mesh.
+    Under jit, a mesh with Explicit axes needs `jax.set_mesh`, as everywhere in JAX. Without it, values
+    that depend on no argument, such as the initial momentum, have no mesh.
 
     Args:
       transformation: a protocol, or an optimizer with one, written for one worker's values.
@@ -52,6 +53,10 @@ def stacked(
       [-2.0, -2.0]
     """
     transformation = optax.with_extra_args_support(transformation)
+
+    def init(params: Any) -> Any:
+        with _mesh_context(params):
+            return jax.vmap(transformation.init)(params)
 
     def update_one(updates: Any, state: Any, params: Any, shared: Any) -> Any:
         return transformation.update(updates, state, params, **shared)
@@ -81,7 +86,17 @@ def stacked(
         is_traced = any(isinstance(leaf, Tracer) for leaf in leaves)
         return (update_all if is_traced else jitted)(found, updates, state, params, shared)
 
-    return optax.GradientTransformationExtraArgs(jax.vmap(transformation.init), update)
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _mesh_context(tree: Any) -> Any:
+    """Sets the Explicit mesh of concrete arrays if none is set, so that zeros like them can be made."""
+    if jax.sharding.get_abstract_mesh().empty:
+        for leaf in jax.tree.leaves(tree):
+            is_concrete = isinstance(leaf, jax.Array) and not isinstance(leaf, Tracer)
+            if is_concrete and jax.typeof(leaf).sharding.mesh.explicit_axes:
+                return setting(leaf.sharding.mesh)  # pyright: ignore[reportAttributeAccessIssue]
+    return contextlib.nullcontext()
 
 
 def _required_mesh(leaves: list[jax.Array], axis_name: str) -> AbstractMesh:

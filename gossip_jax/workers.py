@@ -240,7 +240,10 @@ class Placement:
 
         def jitted(mapped: Callable[..., Any]) -> Any:
             checked = _mapping.with_argument_checks(mapped, in_axes, self.num_workers)
-            return jax.jit(checked, donate_argnums=_as_tuple(donate_argnums))
+            compiled = jax.jit(checked, donate_argnums=_as_tuple(donate_argnums))
+            has_inner_axes = self.mesh is not None and len(self.mesh.axis_names) > 1
+            is_renamed = has_inner_axes and self.mesh_axis != self.axis_name
+            return _shard_map.WithoutSetMesh(compiled) if is_renamed else compiled
 
         if self.mesh is None:
             size = self.num_workers

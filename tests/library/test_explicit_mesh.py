@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from jax.sharding import NamedSharding
+from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import gossip_jax as gj
@@ -127,3 +127,55 @@ def test_an_error_that_is_not_about_shardings_is_raised_after_one_trace():
     with pytest.raises(KeyError, match="no such layer"):
         gj.place(mesh=mesh_2x2()).map(failing)(np.zeros(2))
     assert len(calls) == 1
+
+
+def test_closing_over_an_array_of_the_set_mesh_is_explained():
+    with jax.set_mesh(mesh := mesh_2x2()):
+        weights = jnp.ones(2)
+        with pytest.raises((NotImplementedError, ValueError), match="Pass the array as an argument"):
+            gj.place(mesh=mesh).map(lambda x: x * weights)(np.zeros((2, 2), "f"))
+
+
+VARIANTS = {
+    "delayed": lambda: (gj.delayed(gj.push_sum()), gj.in_turn(gj.graphs.exponential(4))),
+    "bfloat16": lambda: (gj.elastic_gossip(0.5, wire_dtype="bfloat16"), gj.uniform_peers(4, 0.5)),
+    "weights": lambda: (gj.gosgd(), gj.uniform_peers(4, jnp.float32(0.5), weights=jnp.ones((4, 4)))),
+    "bernoulli": lambda: (gj.dpsgd(), gj.independently(gj.graphs.chain(4), jnp.full(2, 0.5))),
+    "random_k": lambda: (gj.sparse_loco(gj.compression.random_k(0.5), key=jax.random.PRNGKey(1)),),
+    "tiles": lambda: (gj.sparse_loco(gj.compression.top_k(0.5, tile=2), mean_over_senders=True),),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("variant", VARIANTS)
+@pytest.mark.parametrize("shape", [(4,), (2,), (4, 2), (2, 2)])
+def test_protocol_options_and_schedules_lower_on_explicit_axes(variant, shape):
+    mesh = jax.make_mesh(shape, ("workers", "data")[: len(shape)])
+    with jax.set_mesh(mesh):
+        optimizer, workers = (
+            gj.decentralise(optax.sgd(0.1, momentum=0.9), *VARIANTS[variant]()),
+            gj.place(4, mesh=mesh),
+        )
+        one = jax.device_put(np.ones((6, 8), "f"), P(None, *mesh.axis_names[1:]))
+        params, state = workers.replicate((one, optimizer.init(one)))
+        for update in (workers.map(optimizer.update), jax.jit(gj.stacked(optimizer).update)):
+            assert update.lower(params, state, params).out_info[0].shape == (4, 6, 8)
+
+
+@pytest.mark.parametrize("shape", [(2,), (2, 2)])
+def test_stacked_runs_eagerly_on_explicit_axes_without_set_mesh(shape):
+    mesh = jax.make_mesh(shape, ("workers", "data")[: len(shape)])
+    optimizer = gj.stacked(gj.decentralise(optax.sgd(1.0, momentum=0.9), gj.local_sgd(1)))
+    grads = np.arange(4, dtype=np.float32).reshape(2, 2)
+    grads = jax.device_put(grads, NamedSharding(mesh, P(*mesh.axis_names)))
+    updates, _ = optimizer.update(grads, optimizer.init(grads), 0 * grads)
+    assert_close(updates, np.array([[-1, -2]] * 2))
+    assert jax.eval_shape(lambda: optimizer.init(grads))  # closed over while something else is traced
+
+
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+def test_worker_index_works_under_set_mesh_with_several_sharded_workers_on_a_device(kind):
+    mesh = jax.make_mesh((2, 2), ("workers", "data"), axis_types=(kind,) * 2)
+    with jax.set_mesh(mesh):
+        indices = gj.place(4, mesh=mesh).map(lambda x: x + gj.worker_index())(np.zeros(4, np.int32))
+    assert indices.tolist() == [0, 1, 2, 3]
