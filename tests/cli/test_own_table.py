@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from gossip_jax.cli import report, table
 from gossip_jax.runner.report import static_charts
@@ -77,10 +78,15 @@ def test_a_table_of_an_own_task_is_reported_without_the_table_or_the_task(projec
     assert pictures == {*re.findall(r"figures/(.*?)\.png", text)} != set()
 
 
-def test_data_is_found_beside_the_table_also_after_the_project_has_moved(project, called, rng):
+@pytest.mark.parametrize("dataset", ["tasks/pets.npz", "pets"])
+@pytest.mark.slow_but_one
+def test_data_is_found_beside_the_table_also_after_the_project_has_moved(dataset, project, called, rng):
     x, y = rng.integers(0, 256, (80, 4, 4), np.uint8), np.arange(80) % 2
     np.savez(project / "tasks" / "pets.npz", x_train=x, y_train=y, x_test=x, y_test=y)
-    text = "[settings]\nwidth = 4\nepochs = 1\nbatch_size = 8\n[rows]\nA.dataset = 'tasks/pets.npz'\n"
+    for number, (image, label) in enumerate(zip(x, y, strict=True)):
+        (folder := project / "pets" / ("cat", "dog")[label]).mkdir(parents=True, exist_ok=True)
+        Image.fromarray(image).save(folder / f"{number}.png")
+    text = f"[settings]\nwidth = 4\nepochs = 1\nbatch_size = 8\n[rows]\nA.dataset = '{dataset}'\n"
     (project / "t.toml").write_text(text)
     assert called(table.main, "../project/t.toml", "--backend", "vmap")[::2] == (0, "")
     moved = project.rename(project.with_name("moved"))

@@ -28,8 +28,8 @@ def headline(results: Results, table: Table) -> str:
     length, metric = results.lengths(table)[0], table.metric
     rows = results.of_length(table, length)
     scores = [metric.or_worst(runs.scores("mean").mean()) for runs in rows]
-    index = scores.index(metric.best(scores))
-    best, name = rows[index], labels.legend_names(rows)[index]
+    best = rows[scores.index(metric.best(scores))]
+    (name,) = labels.legend_names([best])
     score = comparison.spread(metric, best.scores("mean")) + "%" * metric.is_share
     return escaping.markdown(
         f"The best test {metric.label} after {length} is {score} (mean over workers, "

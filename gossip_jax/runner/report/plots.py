@@ -29,8 +29,8 @@ CURVES = Plot(
 )
 AGAINST_BYTES = Plot(
     "against-bytes",
-    "Test {metric} against the bytes that a worker sends; lower and further left is better. Points are "
-    "means over workers and seeds, and bars the standard deviation over seeds",
+    "Test {metric} against the bytes that a worker sends, with the best at the bottom left. Points "
+    "are means over workers and seeds, and bars the standard deviation over seeds",
     score_plots.score_against_bytes,
 )
 PLOTS = (

@@ -129,7 +129,7 @@ class Source:
             shared = {"on_nan": "continue"} | shared
         with _prefixed(f"{self._where}, [settings]"):
             _require_known(shared, _SETTINGS)
-        rows = []
+        rows, choices = list[Row](), 0
         for label, own in given.items():
             with _prefixed(f"{self._where}, row {label}"):
                 place: dict[str, Any] = {"task_dir": self._directory}
@@ -138,12 +138,12 @@ class Source:
                 elif not import_tasks and isinstance(own, dict) and "task" in shared | own:
                     raise ValueError("this copy lacks the metrics of its task: run the table again")
                 rows.append(_row(label, shared, own, place))
-        choices = sum(math.prod(len(values) for _, values in row.grid) for row in rows)
-        if choices > MAX_CHOICES:
-            raise ValueError(
-                f"{self._where}: the grids of all rows have {choices:,} combinations of values; the "
-                f"limit is {MAX_CHOICES:,}"
-            )
+                choices += math.prod(len(values) for _, values in rows[-1].grid)
+                if choices > MAX_CHOICES:
+                    raise ValueError(
+                        f"the grids up to this row have {choices:,} combinations of values; the limit "
+                        f"is {MAX_CHOICES:,}"
+                    )
         for row in rows:
             with _prefixed(f"{self._where}, row {row.label}"):
                 for choice in row.choices[1:]:
@@ -180,6 +180,8 @@ def _implied(name: str, content: dict[str, Any], directory: Path | None) -> dict
     """Returns the keys whose values come from the file's name, or from another file."""
     defaults = {"title": escaping.one_line(name), "group": slug(name).lower().replace(".", "-")}
     implied: dict[str, Any] = {key: value for key, value in defaults.items() if key not in content}
+    if content.get("title") == "":
+        implied["title"] = defaults["title"]
     if type(content.get("rows")) is str:
         implied["rows"] = _rows_of(content["rows"], directory or Path())
     return implied

@@ -16,6 +16,7 @@ _LOOKALIKES = {
     "[\u201c\u201d\u201e\u2018\u2019]": "typographic quotes; use \" or '",
     "[\u00a0\u202f\u200b]": "a non-breaking or invisible space; use a plain one",
     r'"[^"]*\\': "a backslash in double quotes; write paths with / or in 'single quotes'",
+    "^```": "a Markdown code fence; remove it",
     r"=\s*\d+,\d": "a decimal comma; use a point",
 }
 
