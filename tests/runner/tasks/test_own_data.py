@@ -330,9 +330,10 @@ def test_the_name_of_a_task_is_one_safe_folder_name(dataset):
 @pytest.mark.slow
 def test_a_run_on_an_npz_learns_and_resumes_only_on_the_same_content(train_cli, rng):
     y = rng.integers(0, 2, 301)
-    x = rng.normal(size=(301, 5)) + 3 * y[:, None]
+    x = rng.normal(size=(301, 5)) + 10 * y[:, None]
     np.savez("a.npz", x=x, y=y)
-    options = "--dataset a.npz --width 16 --batch-size 16 --epochs 3 --backend vmap --out run"
+    options = "--dataset a.npz --width 64 --batch-size 16 --epochs 3 --backend vmap --out run "
+    options += "--workers 2 --protocol all_reduce --learning-rate 0.01 --momentum 0.5"
     code, shown, said = train_cli(*options.split(), "--data-dir", "unused")
     assert code == 0, said
     assert "--data-dir" in shown + said
