@@ -136,11 +136,11 @@ def small_disk(tmp_path) -> Iterator[Path]:
 @pytest.fixture
 def saved_at_every_epoch(monkeypatch) -> None:
     """Saves a checkpoint every epoch by default; going by time, short runs would have few."""
-    from gossip_jax.runner.storage.saving import Saving
+    from gossip_jax.runner.storage.saver import Saver
 
-    is_due = Saving._is_due
+    is_due = Saver._is_due
     monkeypatch.setattr(
-        Saving,
+        Saver,
         "_is_due",
         lambda self, *at: self._config.output.checkpoint_every is None or is_due(self, *at),
     )

@@ -16,7 +16,7 @@ from experiments.bench.limits import Rates
 from gossip_jax import checks, traffic
 from gossip_jax.runner.config import ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
-from gossip_jax.runner.storage.provenance import surroundings
+from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.util import strict_json, xla
 from gossip_jax.runner.util.cli import (
     flag,
@@ -26,7 +26,7 @@ from gossip_jax.runner.util.cli import (
     reported,
     require_devices,
 )
-from gossip_jax.runner.util.files import write_whole
+from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 
 Section = Literal["steps", "compile", "exchanges", "commands", "tpu"]
@@ -95,15 +95,15 @@ def main() -> None:
         make_cpu_devices(max(*bench.workers, *(number for number, _ in _EXCHANGED)))
         require_devices()
         found: dict[str, Any] = {"options": dataclasses.asdict(bench) | {"out": str(out)}}
-        found["made_on"] = surroundings(gj.place(1, devices=jax.devices()[:1]))
-        write_whole(out, strict_json.dumps(found, indent=1) + "\n")
+        found["made_on"] = describe_environment(gj.place(1, devices=jax.devices()[:1]))
+        write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
     with reported(ValueError, OSError, kept=out):
         rates = limits.rates(bench.repeats)
         found["rates"] = rates._asdict()
         console.print(tables.rates(rates), soft_wrap=True)
         for section, rows, grid in _measure(bench, rates):
             found.setdefault(section, []).extend(row._asdict() for row in rows)
-            write_whole(out, strict_json.dumps(found, indent=1) + "\n")
+            write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
             console.print(grid.rich(console.width), "")
     console.print(f"see {out}", soft_wrap=True)
 

@@ -8,7 +8,7 @@ from typing import Any
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage.records import require_equal
 from gossip_jax.runner.util import numerics, strict_json
-from gossip_jax.runner.util.files import write_whole
+from gossip_jax.runner.util.files import write_atomically
 
 FORMAT = 1
 """Of the files: to be raised where their content changes its meaning."""
@@ -68,7 +68,7 @@ def settings(config: Config, rate: str, accuracy: float, straggler: float) -> di
 def write(path: Path, record: LinkRecord) -> None:
     """Writes a record; OSError, which names the file, where that fails."""
     content = {"format": FORMAT} | dataclasses.asdict(record)
-    write_whole(path, strict_json.dumps(content, indent=1) + "\n")
+    write_atomically(path, strict_json.dumps(content, indent=1) + "\n")
 
 
 def read(path: Path) -> LinkRecord:

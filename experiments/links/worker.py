@@ -24,7 +24,7 @@ from gossip_jax.runner.config import Config, typed
 from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.runtime import supervise
-from gossip_jax.runner.storage.provenance import surroundings
+from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.loop import Epoch
@@ -156,7 +156,7 @@ class _Measure:
             bytes_framed=None if job.rate == UNLIMITED else np.sum(framed, axis=0).tolist(),
             samples=self._samples,
             reached=self._reached,
-            provenance=surroundings(setup.program.placement)
+            provenance=describe_environment(setup.program.placement)
             | {"began": self._began, "cpus": os.cpu_count(), "load": os.getloadavg()[1]},
         )
 

@@ -23,7 +23,7 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory, require_free
-from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import advice, estimates, evaluation, loop, run
@@ -33,7 +33,7 @@ from gossip_jax.runner.trainer.progress import EpochProgress, result_grid
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util import cache, strict_json
 from gossip_jax.runner.util.cli import flag, make_cpu_devices, new_path
-from gossip_jax.runner.util.files import make_directory, only_one_process
+from gossip_jax.runner.util.files import lock_directory, make_directory
 from gossip_jax.runner.util.interrupts import Interrupts
 
 OnPhase = Callable[[str], object]
@@ -100,7 +100,7 @@ def prepare(
     for warning in advice.warnings(setup):
         console.print(f"warning: {warning}", soft_wrap=True)
     # The previous first process may be about to exit, or hang for good.
-    if group.is_first and not held.enter_context(only_one_process(out, patience=group.lock_timeout)):
+    if group.is_first and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):
         console.print(f"warning: a process that was lost still holds {out}", soft_wrap=True)
     directory = RunDirectory(out, writes=group.is_first)
     if is_new:
@@ -142,9 +142,11 @@ def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Jour
     if setup.group.recovery is not None:
         progress = restore_snapshot(journal)
         if progress.epoch:  # a replay cannot go back past the loss of a process
-            journal.begin_to_save(progress)
+            journal.start_save(progress)
     else:
-        (progress,) = journals.begin([journal], lambda text: console.print(text, soft_wrap=True))
+        (progress,) = journals.restore_latest(
+            [journal], lambda text: console.print(text, soft_wrap=True)
+        )
     if len({*setup.group.all_gather(progress.epoch, "the first epoch")}) > 1:
         raise ValueError(
             f"the processes see other checkpoints in {directory.path}: it must be the same directory, "
@@ -158,7 +160,7 @@ def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Jour
     # Before any file exists, which a restarted trainer would take for another run's.
     save_snapshot(journal, progress)
     if is_new:
-        directory.catch_up(journal)
+        directory.rewrite(journal)
         if setup.label_counts is not None and setup.config.data.shards != "iid":
             directory.draw_shards(setup.label_counts)
     else:
@@ -187,7 +189,7 @@ def train(
     hint = resume.hint(directory.path, config)
     write_profile(setup, console)
     is_estimate_due = setup.is_streamed
-    saving = Saving([journal], interrupts=interrupts, then=lambda: directory.catch_up(journal))
+    saver = Saver([journal], interrupts=interrupts, on_saved=lambda: directory.rewrite(journal))
 
     def say(text: str) -> None:
         console.print(text, soft_wrap=True)
@@ -195,7 +197,7 @@ def train(
     def append_metrics(after: Sequence[Epoch]) -> None:
         if setup.group.recovery is not None and not journal.checkpoints.is_writing:
             journal.checkpoints.finish()  # the one that `begin` started
-            directory.catch_up(journal)
+            directory.rewrite(journal)
         if after[0].metrics is not None:
             directory.append_metrics(after[0].metrics)
 
@@ -203,8 +205,8 @@ def train(
         save_snapshot(journal, after[0].progress)
 
     with (
-        logs.of_run(config.output.log, journal, progress, directory.path, say) as log,
-        saving,
+        logs.make_log(config.output.log, journal, progress, directory.path, say) as log,
+        saver,
         EpochProgress(console, config.spec.name, setup, progress.epoch) as shown,
     ):
 
@@ -216,7 +218,14 @@ def train(
             on_phase(phase)
             shown.enter(phase)
 
-        observers = append_metrics, log, saving, snapshot, shown.update, lambda _: saving.stop(hint)
+        observers = (
+            append_metrics,
+            log,
+            saver,
+            snapshot,
+            shown.update,
+            lambda _: saver.stop_if_interrupted(hint),
+        )
         try:
             if config.asynchrony.asynchronous:
                 progress = driver.train(journal, progress, directory.path, observers, say, show)
@@ -228,7 +237,7 @@ def train(
             record = journal.record(progress)
             log.end(record.result)
             on_phase("saving")
-            saving.finish()
+            saver.finish()
             setup.group.barrier("the last checkpoint")
         except Diverged as diverged:
             can_isolate = config.spec.may_miss_workers and config.faults.on_nan == "stop"
@@ -241,7 +250,7 @@ def train(
             raise OSError(f"{error}; {hint}") from error
     for worker, step in progress.isolated.items():
         say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
-    directory.catch_up(journal)
+    directory.rewrite(journal)
     directory.write_result(record)
     if (text := evaluation.sample(setup, progress)) is not None:
         say(f"the mean replica writes:\n{as_text(text)}")

@@ -18,7 +18,7 @@ from jax.errors import JaxRuntimeError
 from gossip_jax.cli import demo
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.util.cli import make_console, reported, require_devices
-from gossip_jax.runner.util.files import only_one_process
+from gossip_jax.runner.util.files import lock_directory
 
 ROOT = Path(__file__).parents[2]
 SMALL = ["--width", "8", "--epochs", "1", "--backend", "vmap"]
@@ -118,7 +118,7 @@ def test_a_period_beyond_the_run_s_length_is_warned_of_once(arguments, warns, ru
 
 
 def test_of_two_runs_given_the_same_directory_one_fails(run_train, tmp_path):
-    with only_one_process(tmp_path / "out"):
+    with lock_directory(tmp_path / "out"):
         code, _, message = run_train("--out", "out")
     assert code == 2
     assert "another process is writing to out" in message
@@ -128,7 +128,7 @@ def test_of_two_runs_given_the_same_directory_one_fails(run_train, tmp_path):
 
 def test_who_takes_the_place_of_a_lost_process_does_not_wait_for_its_lock_for_ever(tmp_path):
     """One that is frozen together with its program keeps it."""
-    with only_one_process(tmp_path), only_one_process(tmp_path, patience=0.3) as is_alone:
+    with lock_directory(tmp_path), lock_directory(tmp_path, patience=0.3) as is_alone:
         assert not is_alone
 
 
@@ -139,7 +139,7 @@ def test_where_a_file_system_has_no_locks_work_goes_on(number, tmp_path, monkeyp
 
     monkeypatch.setattr(fcntl, "flock", flock)
     fails = pytest.raises(OSError, match=r"\.lock cannot be locked: Input/output error")
-    with fails if number == errno.EIO else contextlib.nullcontext(), only_one_process(tmp_path):
+    with fails if number == errno.EIO else contextlib.nullcontext(), lock_directory(tmp_path):
         pass
 
 

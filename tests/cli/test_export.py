@@ -4,6 +4,7 @@ import dataclasses
 import json
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import jax
 import numpy as np
@@ -13,8 +14,10 @@ from safetensors.numpy import load_file
 
 from gossip_jax import runner
 from gossip_jax.cli import export
+from gossip_jax.runner.storage.journal import Journal, restore_latest
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.trainer import run as trainer
 from gossip_jax.training import WorkerState
 
 TASKS = """
@@ -185,6 +188,13 @@ def test_reading_a_config_never_imports_its_task(run):
 
 def test_changed_frozen_parameters_are_reported(run, tasks, exported):
     assert "frozen parameters differ" in exported(run, "--task", f"{tasks}:with_other_body")[2]
+    setup = trainer.set_up(config := RunDirectory(run).read_config(), config.load())
+    for change, is_reported in ((1e-7, False), (0.01, True)):
+        with mock.patch.object(
+            setup.program, "frozen", {"body": setup.program.frozen["body"] + change}
+        ):
+            restore_latest([Journal(setup, RunDirectory(run).checkpoints)], (said := []).append)
+        assert ("frozen parameters differ" in "".join(said)) == is_reported
 
 
 @pytest.mark.parametrize("statistics", ["rank0", "mean"])

@@ -55,7 +55,9 @@ def last_state(directory: Path) -> list[bytes]:
     """The bytes of every leaf of the last checkpoint."""
     config = RunDirectory(directory).read_config()
     setup = run.set_up(config, load("digits"))
-    (progress,) = journal.begin([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
+    (progress,) = journal.restore_latest(
+        [Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail
+    )
     assert progress.epoch == config.training.epochs
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
 
@@ -86,8 +88,8 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     setup = run.set_up(config, dataset)
     course, progress = training.begin(setup, directory, console)
     if keep_all:
-        save = course.checkpoints.begin_to_save
-        course.checkpoints.begin_to_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
+        save = course.checkpoints.start_save
+        course.checkpoints.start_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=range(epoch)
         )
     training.train(course, progress, directory, console)
@@ -263,9 +265,7 @@ def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
     ("number", "code"),
     [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.slow)],
 )
-def test_a_signal_saves_and_prints_the_resume_command(
-    number, code, train_cli, tmp_path
-):
+def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, tmp_path):
     out = tmp_path / "a run"
     found, shown, message = stop_module(
         "train",

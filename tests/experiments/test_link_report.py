@@ -308,7 +308,7 @@ def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkey
     scores = SimpleNamespace(scores=lambda *_: {"accuracy": np.array([0.5, 0.9])})
     monkeypatch.setattr(worker, "evaluation", scores)
     monkeypatch.setattr(worker, "link_records", SimpleNamespace(settings=lambda *_: {}))
-    monkeypatch.setattr(worker, "surroundings", lambda _: {})
+    monkeypatch.setattr(worker, "describe_environment", lambda _: {})
     job = worker.Job(
         runs={},
         rate="100mbit",

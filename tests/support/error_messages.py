@@ -28,7 +28,7 @@ from gossip_jax.cli import launch, train
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import program, run
-from gossip_jax.runner.util.files import only_one_process
+from gossip_jax.runner.util.files import lock_directory
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import fabricated
 
@@ -150,7 +150,7 @@ class Command:
 
 @contextlib.contextmanager
 def another_process() -> Iterator[None]:
-    with only_one_process(Path("busy")):
+    with lock_directory(Path("busy")):
         yield
 
 

@@ -42,7 +42,7 @@ def restore_snapshot(journal: Journal) -> Progress:
         notes = json.loads(group.broadcast(json.dumps(notes), "the run's history"))
     leaves = [_to_devices(array, rows, leaf) for array, leaf in zip(arrays, initial, strict=True)]
     state = setup.program.placement.scatter(structure.unflatten(leaves))
-    progress = journal.take_up(epoch, notes, state)
+    progress = journal.restore_snapshot(epoch, notes, state)
     joined = group.workers(setup.config.training.workers, joining)
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in joined}
     healthy = [worker for worker in setup.workers if worker not in {*isolated, *joined}]

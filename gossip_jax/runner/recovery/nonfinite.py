@@ -75,7 +75,7 @@ class NanRecovery:
                     f"a worker became NaN or infinite: replaying epochs {saved + 1} to {epoch} to find "
                     f"the worker and the step"
                 )
-            return _Replay(journal, journal.at(epoch - 1, saved), saved, self._say).run(diverged)
+            return _Replay(journal, journal.replay_to(epoch - 1, saved), saved, self._say).run(diverged)
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(diverged) - known):
             # There is no replay to find the step, so the epoch's last one is recorded.
@@ -190,7 +190,7 @@ class _Replay:
 
     def _stop(self, reason: str) -> NoReturn:
         if self._before.epoch > self._saved:
-            self._journal.begin_to_save(self._before)
+            self._journal.start_save(self._before)
             self._journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after epoch {self._before.epoch}"
         raise Diverged(message, self._setup.config.training.seed)

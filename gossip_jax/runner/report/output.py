@@ -10,7 +10,7 @@ from gossip_jax.runner.report import html_page, static_charts
 from gossip_jax.runner.report.document import FIRST_PAGE, Document, figure_path
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.files import write_whole
+from gossip_jax.runner.util.files import write_atomically
 
 
 def write_markdown(document: Document, directory: Path) -> Path:
@@ -67,4 +67,4 @@ def _csv(lines: Sequence[dict[str, Any]]) -> str:
 
 def _write(path: Path, text: str) -> None:
     if not (path.is_file() and path.read_bytes() == text.encode()):
-        write_whole(path, text)
+        write_atomically(path, text)

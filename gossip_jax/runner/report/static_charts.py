@@ -15,7 +15,7 @@ from matplotlib.axis import Axis as DrawnAxis
 from matplotlib.ticker import NullLocator
 
 from gossip_jax.runner.report.charts import Axis, Chart, Figure, Heatmaps, Series
-from gossip_jax.runner.storage.pictures import of_shards
+from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping
 
 _REVISION = 1
@@ -54,7 +54,7 @@ def draw(figure: Figure) -> matplotlib.figure.Figure:
     """Returns the matplotlib figure."""
     with matplotlib.style.context(["default", _STYLE]):
         if isinstance(figure.chart, Heatmaps):
-            return of_shards({title: np.array(one) for title, one in figure.chart.counts.items()})
+            return plot_shards({title: np.array(one) for title, one in figure.chart.counts.items()})
         return _draw_chart(figure.chart, figure.source)
 
 

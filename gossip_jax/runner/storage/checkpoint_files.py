@@ -22,7 +22,7 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import checksum, files_below, in_utf8, sync
+from gossip_jax.runner.util.files import checksum, files_below, sync, utf8_path
 
 if TYPE_CHECKING:
     import orbax.checkpoint as ocp
@@ -110,7 +110,7 @@ def _checkpointer(path: Path) -> Iterator[tuple["ocp.Checkpointer", Path]]:
         type_handler_registry=ocp.type_handlers.create_type_handler_registry((np.ndarray, arrays)),
     )
     with (
-        in_utf8(path.parent) as parent,
+        utf8_path(path.parent) as parent,
         ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
     ):
         yield checkpointer, parent / path.name

@@ -87,7 +87,7 @@ class Checkpoints:
         return self._writing is not None and not self._writing.done()
 
     @property
-    def to_begin_anew(self) -> str:
+    def how_to_start_over(self) -> str:
         """The end of an error message: how to train without these checkpoints."""
         return f"to start over, name another --out or, for a run of a table, move {self.path} elsewhere"
 
@@ -120,10 +120,10 @@ class Checkpoints:
         Raises:
           OSError: it cannot be written; earlier checkpoints are intact.
         """
-        self.begin_to_save(epoch, state, notes, spared)
+        self.start_save(epoch, state, notes, spared)
         self.finish()
 
-    def begin_to_save(
+    def start_save(
         self, epoch: int, state: Any, notes: dict[str, Any], spared: Collection[int] = ()
     ) -> None:
         """Copies the state and saves it in the background; OSError if the previous save failed."""

@@ -15,7 +15,7 @@ import gossip_jax
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.util import keywords, strict_json
-from gossip_jax.runner.util.files import brief, exists, in_utf8, make_directory, reason, sync
+from gossip_jax.runner.util.files import brief, exists, make_directory, reason, sync, utf8_path
 
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
 
@@ -104,7 +104,7 @@ def _is_replaceable(path: Path) -> bool:
         return False
     with (
         contextlib.suppress(safetensors.SafetensorError),
-        in_utf8(path) as readable,
+        utf8_path(path) as readable,
         safetensors.safe_open(readable, "numpy") as file,
     ):
         return _WRITER in (file.metadata() or {})
@@ -119,7 +119,7 @@ def _staged(path: Path) -> Iterator[Path]:
     try:
         staging = Path(tempfile.mkdtemp(prefix=".export-", suffix=".partial", dir=target.parent))
         try:
-            with in_utf8(staging) as writable:
+            with utf8_path(staging) as writable:
                 yield writable / "model"
             sync(staging)
             os.replace(staging / "model", target)

@@ -1,4 +1,4 @@
-"""What a run has done so far, and how it goes on from there: a journal, kept with its checkpoints."""
+"""The journal of a run: its metrics, provenance and faults so far, saved with each checkpoint."""
 
 import contextlib
 import datetime
@@ -10,8 +10,8 @@ import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change
 from gossip_jax.runner.storage import frozen, records
-from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.provenance import identity, surroundings
+from gossip_jax.runner.storage.checkpoints import Checkpoint, Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.storage.provenance import describe_environment, identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.trainer import evaluation, loop, run
@@ -22,234 +22,232 @@ from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import brief
 from gossip_jax.traffic import Traffic
 
-_DONE = {"isolated": "isolate", "restarted": "restart", "continued": "continue"}
-"""The --on-nan by which something was done, by the first word of a fault's action."""
+# The --on-nan policy that was applied, by the first word of a fault's action.
+_POLICY_OF = {"isolated": "isolate", "restarted": "restart", "continued": "continue"}
 
 
 class Journal:
-    """What a run measured so far, on what it ran, and its checkpoints, which hold both."""
+    """Saves and restores a run. It is empty until `restore` or `restore_snapshot` is called.
+
+    Args:
+      setup: the run.
+      checkpoints: its checkpoints.
+      keeps_best: whether to keep the checkpoint with the best validation score.
+
+    Attributes:
+      metrics: one entry for each validated epoch.
+      provenance: one entry for the start and for each resumption.
+      faults: the workers that became non-finite, and the action taken.
+    """
 
     def __init__(self, setup: Setup, checkpoints: Checkpoints, keeps_best: bool = False):
-        """A journal without an entry: `begin` fills it.
-
-        Args:
-          setup: of the run.
-          checkpoints: of the run.
-          keeps_best: whether the checkpoint that validated best stays.
-        """
         self.setup, self.checkpoints = setup, checkpoints
         self.metrics: list[EpochMetrics] = []
         self.provenance: list[dict[str, Any]] = []
-        """Of each start and resumption: when, from which epoch, on what."""
         self.faults: list[dict[str, Any]] = []
-        """Workers that turned NaN or infinite, and what was done."""
         self._keeps_best = keeps_best
 
-    def begin_to_save(self, progress: Progress) -> None:
-        """Has a checkpoint written beside the training. Of several processes, the first writes it.
-
-        Call it in all of them.
+    def start_save(self, progress: Progress) -> None:
+        """Starts a background save. All processes must call it; the first writes the checkpoint.
 
         Raises:
-          OSError: the one before could not be written; those before it are as they were.
+          OSError: the previous save failed. Earlier checkpoints are intact.
         """
         state = self.setup.program.placement.gather(progress.state)
         state = with_lost_workers(self.setup, state, progress.workers)
         if not self.setup.group.is_first:
             return
-        spared = self._best_epoch(progress.epoch) if self._keeps_best else []
-        self.checkpoints.begin_to_save(progress.epoch, state, self.notes(progress), spared)
+        best = None
+        if self._keeps_best:
+            saved = {*self.checkpoints.epochs(), progress.epoch}
+            best = records.best_epoch(self.metrics, saved, self.setup.config.task.metric)
+        spared = [] if best is None else [best]
+        self.checkpoints.start_save(progress.epoch, state, self.notes(progress), spared)
 
     def notes(self, progress: Progress) -> dict[str, Any]:
-        """All that is to be known of the run so far but for its state, as JSON holds it."""
+        """Returns everything that resuming needs besides the workers' state, as JSON values."""
         return {
-            "settings": self.setup.config.settings() | numerics.unusual(),
+            "settings": self._settings(),
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
             "seconds": progress.seconds,
-            "isolated": _since(self.setup, progress, are_there=True),
-            "lost": _since(self.setup, progress, are_there=False),
+            "isolated": self._inactive(progress, are_present=True),
+            "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
             "metrics": [metrics.flat() for metrics in self.metrics],
             "provenance": self.provenance,
         }
 
     def record(self, progress: Progress) -> Record:
-        """Of the run, which has come to its end; call it in all of several processes.
+        """Evaluates the finished run and returns its record. All processes must call it.
 
-        Its --on-nan is what was done with sick workers: a run without is what it would have been with
-        any other.
+        The record's `on_nan` is the policy last applied, or "stop" if there was no fault: such a run is
+        the same under every policy.
         """
-        settings = self.setup.config.settings() | numerics.unusual()
-        on_nan = next((_DONE[fault["action"].split()[0]] for fault in reversed(self.faults)), "stop")
+        on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
         result, provenance = evaluation.result(self.setup, progress), self.provenance
-        if isolated := _since(self.setup, progress, are_there=True):
+        if isolated := self._inactive(progress, are_present=True):
             provenance = [*provenance[:-1], provenance[-1] | {"isolated": isolated}]
-        return Record(settings | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
-
-    def _best_epoch(self, epoch: int) -> list[int]:
-        """Of this one and those with a checkpoint, the first that validated best; empty for none."""
-        saved = {*self.checkpoints.epochs(), epoch}
-        validated = [metrics for metrics in self.metrics if metrics.epoch in saved]
-        if not validated:
-            return []
-        metric = self.setup.config.task.metric
-        best = metric.best(
-            validated, key=lambda epoch: metric.or_worst(epoch.scores[f"validation_{metric.name}_mean"])
-        )
-        return [best.epoch]
+        return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
 
     def restore(self, epoch: int) -> Progress:
-        """From the checkpoint of that epoch; 0 is the start.
+        """Resumes from the checkpoint of an epoch, or starts the run if `epoch` is 0.
 
         Raises:
           DamagedCheckpointError: the checkpoint is damaged.
           OSError: it cannot be read.
-          ValueError: it is of other settings, which it names, or of another version of this program.
+          ValueError: it has other settings or other data, or a format that this version cannot read.
         """
         if epoch:
             progress, notes = self._read(epoch)
-            before = [of["data"] for of in notes["provenance"] if "data" in of]
-            if before and identity(before[-1]) != identity(self.setup.about):
-                raise ValueError(
-                    f"{self.checkpoints.path} is of a run on other data: {before[-1]}, here "
-                    f"{self.setup.about}. Go on with the same data, or "
-                    f"{self.checkpoints.to_begin_anew}"
-                )
-            self._take(notes)
+            self._require_same_data(notes["provenance"])
+            self._load(notes)
         else:
             progress = run.start(self.setup)
             self.metrics, self.provenance, self.faults = [], [], []
         self._add_provenance(progress)
         return progress
 
-    def take_up(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
-        """From what `notes` gave after an epoch, and the state, on the devices: no file is read."""
-        self._take(notes)
+    def restore_snapshot(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
+        """Resumes from a result of `notes` and a state on the devices, without reading a file."""
+        self._load(notes)
         progress = self._progress(epoch, notes, state)
         self._add_provenance(progress)
         return progress
 
-    def _take(self, notes: dict[str, Any]) -> None:
-        self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
-        self.provenance, self.faults = notes["provenance"], notes["faults"]
+    def replay_to(self, epoch: int, saved: int) -> Progress:
+        """Returns the run as it was after an earlier epoch, by training again from a checkpoint.
 
-    def _add_provenance(self, progress: Progress) -> None:
-        began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
-        here = {"from_epoch": progress.epoch, "began": began}
-        here |= surroundings(self.setup.program.placement)
-        here["protocol_revision"] = self.setup.config.spec.revision
-        if not self.setup.are_all_there:
-            here["lost"] = _since(self.setup, progress, are_there=False)
-        if self.setup.about:
-            here["data"] = self.setup.about
-        if self.setup.preprocessing:
-            here["preprocessing"] = self.setup.preprocessing
-        if self.setup.program.frozen is not None:
-            here["frozen"] = frozen.fingerprint(self.setup.program.local_frozen)
-        if (counts := self.setup.label_counts) is not None:
-            here["label_counts"] = counts.tolist()
-        self.provenance.append(here)
-
-    def at(self, epoch: int, saved: int) -> Progress:
-        """How the run stood after an epoch that it has trained: from a checkpoint up to there.
+        The journal is not changed. Raises like `restore`.
 
         Args:
-          epoch: the one.
-          saved: that of the checkpoint; where it is damaged, the one before is taken. 0 is the start.
-
-        Raises:
-          ValueError: as `restore`.
+          epoch: the epoch to reach.
+          saved: the latest checkpoint that may be used; damaged ones are skipped. 0 is the start.
         """
-        up_to_it = [one for one in self.checkpoints.epochs() if one <= saved]
-        for one in reversed(up_to_it):
+        usable = [one for one in self.checkpoints.epochs() if one <= saved]
+        for one in reversed(usable):
             with contextlib.suppress(DamagedCheckpointError):
                 progress, _ = self._read(one)
                 break
         else:
             progress = run.start(self.setup)
         if progress.epoch < epoch:
-            until = self.setup.config.replace(epochs=epoch)
-            *_, (progress, _) = loop.epochs_of_one(self.setup._replace(config=until), progress)
+            shortened = self.setup._replace(config=self.setup.config.replace(epochs=epoch))
+            *_, (progress, _) = loop.epochs_of_one(shortened, progress)
         return progress
 
+    def warnings(self) -> list[str]:
+        """Describes changes since the run began that its settings do not show."""
+        config, changes = self.setup.config, []
+        if is_outdated(config.settings(), self.provenance):
+            changes.append(f"{config.spec.name} was changed since this run began")
+        used = [start["frozen"] for start in self.provenance if "frozen" in start]
+        if len(used) > 1 and not frozen.are_same(*used[-2:]):
+            changes.append("the task's frozen parameters differ from those used so far")
+        return [f"{change}; {self.checkpoints.how_to_start_over}" for change in changes]
+
+    def _settings(self) -> dict[str, Any]:
+        return self.setup.config.settings() | numerics.unusual()
+
+    def _inactive(self, progress: Progress, are_present: bool) -> dict[str, int]:
+        """Returns the step since which each worker is isolated (if it is present) or lost (if not)."""
+        return {
+            str(worker): step
+            for worker, step in progress.isolated.items()
+            if (worker in self.setup.workers) == are_present
+        }
+
+    def _load(self, notes: dict[str, Any]) -> None:
+        self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
+        self.provenance, self.faults = notes["provenance"], notes["faults"]
+
+    def _add_provenance(self, progress: Progress) -> None:
+        setup = self.setup
+        began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
+        entry = {"from_epoch": progress.epoch, "began": began}
+        entry |= describe_environment(setup.program.placement)
+        entry["protocol_revision"] = setup.config.spec.revision
+        if not setup.are_all_there:
+            entry["lost"] = self._inactive(progress, are_present=False)
+        if setup.about:
+            entry["data"] = setup.about
+        if setup.preprocessing:
+            entry["preprocessing"] = setup.preprocessing
+        if setup.program.frozen is not None:
+            entry["frozen"] = frozen.fingerprint(setup.program.local_frozen)
+        if setup.label_counts is not None:
+            entry["label_counts"] = setup.label_counts.tolist()
+        self.provenance.append(entry)
+
+    def _require_same_data(self, provenance: list[dict[str, Any]]) -> None:
+        used = [start["data"] for start in provenance if "data" in start]
+        if used and identity(used[-1]) != identity(self.setup.about):
+            raise ValueError(
+                f"{self.checkpoints.path} belongs to a run on other data: {used[-1]} there, "
+                f"{self.setup.about} here. Resume with the same data; or, "
+                f"{self.checkpoints.how_to_start_over}"
+            )
+
     def _read(self, epoch: int) -> tuple[Progress, dict[str, Any]]:
-        program, path = self.setup.program, self.checkpoints.path / str(epoch)
         checkpoint = self.checkpoints.open(epoch)
-        notes = checkpoint.notes
+        notes = {"faults": [], "isolated": {}, "lost": {}} | checkpoint.notes  # 0.1.0 lacks some
         try:
-            numerics.require_same(notes["settings"], f"the checkpoint {path}")
-            expected = self.setup.config.settings() | numerics.unusual()
-            # It may have been meant to be of another length, or to do something else with the sick.
-            free = {name: expected[name] for name in names_that_may_change() if name in expected}
-            found = completed(notes["settings"]) | free
-            records.require_equal(path, found, expected)
-            notes = {"faults": [], "isolated": {}, "lost": {}} | notes
+            numerics.require_same(notes["settings"], f"the checkpoint {checkpoint.path}")
+            expected = self._settings()
+            changeable = {name: expected[name] for name in names_that_may_change() if name in expected}
+            records.require_equal(checkpoint.path, completed(notes["settings"]) | changeable, expected)
             progress = self._progress(epoch, notes, None)
             _ = notes["metrics"], notes["provenance"]
         except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(
-                f"the checkpoint {path} is of another version: its notes lack {error}"
-            ) from error
-        there, num_workers = list(self.setup.workers), self.setup.config.training.workers
-        shapes = jax.eval_shape(program.init, self.setup.key, self.setup.traced)
-        of_all = jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct((num_workers, *leaf.shape[1:]), leaf.dtype), shapes
+            raise ValueError(f"the notes of the checkpoint {checkpoint.path} lack {error}") from error
+        return progress._replace(state=self._read_state(checkpoint)), notes
+
+    def _read_state(self, checkpoint: Checkpoint) -> Any:
+        """Returns the present workers' state, on their devices. A checkpoint holds all W workers."""
+        setup, total = self.setup, self.setup.config.training.workers
+        shapes = jax.eval_shape(setup.program.init, setup.key, setup.traced)
+        state = checkpoint.state(
+            jax.tree.map(
+                lambda leaf: jax.ShapeDtypeStruct((total, *leaf.shape[1:]), leaf.dtype), shapes
+            )
         )
-        state = checkpoint.state(of_all)
-        if not self.setup.are_all_there:
-            state = jax.tree.map(lambda leaf: leaf[there], state)
-        return progress._replace(state=program.placement.scatter(state)), notes
+        if not setup.are_all_there:
+            state = jax.tree.map(lambda leaf: leaf[np.array(setup.workers)], state)
+        return setup.program.placement.scatter(state)
 
     def _progress(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
-        """How far notes say that a run has come; others may have been lost then than are now."""
-        since, setup = self.setup.steps_after(epoch) + 1, self.setup
-        isolated = {int(worker): int(update) for worker, update in notes["isolated"].items()}
+        """Returns the progress in `notes`. Workers that are missing now count as lost from here on."""
+        setup, next_step = self.setup, self.setup.steps_after(epoch) + 1
+        isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
         for worker in range(setup.config.training.workers):
             if worker not in setup.workers:
-                isolated[worker] = int(notes["lost"].get(str(worker), since))
+                isolated[worker] = int(notes["lost"].get(str(worker), next_step))
         sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
         return Progress(state, epoch, sent, float(notes["seconds"]), isolated)
 
 
-def begin(journals: Sequence[Journal], say: Callable[[str], object]) -> list[Progress]:
-    """Runs that train together go on from their last whole checkpoint, or start where there is none.
+def restore_latest(journals: Sequence[Journal], say: Callable[[str], object]) -> list[Progress]:
+    """Resumes runs from their last common intact checkpoint, or starts them if there is none.
 
-    No file is changed: what is damaged is set aside once there is a newer checkpoint.
+    No file is changed: a damaged checkpoint is renamed only after the next save.
 
     Args:
-      journals: of runs that differ in their seed only.
-      say: is told of damaged checkpoints.
+      journals: runs that train together, and differ only in their seed.
+      say: prints warnings.
 
     Raises:
-      OSError: a checkpoint cannot be read, so that nothing is known of it.
-      ValueError: a checkpoint is of other settings, which it names, or of another version.
+      OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
+      ValueError: as `Journal.restore`.
     """
-    # A run may have been stopped when only some of the seeds had written their checkpoint.
+    # The runs may have been stopped when only some of them had saved.
     common = set.intersection(*(set(journal.checkpoints.epochs()) for journal in journals))
     for epoch in sorted(common, reverse=True):
         try:
             restored = [journal.restore(epoch) for journal in journals]
-            _warn_of_other_code(journals[0], say)
-            return restored
         except DamagedCheckpointError as error:
             say(f"warning: {brief(error)}; trying the one before it, or starting from epoch 0")
+            continue
+        for warning in journals[0].warnings():
+            say(f"warning: {warning}")
+        return restored
     return [journal.restore(0) for journal in journals]
-
-
-def _warn_of_other_code(journal: Journal, say: Callable[[str], object]) -> None:
-    """Says so where the protocol's file was changed since the run began: settings do not tell."""
-    if is_outdated(journal.setup.config.settings(), journal.provenance):
-        say(
-            f"warning: {journal.setup.config.spec.name} was changed since this run began, so a part of "
-            f"its epochs is of other code; {journal.checkpoints.to_begin_anew}"
-        )
-
-
-def _since(setup: Setup, progress: Progress, are_there: bool) -> dict[str, int]:
-    """From which update on workers are isolated, if they are there, or else lost."""
-    return {
-        str(worker): update
-        for worker, update in progress.isolated.items()
-        if (worker in setup.workers) == are_there
-    }

@@ -15,7 +15,7 @@ from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.run import Progress
 from gossip_jax.runner.util import extras
-from gossip_jax.runner.util.files import in_utf8
+from gossip_jax.runner.util.files import utf8_path
 
 Write = Callable[[int, dict[str, float]], object]
 """Logs scalars, by name, at a step."""
@@ -111,7 +111,7 @@ def require_installed(name: LogName | None) -> None:
         extras.require(_PACKAGES[name], name, f"--log {name}")
 
 
-def of_run(
+def make_log(
     name: LogName | None,
     journal: Journal,
     progress: Progress,
@@ -167,7 +167,7 @@ def _wandb(directory: Path, settings: dict[str, Any], start: dict[str, Any]) -> 
     # A resumed run keeps its ID, even with more epochs or another --on-nan.
     fixed = {name: settings[name] for name in settings.keys() - names_that_may_change()}
     identity = hashlib.sha256(json.dumps([fixed, start], sort_keys=True).encode())
-    with in_utf8(directory) as here:
+    with utf8_path(directory) as here:
         defaults = {
             "project": ("WANDB_PROJECT", "gossip_jax"),
             "name": ("WANDB_NAME", os.fsencode(directory.name).decode(errors="replace")),

@@ -6,7 +6,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 
-def of_shards(label_counts: Mapping[str, np.ndarray]) -> Figure:
+def plot_shards(label_counts: Mapping[str, np.ndarray]) -> Figure:
     """Plots each worker's number of examples of each class, with a panel for each partition.
 
     Args:

@@ -20,7 +20,7 @@ from gossip_jax.runner.util import strict_json
 _PACKAGES = ("jax", "jaxlib", "optax", "flax", "numpy", "tensorflow-datasets", "scikit-learn")
 
 
-def surroundings(placement: Placement) -> dict[str, Any]:
+def describe_environment(placement: Placement) -> dict[str, Any]:
     """Returns a description of the machine and the software, as JSON values."""
     return {
         "placement": placement.backend,

@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import json
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ from gossip_jax.runner.config import completed
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import brief, write_whole
+from gossip_jax.runner.util.files import brief, write_atomically
 
 FORMAT = 1
 """Increase it whenever the content of a record changes its meaning."""
@@ -57,7 +58,7 @@ def write(path: Path, record: Record) -> None:
     }
     content = json.loads(strict_json.dumps(content))
     content["sha256"] = _digest(content)
-    write_whole(path, strict_json.dumps(content, indent=1) + "\n")
+    write_atomically(path, strict_json.dumps(content, indent=1) + "\n")
 
 
 def read(path: Path) -> Record:
@@ -114,6 +115,13 @@ def require_scored(path: Path, record: Record, metric: Metric) -> None:
             f"{path} has no score of the metric {metric.name}, which is now the first one of its "
             f"task: move the file elsewhere to have it run again, or make that metric the second"
         )
+
+
+def best_epoch(metrics: Iterable[EpochMetrics], epochs: Collection[int], metric: Metric) -> int | None:
+    """Returns the first of `epochs` with the best mean validation score; None if none has a score."""
+    key = f"validation_{metric.name}_mean"
+    scores = {one.epoch: metric.or_worst(one.scores[key]) for one in metrics if one.epoch in epochs}
+    return metric.best(scores, key=scores.get, default=None)
 
 
 def metrics_from(stored: dict[str, Any]) -> EpochMetrics:

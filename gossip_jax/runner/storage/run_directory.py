@@ -20,7 +20,7 @@ from gossip_jax.runner.util.files import (
     make_directory,
     reason,
     require_local,
-    write_whole,
+    write_atomically,
 )
 
 if TYPE_CHECKING:
@@ -167,9 +167,9 @@ class RunDirectory:
         if self._writes:
             from gossip_jax.runner.storage import pictures  # matplotlib takes a second to import
 
-            pictures.of_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
+            pictures.plot_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
 
-    def catch_up(self, journal: "Journal") -> None:
+    def rewrite(self, journal: "Journal") -> None:
         """Rewrites the files from the journal, once after each start or resumption.
 
         This drops the result and any epochs after the checkpoint that was resumed, so call it only when
@@ -180,13 +180,13 @@ class RunDirectory:
         (self.path / "result.json").unlink(missing_ok=True)
         started, *resumed = journal.provenance
         content = to_stored(journal.setup.config) | started | {"resumed": resumed}
-        write_whole(self.path / "config.json", strict_json.dumps(content, indent=2) + "\n")
+        write_atomically(self.path / "config.json", strict_json.dumps(content, indent=2) + "\n")
         lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in journal.metrics]
-        write_whole(self.path / "metrics.jsonl", "".join(lines))
+        write_atomically(self.path / "metrics.jsonl", "".join(lines))
         self._is_stale = False
 
     def append_metrics(self, metrics: EpochMetrics) -> None:
-        """Appends a line to `metrics.jsonl`, or raises OSError. It does nothing before `catch_up`."""
+        """Appends a line to `metrics.jsonl`, or raises OSError. It does nothing before `rewrite`."""
         if self._is_stale or not self._writes:
             return
         path = self.path / "metrics.jsonl"

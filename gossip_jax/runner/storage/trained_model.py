@@ -3,7 +3,7 @@
 import functools
 import os
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,6 @@ from gossip_jax.runner.storage.frozen import are_same, fingerprint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
@@ -66,13 +65,6 @@ def load_model(
     for warning in model.warnings:
         warnings.warn(warning, stacklevel=2)
     return variables
-
-
-def best_epoch(metrics: Iterable[EpochMetrics], epochs: Collection[int], metric: Metric) -> int | None:
-    """Returns the first of `epochs` with the best mean validation score; None if none has a score."""
-    key = f"validation_{metric.name}_mean"
-    scores = {one.epoch: metric.or_worst(one.scores[key]) for one in metrics if one.epoch in epochs}
-    return metric.best(scores, key=scores.get, default=None)
 
 
 class TrainedModel:
@@ -200,10 +192,10 @@ class TrainedModel:
 
     def _best_epoch(self, metrics: list[EpochMetrics], saved: Collection[int]) -> int:
         metric = self.config.task.metric
-        best = best_epoch(metrics, saved, metric)
+        best = records.best_epoch(metrics, saved, metric)
         if best is None:
             raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")
-        overall = best_epoch(metrics, {one.epoch for one in metrics}, metric)
+        overall = records.best_epoch(metrics, {one.epoch for one in metrics}, metric)
         scores = {one.epoch: one.scores[f"validation_{metric.name}_mean"] for one in metrics}
         if overall is not None and metric.or_worst(scores[overall]) != metric.or_worst(scores[best]):
             self.warnings.append(

@@ -10,11 +10,11 @@ from rich.console import Console
 
 from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.journal import Journal, begin
+from gossip_jax.runner.storage.journal import Journal, restore_latest
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
-from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.table import Table
@@ -24,7 +24,7 @@ from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.progress import EpochProgress
 from gossip_jax.runner.trainer.run import Setup
-from gossip_jax.runner.util.files import only_one_process
+from gossip_jax.runner.util.files import lock_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.stopwatch import Stopwatch
 
@@ -83,7 +83,7 @@ def run_missing(
         is_time_up = time.monotonic() + seconds > deadline
         return is_time_up
 
-    with only_one_process(results):
+    with lock_directory(results):
         missing, datasets = _prepare(jobs, results, console)
         for table in tables:
             table_file.save_copy(table, results)
@@ -143,7 +143,7 @@ def _check(job: Job, results: Path, dataset: Dataset, programs: Programs) -> lis
     try:
         setup = run.set_up(job.config, dataset, programs)
         if job.checkpoints(results).epochs():
-            begin([Journal(setup, job.checkpoints(results))], lambda text: None)
+            restore_latest([Journal(setup, job.checkpoints(results))], lambda text: None)
         return [f"{job.label}: {warning}" for warning in advice.warnings(setup)]
     except ValueError as error:
         raise ValueError(f"{job.label}: {error}") from error
@@ -185,9 +185,9 @@ def _train(
         Journal(setup, job.checkpoints(results)) for job, setup in zip(batch, setups, strict=True)
     ]
     say = functools.partial(console.print, soft_wrap=True)
-    progress = begin(journals, say)
+    progress = restore_latest(journals, say)
     epoch_began, watch = time.monotonic(), Stopwatch("compiling")
-    saving = Saving(journals, keeps_last=False)
+    saver = Saver(journals, keeps_last=False)
 
     def write_records(after: Sequence[Epoch]) -> None:
         if after[0].progress.epoch == batch[0].config.training.epochs:
@@ -203,10 +203,10 @@ def _train(
             is_stopping = should_stop(batch, seconds)
         finally:
             if is_stopping:
-                saving.keep(after)
+                saver.save_now(after)
         return is_stopping
 
-    with saving, EpochProgress(console, _label(batch), setups[0], progress[0].epoch) as shown:
+    with saver, EpochProgress(console, _label(batch), setups[0], progress[0].epoch) as shown:
 
         def show(phase: str) -> None:
             watch.enter(phase)
@@ -215,7 +215,7 @@ def _train(
         loop.train(
             setups,
             progress,
-            (saving, write_records, shown.update, save_if_stopping),
+            (saver, write_records, shown.update, save_if_stopping),
             NanRecovery(journals, lambda text: say(f"{_label(batch)}: {text}")),
             show,
         )

@@ -17,7 +17,7 @@ from gossip_jax.runner.sweep import toml_file
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Published, Row, Table, digest, slug
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import escaping
-from gossip_jax.runner.util.files import exists, write_whole
+from gossip_jax.runner.util.files import exists, write_atomically
 
 MAX_ROWS = 1_000
 MAX_CHOICES = 10_000
@@ -58,7 +58,7 @@ def save_copy(table: Table, results: Path) -> None:
     """Keeps a table beside its records, so that it moves with them and a report needs no other file."""
     path = results / "runs" / table.group / f"{table.name}.toml"
     if not (exists(path) and path.read_bytes() == table.copy.encode()):
-        write_whole(path, table.copy)
+        write_atomically(path, table.copy)
 
 
 def copies(results: Path) -> list[Path]:

@@ -11,7 +11,7 @@ from gossip_jax import training
 from gossip_jax.rounds import in_contact
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Setup
-from gossip_jax.runner.util.files import in_utf8
+from gossip_jax.runner.util.files import utf8_path
 
 _OF_EACH_KIND = 3  # steps
 _AMONG = 1_000  # steps to search: some protocols communicate once in hundreds
@@ -48,7 +48,7 @@ def profile(setup: Setup, directory: Path) -> None:
         state, *_ = jax.block_until_ready(update(state, examples, share(each[0]), *rest))
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
-    with in_utf8(directory) as here, contextlib.ExitStack() as traced:
+    with utf8_path(directory) as here, contextlib.ExitStack() as traced:
         if setup.group.is_first:  # several would write into one file
             trace = jax.profiler.trace(here, create_perfetto_trace=True, profiler_options=options)
             traced.enter_context(trace)

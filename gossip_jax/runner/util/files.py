@@ -36,7 +36,7 @@ def require_local(path: Path, flag: str) -> None:
 
 
 @contextlib.contextmanager
-def only_one_process(directory: Path, patience: float | None = None) -> Iterator[bool]:
+def lock_directory(directory: Path, patience: float | None = None) -> Iterator[bool]:
     """Creates and locks a directory, so that two processes do not overwrite each other's files.
 
     Some cluster file systems have no locks; on those, this excludes nobody.
@@ -85,7 +85,7 @@ def _try_lock(lock: TextIO, directory: Path) -> bool:
 
 
 @contextlib.contextmanager
-def in_utf8(directory: Path) -> Iterator[Path]:
+def utf8_path(directory: Path) -> Iterator[Path]:
     """Yields a path to the directory that is valid UTF-8, which native libraries require."""
     directory = directory.absolute()
     try:
@@ -99,7 +99,7 @@ def in_utf8(directory: Path) -> Iterator[Path]:
         yield directory
 
 
-def write_whole(path: Path, text: str) -> None:
+def write_atomically(path: Path, text: str) -> None:
     """Writes a UTF-8 file atomically.
 
     Raises:

@@ -349,7 +349,7 @@ def test_seeds_that_train_together_stay_together_where_a_worker_of_one_is_sick(
     said, seen = list[str](), []
     loop.train(
         setups,
-        runner_training.journals.begin(journals, said.append),
+        runner_training.journals.restore_latest(journals, said.append),
         [lambda after: seen.append([epoch.progress.epoch for epoch in after])],
         NanRecovery(journals, said.append),
     )

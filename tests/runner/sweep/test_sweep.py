@@ -413,7 +413,7 @@ def test_seeds_killed_between_their_checkpoints_go_on_from_the_last_in_common(
     finish(wanted, whole, together=2)
 
     results, calls = tmp_path / "killed", itertools.count(1)
-    save = Checkpoints.begin_to_save
+    save = Checkpoints.start_save
 
     def killed(*arguments: Any, **options: Any) -> None:
         if next(calls) == 4:  # of epoch 2, the second seed's
@@ -421,7 +421,7 @@ def test_seeds_killed_between_their_checkpoints_go_on_from_the_last_in_common(
         save(*arguments, **options)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Checkpoints, "begin_to_save", killed)
+        patched.setattr(Checkpoints, "start_save", killed)
         with pytest.raises(KeyboardInterrupt):
             finish(wanted, results, together=2)
     assert [job.checkpoints(results).epochs() for job in wanted] == [[1, 2], [1]]
@@ -667,7 +667,7 @@ def test_a_run_that_goes_on_says_that_its_protocol_was_changed(tmp_path, monkeyp
     leave_checkpoints(job, tmp_path, monkeypatch)
     monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
     said = finish([job], tmp_path)
-    assert "warning: elastic_gossip was changed since this run began, so a part of its epochs" in said
+    assert "warning: elastic_gossip was changed since this run began" in said
 
 
 def test_a_table_says_that_runs_are_on_different_data(digits, tmp_path, monkeypatch):

@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.storage import saving
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS
+from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
-from gossip_jax.runner.storage.saving import Saving
+from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.trainer.loop import Epoch
 
 
@@ -18,25 +19,22 @@ class Clock:
 
     def __init__(self, monkeypatch, cost: float, **settings):
         self.now, self.cost, self.saved = 0.0, cost, []
-        monkeypatch.setattr(saving.time, "monotonic", lambda: self.now)
+        monkeypatch.setattr(saver.time, "monotonic", lambda: self.now)
         config = {"epochs": 200, "checkpoint_every": None, "checkpoint_seconds": None} | settings
         self.epoch, self.faults, self.metrics, self.until = 0, [], [], 0.0
-        self.setup = SimpleNamespace(config=Config(**config))
+        self.setup = SimpleNamespace(config=Config(**config), group=SINGLE_PROCESS)
         self.checkpoints = self
         self.seconds = 0.0
-        self.saving = Saving([self])  # type: ignore[list-item]
+        self.saver = Saver([self])  # type: ignore[list-item]
         while self.epoch < config["epochs"]:
             self.now += 1
             self.epoch += 1
-            self.saving([Epoch(SimpleNamespace(epoch=self.epoch), None)])  # type: ignore[arg-type]
+            self.saver([Epoch(SimpleNamespace(epoch=self.epoch), None)])  # type: ignore[arg-type]
 
     def prepare(self) -> None:
         pass
 
-    def note(self, metrics) -> None:
-        pass
-
-    def begin_to_save(self, progress) -> None:
+    def start_save(self, progress) -> None:
         self.saved.append(progress.epoch)
         self.until = self.now + self.cost
         self.seconds = self.cost
@@ -73,7 +71,7 @@ def test_a_background_save_is_unaffected_by_later_training(tmp_path, monkeypatch
 
     monkeypatch.setattr(Checkpoints, "_write", slowly)
     state = np.zeros(1_000)
-    checkpoints.begin_to_save(1, {"x": state[:]}, {})
+    checkpoints.start_save(1, {"x": state[:]}, {})
     assert checkpoints.is_writing
     state += 1
     begun.set()
@@ -84,6 +82,6 @@ def test_a_background_save_is_unaffected_by_later_training(tmp_path, monkeypatch
 def test_a_failed_background_save_raises_at_the_next_save(tmp_path):
     (tmp_path / "file").write_text("in the way")
     checkpoints = Checkpoints(tmp_path / "file" / "below")
-    checkpoints.begin_to_save(1, {"x": np.zeros(3)}, {})
+    checkpoints.start_save(1, {"x": np.zeros(3)}, {})
     with pytest.raises(OSError, match="below/1 cannot be written"):
-        checkpoints.begin_to_save(2, {"x": np.zeros(3)}, {})
+        checkpoints.start_save(2, {"x": np.zeros(3)}, {})
