@@ -12,9 +12,12 @@ from typing import Literal
 import jax
 import tyro
 
-from experiments.asynchronous import faults, memory, rates
+from experiments.asynchronous import accuracy, faults, head, memory, rates
 from experiments.asynchronous.cluster import ray_cluster
 from experiments.links import namespaces
+from gossip_jax.runner import Config
+from gossip_jax.runner.tasks.shards import Shards
+from gossip_jax.runner.util import xla
 
 _HOSTS = "GOSSIP_JAX_STUDY_HOSTS"  # names the namespaces, for the process that runs inside one
 
@@ -23,9 +26,9 @@ _HOSTS = "GOSSIP_JAX_STUDY_HOSTS"  # names the namespaces, for the process that 
 class Study:
     """A measurement of asynchronous gossip."""
 
-    name: tyro.conf.Positional[Literal["rates", "rates-ray", "memory", "faults"]]
+    name: tyro.conf.Positional[Literal["rates", "rates-ray", "memory", "faults", "head", "accuracy"]]
     p: float = 1 / 32
-    """rates: the communication probability."""
+    """rates, accuracy: the communication probability."""
     seconds: float = 20.0
     """rates: the duration of each measurement."""
     repeats: int = 3
@@ -36,6 +39,14 @@ class Study:
     """memory: the dtype of snapshots."""
     faults: int = 20
     """faults: their number. Host 2 is behind 100 Mbit/s."""
+    methods: tuple[accuracy.Method, ...] = tuple(accuracy.METHODS)
+    """accuracy: the methods to train."""
+    seeds: int = 3
+    """accuracy: the number of seeds."""
+    width: int = 1024
+    """accuracy: the width of the MLP, which trains on MNIST ($TFDS_DATA_DIR) for five epochs."""
+    shards: Shards = "iid"
+    """accuracy: the partition of the training set."""
 
 
 def main() -> int:
@@ -43,12 +54,17 @@ def main() -> int:
     study = tyro.cli(Study)
     if study.name in ("rates-ray", "faults") and _HOSTS not in os.environ:
         return _run_in_cluster(3 if study.name == "faults" else 1)
+    xla.configure()
+    mnist = Config(dataset="mnist", steps=2000, eval_every=200, width=study.width, shards=study.shards)
+    mnist = mnist.replace(p=study.p)
     jax.config.update("jax_num_cpu_devices", 4)
     results = {
         "rates": lambda: rates.on_threads(study.p, study.seconds, study.repeats),
         "rates-ray": lambda: rates.on_ray(study.p, study.seconds, study.repeats),
         "memory": lambda: memory.measure(study.megabytes, study.wire_dtype),
         "faults": lambda: faults.inject(os.environ[_HOSTS].split(), study.faults),
+        "head": head.lose_and_resume,
+        "accuracy": lambda: accuracy.measure(mnist, study.methods, study.seeds),
     }
     for result in results[study.name]():
         print(json.dumps(result | {"load_average": round(os.getloadavg()[0], 1)}), flush=True)
