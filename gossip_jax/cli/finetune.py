@@ -12,6 +12,7 @@ from gossip_jax.cli import train
 from gossip_jax.runner import resume
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.groups import (
+    AsynchronousConfig,
     CommunicationConfig,
     FaultConfig,
     OptimizerConfig,
@@ -99,12 +100,22 @@ class Options:
     optimization: _Optimizer = field(default_factory=_Optimizer)
     communication: CommunicationConfig = field(default_factory=CommunicationConfig)
     protocol: ProtocolOptions = field(default_factory=ProtocolOptions)
+    asynchronous: AsynchronousConfig = field(default_factory=AsynchronousConfig)
     faults: FaultConfig = field(default_factory=FaultConfig)
     output: OutputConfig = field(default_factory=OutputConfig)
     processes: ProcessOptions = field(default_factory=ProcessOptions)
 
 
-_RUN_GROUPS = ("text", "training", "optimization", "communication", "protocol", "faults", "output")
+_RUN_GROUPS = (
+    "text",
+    "training",
+    "optimization",
+    "communication",
+    "protocol",
+    "asynchronous",
+    "faults",
+    "output",
+)
 """The groups of `Options` whose fields are settings of `Config`."""
 
 
