@@ -29,7 +29,7 @@ from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import advice, estimates, evaluation, loop, run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.profiling import profile
-from gossip_jax.runner.trainer.progress import EpochProgress, result_grid
+from gossip_jax.runner.trainer.progress import EpochProgress, format_rate, result_grid
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util import cache, strict_json
 from gossip_jax.runner.util.cli import flag, make_cpu_devices, new_path
@@ -267,7 +267,8 @@ def show_result(config: Config, record: Record, out: Path, console: Console) -> 
     if not math.isfinite(result.consensus_distance):
         console.print("training diverged: a replica holds NaN or infinity")
     console.print(
-        f"{result.updates} steps, {result.updates_per_second:.1f} a second; see {out}", soft_wrap=True
+        f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}",
+        soft_wrap=True,
     )
 
 

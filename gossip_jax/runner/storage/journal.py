@@ -11,7 +11,7 @@ import numpy as np
 from gossip_jax.runner.config import completed, names_that_may_change
 from gossip_jax.runner.storage import frozen, records
 from gossip_jax.runner.storage.checkpoints import Checkpoint, Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.provenance import describe_environment, identity
+from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
 from gossip_jax.runner.trainer import evaluation, loop, run
@@ -181,7 +181,10 @@ class Journal:
 
     def _require_same_data(self, provenance: list[dict[str, Any]]) -> None:
         used = [start["data"] for start in provenance if "data" in start]
-        if used and identity(used[-1]) != identity(self.setup.about):
+        num_workers = self.setup.config.training.workers
+        before = dict(item for data in used for item in identities_by_worker(data, num_workers).items())
+        now = identities_by_worker(self.setup.about, num_workers)
+        if any(before.get(worker, key) != key for worker, key in now.items()):
             raise ValueError(
                 f"{self.checkpoints.path} belongs to a run on other data: {used[-1]} there, "
                 f"{self.setup.about} here. Resume with the same data; or, "

@@ -61,6 +61,13 @@ def identity(data: Mapping[str, Any]) -> str:
     return strict_json.dumps(data.get("sha256", data))
 
 
+def identities_by_worker(data: Mapping[str, Any], num_workers: int) -> dict[str, str]:
+    """Returns the `identity` of each worker's data. Processes that stream may have different files."""
+    if "by_worker" not in data:
+        return dict.fromkeys(map(str, range(num_workers)), identity(data))
+    return {worker: identity({"sha256": checksum}) for worker, checksum in data["by_worker"].items()}
+
+
 def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
     """Returns a warning if provenance entries name different data, else an empty string."""
     known = [start["data"] for start in starts if start.get("data")]

@@ -106,7 +106,7 @@ class EpochProgress:
             self._settled, of_epoch = now, now - self._epoch_began
         left = of_epoch * (self._epochs - progress.epoch)
         self._status = (
-            f"{updates / progress.seconds:.1f} steps/s{self._score}, "
+            f"{format_rate(updates / progress.seconds)} steps/s{self._score}, "
             f"left {datetime.timedelta(seconds=round(left))}"
         )
         self._done, self._epoch_began, self._epoch_took = progress.epoch, now, now - self._epoch_began
@@ -159,3 +159,8 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
         f"Test {metric.label} of worker 0, of the mean replica, and of the worst to the best worker; "
         "exchanges; mean MB sent by a worker, and its share of All-reduce's",
     )
+
+
+def format_rate(steps_per_second: float) -> str:
+    """Formats a rate with one decimal, or with two significant digits if it is below 1."""
+    return f"{steps_per_second:.1f}" if steps_per_second >= 1 else f"{steps_per_second:.2g}"

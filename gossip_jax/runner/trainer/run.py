@@ -138,8 +138,10 @@ def set_up(
     program = (programs or Programs(dataset, group))(present, parts.updates_per_epoch)
     shards = None if parts.stream is not None else parts.shards
     validation, test = parts.validation, dataset.test
+    about = dataset.about
     if parts.shards is None:  # each process may have read its own file
         validation, test = group.broadcast_arrays((validation, test), "the validation data")
+        about = _with_data_by_worker(about, settings.workers, group)
     if len(workers) < settings.workers:
         shards = jax.tree.map(lambda leaf: leaf[list(workers)], shards)
     setup = Setup(
@@ -152,7 +154,7 @@ def set_up(
         validation=validation,
         test=test,
         updates_per_epoch=parts.updates_per_epoch,
-        about=dataset.about,
+        about=about,
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         stream=parts.stream,
@@ -224,6 +226,17 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
     if settings.train_examples is None and total > workers:
         train = data.first(train, total - total % workers)
     return train, validation
+
+
+def _with_data_by_worker(
+    about: dict[str, Any], num_workers: int, group: ProcessGroup
+) -> dict[str, Any]:
+    """Adds the checksum of each present worker's stream, so that resuming can check every file."""
+    local = group.local_workers(num_workers)
+    if len(local) == num_workers or "sha256" not in about:
+        return about
+    gathered = group.all_gather([local, about["sha256"]], "the checksums of the data")
+    return about | {"by_worker": {str(one): checksum for ones, checksum in gathered for one in ones}}
 
 
 def _check_protocol(config: Config, key: Array) -> None:
