@@ -24,7 +24,7 @@ def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str
 
 @pytest.fixture
 def fail(called) -> Callable[..., str]:
-    """Runs, here, a command that has to fail: the one line that it says."""
+    """Runs a failing command in this process, and returns its one-line message."""
 
     def fail_in_process(*arguments: Any, **options: Any) -> str:
         code, shown, message = called(table.main, *command(*arguments, **options)[1:])
@@ -54,7 +54,7 @@ def test_bad_input_ends_in_a_message_and_writes_nothing(arguments, words, fail, 
     assert not list(tmp_path.iterdir())
 
 
-def test_an_unknown_table_is_named_and_those_there_are(fail, tmp_path):
+def test_an_unknown_table_is_refused_with_the_known_names(fail, tmp_path):
     message = fail(tmp_path / "out", of="mnist")
     for name in ("'mnist'", *named_tables.names()):
         assert name in message
@@ -62,7 +62,7 @@ def test_an_unknown_table_is_named_and_those_there_are(fail, tmp_path):
 
 
 @pytest.mark.parametrize("out", ["file", "file/below", "/proc/gossip_jax"])
-def test_a_place_that_cannot_be_written_is_named(out, fail, tmp_path):
+def test_an_unwritable_folder_is_named(out, fail, tmp_path):
     (tmp_path / "file").write_text("content")
     out = tmp_path / out  # which is the latter, where that is absolute
     assert f"--out {out} cannot be used: " in fail(out, "--rows", "SW-1")
@@ -85,7 +85,7 @@ def test_a_damaged_record_is_named_and_left_alone(fail, tmp_path):
 
 
 def figures(path: Path) -> dict[str, Any]:
-    """Of a record, without what tells of time."""
+    """Returns a record without its timings."""
     content = json.loads(path.read_text(encoding="utf-8"))
     del content["result"]["updates_per_second"]
     for metrics in content["metrics"]:
@@ -98,9 +98,7 @@ def start_of(path: Path) -> list[int]:
 
 
 @pytest.mark.slow
-def test_killed_and_interrupted_runs_go_on_with_the_same_command_and_end_as_an_unbroken_one(
-    shared, tmp_path
-):
+def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(shared, tmp_path):
     epochs = 6
     length = ["--rows", ROW, "--epochs", str(epochs), "--train-examples", str(EXAMPLES)]
     length += ["--backend", "vmap", "--data-dir", str(shared / "data" / "tfds")]

@@ -38,7 +38,7 @@ def test_the_interval_of_a_difference_is_welch_s(rng):
     np.testing.assert_allclose(ours[:3], [x.mean() - y.mean(), scipys.low, scipys.high])
 
 
-def test_the_interval_of_weighted_means_covers_as_often_as_it_says(rng):
+def test_the_interval_of_weighted_means_has_its_stated_coverage(rng):
     weights, means, deviations = (0.5, 0.5, -1.0), (1.0, 2.0, 3.0), (1.0, 2.0, 3.0)
     truth = np.dot(weights, means)
     covered = 0
@@ -54,7 +54,7 @@ def test_the_interval_of_weighted_means_covers_as_often_as_it_says(rng):
 
 
 @pytest.mark.parametrize("num_rows", [2, 4])
-def test_a_look_after_each_further_run_does_not_decide_more_often_by_chance(num_rows, rng):
+def test_judging_after_every_run_keeps_the_false_positive_rate(num_rows, rng):
     """Rows that are equal, from two seeds to five, one run after the other."""
     confidence = 1 - (1 - CONFIDENCE) / LOOKS
     signs, decided = [(-1.0) ** row for row in range(num_rows)], 0
@@ -72,7 +72,7 @@ def test_a_look_after_each_further_run_does_not_decide_more_often_by_chance(num_
     assert decided <= 50  # of 1000; with two looks, these runs have more
 
 
-def test_one_more_run_lies_within_reach_as_often_as_it_says(rng):
+def test_the_prediction_interval_has_its_stated_coverage(rng):
     runs = rng.normal(0.98, 0.001, (2000, 5))
     within = [
         abs(one - x.mean()) <= prediction_radius(x, 0.9)
@@ -82,7 +82,7 @@ def test_one_more_run_lies_within_reach_as_often_as_it_says(rng):
     assert abs(sum(within) - 1800) < 4 * 13.4
 
 
-def test_two_runs_differ_by_no_more_as_often_as_it_says(rng):
+def test_the_bound_on_the_difference_of_two_runs_has_its_stated_coverage(rng):
     """Rows have means of their own, and unequal numbers of seeds; two more runs are of one of them."""
     number = 2000
     rows = [rng.normal(mean, 0.001, (number, n)) for mean, n in ((0.98, 3), (0.97, 5), (0.9, 2))]
@@ -104,12 +104,12 @@ def test_two_runs_differ_by_no_more_as_often_as_it_says(rng):
         np.array([341, 336]) / 360 - np.array([344, 339]) / 360,
     ],
 )
-def test_single_runs_and_runs_that_agree_to_the_last_digit_say_nothing_of_chance(x):
+def test_single_or_identical_runs_give_an_infinite_interval(x):
     interval = contrast([(1.0, np.array(x)), (-1.0, np.array([0.98, 0.98]))], 0.95)
     assert (interval.low, interval.high) == (-np.inf, np.inf)
 
 
-def test_runs_that_agree_beside_others_count_as_if_they_varied_like_these(rng):
+def test_identical_runs_get_the_variance_of_the_other_sample(rng):
     """The interval is then that of two samples with one variance, which is known from one of them."""
     x = rng.normal(0.98, 0.001, 5)
     interval = contrast([(1.0, x), (-1.0, np.full(3, 0.9008))], 0.95)
@@ -155,7 +155,7 @@ def test_a_row_that_was_not_run_is_named(tmp_path):
     assert finding.verdict is Verdict.NOT_RUN
 
 
-def test_where_a_seed_is_missing_the_others_do_not_decide(tmp_path):
+def test_a_missing_seed_leaves_a_comparison_undecided(tmp_path):
     """One that diverged has no record."""
     requirement = Difference("", MNIST.name, PAIR, 0.0)
     accuracies = {"EG-4-0.031": seeds(0.99), "AR-4": seeds(0.98)}
@@ -200,7 +200,7 @@ def test_intervals_of_a_claim_hold_together(tmp_path):
         assert half_width(number) == pytest.approx(expected, abs=0.005)
 
 
-def test_where_workers_differ_by_more_than_seeds_the_mean_worker_counts_too(tmp_path):
+def test_the_mean_worker_counts_too_if_workers_vary_more_than_seeds(tmp_path):
     """Worker 0 is better by a tenth of a point, the workers behind it are worse by more."""
     for label, rank0, step in (("EG-4-0.031", 0.981, -0.002), ("AR-4", 0.98, 0.0)):
         (row,) = MNIST.select([label])
@@ -222,7 +222,7 @@ def test_where_workers_differ_by_more_than_seeds_the_mean_worker_counts_too(tmp_
         (0.0004, Verdict.UNDECIDED),
     ],
 )
-def test_rows_are_apart_on_either_side_and_not_within_the_bound(tmp_path, difference, expected):
+def test_non_zero_holds_on_either_side_and_fails_within_the_bound(tmp_path, difference, expected):
     accuracies = {"EG-4-0.031": seeds(0.98 + difference), "AR-4": seeds(0.98)}
     assert decide(tmp_path, accuracies, NonZero("", MNIST.name, PAIR, 0.0007)) is expected
 
@@ -237,7 +237,7 @@ def test_pairings_and_independent_peers_are_compared_at_as_many_exchanges():
         assert alike[0] == pytest.approx(alike[1], rel=1e-12)
 
 
-def test_every_claim_asks_for_rows_that_there_are():
+def test_every_claim_names_existing_rows():
     tables = {name: named_tables.load(name) for name in named_tables.names()}
     assert {claim.number for claim in CLAIMS} == {1, 2, 3, 4, 5, 6}
     for claim in CLAIMS:
@@ -273,7 +273,7 @@ AS_THE_THESIS_HAS_IT = {
 
 
 @pytest.mark.parametrize(("dataset", "about"), [("MNIST", 0.0025), ("CIFAR-10", 0.01)])
-def test_gossip_that_is_further_behind_than_about_the_same_fails_claim_1(dataset, about, tmp_path):
+def test_gossip_beyond_the_margin_fails_claim_1(dataset, about, tmp_path):
     (claim,) = (one for one in CLAIMS if (one.number, one.dataset) == (1, dataset))
     table = named_tables.load(claim.requirements[0].table)
     for behind, expected in ((0.5, Verdict.HOLDS), (1.5, Verdict.FAILS)):
@@ -287,8 +287,8 @@ def test_gossip_that_is_further_behind_than_about_the_same_fails_claim_1(dataset
 @pytest.mark.parametrize(
     "claim", [one for one in CLAIMS if one.number <= 4], ids=lambda claim: claim.text
 )
-def test_a_claim_holds_where_runs_say_what_it_says(claim, tmp_path):
-    """And does not where they say the opposite."""
+def test_a_claim_holds_if_the_runs_support_it(claim, tmp_path):
+    """It fails if they show the opposite."""
     verdicts = []
     for is_opposite in (False, True):
         tables = [named_tables.load(name) for name in {one.table for one in claim.requirements}]

@@ -1,4 +1,4 @@
-"""The section on slow links says what the records say, and tells measured from extrapolated."""
+"""The page on slow links shows the records' values, and marks extrapolated ones."""
 
 import dataclasses
 import sys
@@ -105,7 +105,7 @@ def test_a_time_to_an_accuracy_lies_between_two_validations():
     assert first.arrival == (600, 60)
 
 
-def test_rows_that_share_a_name_are_told_apart_and_lend_each_other_no_time():
+def test_records_with_other_settings_get_their_own_label_and_extrapolation():
     slow, fast = (
         dataclasses.replace(one, settings=one.settings | {"learning_rate": rate})
         for rate, reached in ((0.001, 4000), (0.01, 400))
@@ -121,7 +121,7 @@ def test_rows_that_share_a_name_are_told_apart_and_lend_each_other_no_time():
     assert found["10mbit", f"{name}0.001"]["s to 90%"] == "≈ 400"
 
 
-def test_the_fastest_all_reduce_is_what_others_are_measured_by():
+def test_the_fastest_all_reduce_is_the_reference():
     def one(protocol: str, rate: float, seconds: float) -> LinkRecord:
         made = record("unlimited", protocol, 10, reached=[100, seconds])
         return dataclasses.replace(made, settings=made.settings | {"learning_rate": rate})
@@ -290,7 +290,7 @@ def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
 
 
 def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
-    """But for workers that never talk, which get there alone where they see the same data."""
+    """No communication is left out: with IID data, each worker reaches the accuracy alone."""
     records[2] = record("100mbit", "elastic_gossip", 8.4, reached=[210, 25.0])
     assert link_report.fastest(records) == [
         "At 100mbit, of the protocols that communicate, elastic_gossip p = 1/32 reached 90% first, "
@@ -336,7 +336,7 @@ def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkey
     assert (found.bytes_counted, found.bytes_sent) == ([180, 180], [350, 700])
 
 
-def test_what_is_there_is_not_run_again(monkeypatch, tmp_path, capsys):
+def test_a_finished_measurement_is_not_repeated(monkeypatch, tmp_path, capsys):
     arguments = ["--rate", "10mbit", "--protocols", "all_reduce", "--out", str(tmp_path)]
     path = tmp_path / "network" / "all_reduce-W4-width1024-10mbit.json"
     ran: list[dict[str, Any]] = []

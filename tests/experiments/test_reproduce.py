@@ -20,7 +20,7 @@ def planned(tmp_path, *tables: str, **options) -> list[list[Job]]:
     return list(reproduce.stages(chosen, wanted))
 
 
-def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_rest(tmp_path):
+def test_rows_of_claims_come_first_with_three_seeds_then_one_seed_of_the_rest(tmp_path):
     first, undecided, one_seed, all_seeds = planned(tmp_path, *MNIST)
     seeds = [job.config.training.seed for job in first]
     assert seeds == sorted(seeds)
@@ -43,7 +43,7 @@ def test_what_claims_rest_on_comes_first_with_three_seeds_then_one_seed_of_the_r
     assert len(all_seeds) == 5 * 36
 
 
-def test_where_a_table_has_a_grid_of_learning_rates_they_are_tried_before_other_seeds(tmp_path):
+def test_a_grid_is_tried_before_the_other_seeds(tmp_path):
     table = named_tables.load("topologies")
     *_, one_seed, all_seeds = planned(tmp_path, table.name)
     assert one_seed == all_seeds
@@ -94,7 +94,7 @@ def test_seeds_that_train_together_follow_each_other(tmp_path):
 
 @pytest.fixture
 def run_command(called, tmp_path):
-    """Runs, here, the command with its results in tmp_path: exit code, what it showed, its errors."""
+    """Runs the command in this process, with results in tmp_path: (exit code, stdout, stderr)."""
     return functools.partial(called, reproduce.main, "--out", tmp_path / "results")
 
 

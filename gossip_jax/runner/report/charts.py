@@ -139,7 +139,9 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
     margin = _MARGIN * ((most - least) or abs(most) or 1)
     around = np.array([least - margin, most + margin])
     fitted = 10**around if axis.is_log else around
-    low, high = (fitted[end] if axis.limits[end] is None else axis.limits[end] for end in (0, 1))
+    low, high = (
+        fit if given is None else given for given, fit in zip(axis.limits, fitted, strict=True)
+    )
     low, high = _rounded((low, high) if low < high else fitted)
     if low == high:  # the data differ only beyond the digits that are kept
         low, high = low - abs(low) / 100, high + abs(high) / 100

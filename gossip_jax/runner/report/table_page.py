@@ -47,8 +47,9 @@ def add(
         is_full = any(runs.has_full_length for runs in rows)
         parts += [f"## {length}{' (not the full length)' * (not is_full)}"]
         tuned = [runs for runs in rows if runs.row.grid]
-        grids = comparison.details(rows), comparison.against_baseline(rows)
-        parts += [grid.markdown() for grid in (*grids, tuned and comparison.choices(tuned)) if grid]
+        grids = [comparison.details(rows), comparison.against_baseline(rows)]
+        grids.append(comparison.choices(tuned) if tuned else None)
+        parts += [grid.markdown() for grid in grids if grid]
         if other := _earlier_table_with(results, table, length):
             link = f"[{escaping.markdown(other.title)}]({page_of[other]}.md)"
             parts.append(f"These runs are plotted in {link}.")

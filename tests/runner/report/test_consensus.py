@@ -19,7 +19,7 @@ def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are
 
 
 @pytest.mark.parametrize("name", [name for name, graph in GRAPHS.items() if graph.bound])
-def test_what_is_left_falls_by_the_factor_that_the_spectral_gap_promises(name):
+def test_disagreement_shrinks_by_the_factor_of_the_spectral_gap(name):
     graph = GRAPHS[name]
     assert graph.measured == pytest.approx(graph.bound, rel=0.01)
     whole = np.arange(0, 41, graph.period)  # at the end of each period no disagreement is above it

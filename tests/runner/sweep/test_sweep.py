@@ -64,7 +64,7 @@ def jobs(
 
 
 def finish(wanted: Sequence[Job], results: Path, together: int = 1) -> str:
-    """Runs what is missing to the end: what it showed."""
+    """Trains the missing runs, and returns the console's output."""
     shown = io.StringIO()
     assert sweep.run_missing(wanted, results, Console(file=shown, width=200), together)
     return shown.getvalue()
@@ -77,7 +77,7 @@ def read(job: Job, results: Path) -> Record:
 
 
 def outcome(result: Result, metrics: Sequence[EpochMetrics]) -> str:
-    """All of a run's figures to the bit, NaN equal to NaN, but for the time that it took."""
+    """Returns a run's exact results without its timings, as text so that NaN equals NaN."""
     return repr(
         (result._replace(updates_per_second=0.0), [one._replace(seconds=0.0) for one in metrics])
     )
@@ -100,13 +100,13 @@ def programs(digits) -> Programs:
 
 @pytest.fixture(autouse=True)
 def compile_once(programs, monkeypatch) -> None:
-    """For all tests: what they compare with has programs of its own."""
+    """All sweeps share programs. The runs that they are compared with compile their own."""
     monkeypatch.setattr(sweep, "Programs", lambda _: programs)
 
 
 @pytest.fixture(scope="module")
 def plain_outcome(digits) -> Callable[[Job], str]:
-    """Of a run without records and checkpoints, as `experiments.train` makes it."""
+    """Returns the outcome of a plain run, without records and checkpoints."""
 
     of_their_own = Programs(digits)
 
@@ -123,7 +123,7 @@ def plain_outcome(digits) -> Callable[[Job], str]:
 
 @pytest.fixture
 def stop_after_each_epoch(monkeypatch):
-    """Has Ctrl-C come after every epoch; the function it gives counts the starts to the end."""
+    """Sends Ctrl-C after every epoch, and restarts. The function returns the epochs of the stops."""
     epochs = []
 
     def update(_: Any, after: Sequence[loop.Epoch]) -> None:
@@ -143,7 +143,7 @@ def stop_after_each_epoch(monkeypatch):
 
 
 def contents(directory: Path) -> dict[Path, tuple[bytes, int]]:
-    """What is in its files and when that was written, whatever process holds the lock."""
+    """Returns the content and modification time of each file but the lock."""
     return {
         path: (path.read_bytes(), path.stat().st_mtime_ns)
         for path in directory.rglob("*")
@@ -185,7 +185,7 @@ def damage(path: Path) -> None:
         (GOSSIP, "pmap"),
     ],
 )
-def test_a_run_that_is_stopped_after_each_epoch_ends_as_an_unbroken_one(
+def test_a_run_interrupted_after_every_epoch_equals_an_uninterrupted_one(
     row, backend, stop_after_each_epoch, plain_outcome, tmp_path
 ):
     (job,) = jobs(row, backend=backend)
@@ -196,7 +196,7 @@ def test_a_run_that_is_stopped_after_each_epoch_ends_as_an_unbroken_one(
     assert not job.checkpoints(tmp_path).path.exists()
 
 
-def test_time_that_is_up_ends_after_an_epoch_and_the_next_start_goes_on(
+def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     plain_outcome, monkeypatch, tmp_path
 ):
     (job,) = jobs(GOSSIP)
@@ -232,7 +232,7 @@ def test_provenance_has_an_entry_for_each_start(stop_after_each_epoch, tmp_path)
         assert {"python", "jax", "gossip_jax"} <= set(start["versions"])
 
 
-def test_the_count_of_bytes_and_seconds_goes_on(stop_after_each_epoch, tmp_path):
+def test_bytes_and_seconds_accumulate_across_resumes(stop_after_each_epoch, tmp_path):
     (job,) = jobs(GOSSIP)
     stop_after_each_epoch([job], tmp_path)
     record = read(job, tmp_path)
@@ -251,7 +251,7 @@ def test_a_finished_run_never_runs_again(monkeypatch, tmp_path):
     assert contents(tmp_path) == before
 
 
-def test_what_two_tables_share_runs_once(monkeypatch, tmp_path):
+def test_a_run_that_two_tables_share_trains_once(monkeypatch, tmp_path):
     first = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     second = jobs('other_label = { protocol = "elastic_gossip", p = 0.25, alpha = 0.5 }')
     finish([*first, *second], tmp_path)
@@ -276,7 +276,7 @@ def test_a_run_wanted_twice_trains_once(monkeypatch, tmp_path):
     assert trained == {0: 1}
 
 
-def test_tables_that_do_other_things_with_the_sick_share_runs_too():
+def test_tables_with_different_on_nan_share_runs():
     first, second = jobs(GOSSIP), jobs(GOSSIP, on_nan="continue")
     assert distinct([*first, *second]) == first
 
@@ -322,7 +322,7 @@ def test_rows_that_differ_in_p_alpha_tau_peers_and_seed_share_a_program(digits):
 
 @pytest.mark.slow
 def test_one_compilation_serves_all_rows_that_share_a_program(monkeypatch, tmp_path):
-    """And their results are those of programs of their own: nothing of a row is left in another's.
+    """Their results equal those of separately compiled programs.
 
     Rounds of pairs are compiled for themselves, since they are known to use fewer routes.
     """
@@ -373,18 +373,18 @@ def require_alike(first: Record, second: Record) -> None:
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory) -> Path:
-    """Has the runs of seeds that were trained one by one: what is there already is not run again."""
+    """A folder for seeds trained one by one, shared so that each is trained once."""
     return tmp_path_factory.mktemp("alone")
 
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory) -> Path:
-    """Has those of seeds that were trained at once, and not stopped."""
+    """A folder for seeds trained together without an interrupt."""
     return tmp_path_factory.mktemp("whole")
 
 
 @pytest.mark.parametrize("backend", ["vmap", pytest.param("pmap", marks=pytest.mark.slow)])
-def test_seeds_that_train_at_once_give_what_each_gives_alone(backend, alone, tmp_path):
+def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1, 2), backend=backend)
     shown = finish(wanted, tmp_path / "together", together=2)
     assert "seed 0 to 1" in shown
@@ -398,7 +398,7 @@ def test_seeds_that_train_at_once_give_what_each_gives_alone(backend, alone, tmp
     assert len(losses) == 3
 
 
-def test_seeds_that_train_at_once_go_on_to_the_bit(stop_after_each_epoch, whole, tmp_path):
+def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1))
     finish(wanted, whole, together=2)
     assert stop_after_each_epoch(wanted, tmp_path / "pieces", together=2) == [1, 2, 3]
@@ -406,7 +406,7 @@ def test_seeds_that_train_at_once_go_on_to_the_bit(stop_after_each_epoch, whole,
         assert outcome_of(job, tmp_path / "pieces") == outcome_of(job, whole)
 
 
-def test_seeds_killed_between_their_checkpoints_go_on_from_the_last_in_common(
+def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
     whole, monkeypatch, tmp_path
 ):
     wanted = jobs(GOSSIP, seeds=(0, 1))
@@ -453,7 +453,7 @@ def test_seeds_killed_between_their_records_finish(alone, monkeypatch, tmp_path)
     require_alike(read(wanted[1], tmp_path / "killed"), read(wanted[1], alone))
 
 
-def test_a_seed_that_has_come_further_goes_on_alone(alone, monkeypatch, tmp_path):
+def test_a_seed_that_is_further_ahead_resumes_alone(alone, monkeypatch, tmp_path):
     wanted, results = jobs(GOSSIP, seeds=(0, 1)), tmp_path / "killed"
     leave_checkpoints(wanted[0], results, monkeypatch)
     finish(wanted, results, together=2)
@@ -511,7 +511,7 @@ def test_a_checkpoint_of_other_settings_is_refused_before_anything_is_trained(mo
     assert contents(tmp_path) == before
 
 
-def test_a_row_whose_workers_will_never_talk_is_warned_of_once_whatever_its_seeds(tmp_path):
+def test_a_row_that_never_communicates_gets_one_warning_for_all_seeds(tmp_path):
     seldom = 'A = { protocol = "elastic_gossip", period = 28 }'
     often = 'B = { protocol = "elastic_gossip", period = 27 }'
     shown = finish(jobs(seldom, often, seeds=(0, 1)), tmp_path)
@@ -519,7 +519,7 @@ def test_a_row_whose_workers_will_never_talk_is_warned_of_once_whatever_its_seed
     assert warning.startswith("warning: A: --period 28 ")
 
 
-def test_of_two_processes_in_one_directory_the_second_is_refused(monkeypatch, tmp_path):
+def test_a_second_process_in_the_same_folder_is_refused(monkeypatch, tmp_path):
     (job,) = jobs(ROWS["no_communication"])
     refused = []
 
@@ -535,33 +535,33 @@ def test_of_two_processes_in_one_directory_the_second_is_refused(monkeypatch, tm
     finish([job], tmp_path)  # the lock is free again
 
 
-SICK = "A = { learning_rate = 1e30 }"
-WELL = 'B = { protocol = "no_communication" }'
+DIVERGING = "A = { learning_rate = 1e30 }"
+HEALTHY = 'B = { protocol = "no_communication" }'
 
 
 def test_a_run_that_diverged_has_no_record_and_the_others_finish(tmp_path):
-    wanted, shown = jobs(SICK, WELL, seeds=(0, 1)), io.StringIO()
+    wanted, shown = jobs(DIVERGING, HEALTHY, seeds=(0, 1)), io.StringIO()
     with pytest.raises(Diverged, match="A seed 0, A seed 1 diverged, and has no record"):
         sweep.run_missing(wanted, tmp_path, Console(file=shown, width=200), seeds_at_once=2)
     assert "A seed 0 diverged\n" in shown.getvalue()  # at once: time may be up before the others end
     assert [job.label for job in wanted if job.record(tmp_path) is None] == ["A", "A"]
 
 
-def test_a_run_that_was_to_continue_has_a_record_that_says_so(tmp_path):
-    (job,) = jobs(SICK, on_nan="continue")
+def test_a_run_that_continued_after_diverging_records_that(tmp_path):
+    (job,) = jobs(DIVERGING, on_nan="continue")
     assert "is NaN or infinite since epoch 1" in finish([job], tmp_path)
     assert "nan" in outcome_of(job, tmp_path)
     assert read(job, tmp_path).settings["on_nan"] == "continue"
-    (stopped,) = jobs(SICK)  # which the report marks
+    (stopped,) = jobs(DIVERGING)  # which the report marks
     assert read(stopped, tmp_path).settings["on_nan"] == "continue"
 
 
 @pytest.mark.parametrize(
     ("action", "on_nan"), [("isolated", "isolate"), ("restarted from worker 1", "restart")]
 )
-def test_a_record_says_what_was_done_and_not_what_was_asked_for_last(action, on_nan, monkeypatch):
+def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, monkeypatch):
     monkeypatch.setattr(evaluation, "result", lambda *_: None)
-    (job,) = jobs(WELL, on_nan="stop")
+    (job,) = jobs(HEALTHY, on_nan="stop")
     journal: Any = SimpleNamespace(
         setup=SimpleNamespace(config=job.config), faults=[{"action": action}], metrics=(), provenance=[]
     )
@@ -569,12 +569,12 @@ def test_a_record_says_what_was_done_and_not_what_was_asked_for_last(action, on_
     assert Journal.record(journal, progress).settings["on_nan"] == on_nan
 
 
-def test_what_a_protocol_cannot_do_with_a_sick_worker_is_left_to_its_row():
-    both = jobs(WELL, 'C = { protocol = "all_reduce" }', on_nan="isolate")
+def test_an_unsupported_on_nan_falls_back_to_the_row_s():
+    both = jobs(HEALTHY, 'C = { protocol = "all_reduce" }', on_nan="isolate")
     assert [job.config.faults.on_nan for job in both] == ["isolate", "stop"]
 
 
-def test_data_that_are_missing_are_missed_before_the_first_run(tmp_path, monkeypatch):
+def test_missing_data_is_reported_before_the_first_run(tmp_path, monkeypatch):
     def load(config: Any) -> Any:
         if config.data.dataset == "mnist":
             raise ValueError("mnist is not prepared")
@@ -586,13 +586,13 @@ def test_data_that_are_missing_are_missed_before_the_first_run(tmp_path, monkeyp
         finish(jobs(GOSSIP, 'B = { dataset = "mnist" }'), tmp_path)
 
 
-def test_a_row_that_cannot_be_run_is_missed_before_the_first_run(tmp_path, monkeypatch):
+def test_an_invalid_row_is_reported_before_the_first_run(tmp_path, monkeypatch):
     forbid_training(monkeypatch)
     with pytest.raises(ValueError, match=r"^B: --batch-size 7000 takes 1000 examples"):
         finish(jobs(GOSSIP, "B = { workers = 7, batch_size = 7000 }"), tmp_path)
 
 
-def test_after_a_signal_nothing_begins(tmp_path, monkeypatch):
+def test_no_run_starts_after_a_signal(tmp_path, monkeypatch):
     forbid_training(monkeypatch)
     interrupts: Any = SimpleNamespace(received=2)
     with pytest.raises(Interrupted):
@@ -609,7 +609,7 @@ def test_after_a_signal_nothing_begins(tmp_path, monkeypatch):
         ([(49, 50), (48, 49), (50, 51)], False),
     ],
 )
-def test_seeds_train_at_once_where_none_has_to_start_anew(saved, are_together, tmp_path):
+def test_seeds_train_together_only_if_none_loses_progress(saved, are_together, tmp_path):
     wanted = jobs(GOSSIP, seeds=range(len(saved)))
     for job, epochs in zip(wanted, saved, strict=True):
         for epoch in epochs:
@@ -617,34 +617,32 @@ def test_seeds_train_at_once_where_none_has_to_start_anew(saved, are_together, t
     assert (len(list(sweep._batches(wanted, tmp_path, 3))) == 1) == are_together
 
 
-def test_what_would_have_been_done_with_the_sick_makes_no_other_run_of_a_healthy_one(
-    monkeypatch, tmp_path
-):
-    (job,) = jobs(WELL, on_nan="isolate")
+def test_a_healthy_run_s_record_serves_every_on_nan(monkeypatch, tmp_path):
+    (job,) = jobs(HEALTHY, on_nan="isolate")
     finish([job], tmp_path)
     assert read(job, tmp_path).settings["on_nan"] == "stop"
     forbid_training(monkeypatch)
-    assert "1 of 1 runs are there already" in finish(jobs(WELL), tmp_path)
+    assert "1 of 1 runs are there already" in finish(jobs(HEALTHY), tmp_path)
 
 
-def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatch, tmp_path):
-    """And the other seed is to rounding what it is alone."""
-    wanted = jobs(WELL, seeds=(0, 1), on_nan="isolate")
+def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_path):
+    """The other seed matches its own run up to rounding."""
+    wanted = jobs(HEALTHY, seeds=(0, 1), on_nan="isolate")
     treat = faults.NanRecovery._recover
 
-    def fall_sick(self: Any, journal: Any, epoch: loop.Epoch) -> loop.Epoch:
+    def diverge(self: Any, journal: Any, epoch: loop.Epoch) -> loop.Epoch:
         if (journal.setup.config.training.seed, epoch.progress.epoch) == (1, 2):
             return faults._treat(journal, 2, self._say)
         return treat(self, journal, epoch)
 
     watched = loop.watched_epoch
 
-    def sick_once(setup: Any, progress: run.Progress, *silent: Any) -> Any:
+    def nonfinite_once(setup: Any, progress: run.Progress, *silent: Any) -> Any:
         after, sick_from = watched(setup, progress, *silent)
         return after, sick_from if progress.isolated else np.array([0, 0, 12, 0])
 
-    monkeypatch.setattr(faults.NanRecovery, "_recover", fall_sick)
-    monkeypatch.setattr(loop, "watched_epoch", sick_once)
+    monkeypatch.setattr(faults.NanRecovery, "_recover", diverge)
+    monkeypatch.setattr(loop, "watched_epoch", nonfinite_once)
     shown = finish(wanted, tmp_path / "together", together=2)
     assert "worker 2 became NaN or infinite at step 12, in epoch 2: isolated" in shown
     healthy, isolated = (read(job, tmp_path / "together") for job in wanted)
@@ -653,7 +651,7 @@ def test_of_seeds_that_train_at_once_a_sick_worker_of_one_is_isolated(monkeypatc
     require_alike(healthy, read(wanted[0], tmp_path / "alone"))
 
 
-def test_a_table_says_whose_protocol_was_changed_since_it_ran(tmp_path, monkeypatch):
+def test_records_of_an_earlier_protocol_revision_get_a_warning(tmp_path, monkeypatch):
     wanted = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     assert "changed" not in finish(wanted, tmp_path) + finish(wanted, tmp_path)
     monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
@@ -662,7 +660,7 @@ def test_a_table_says_whose_protocol_was_changed_since_it_ran(tmp_path, monkeypa
     assert said.count("warning: ") == 1
 
 
-def test_a_run_that_goes_on_says_that_its_protocol_was_changed(tmp_path, monkeypatch):
+def test_a_run_resumed_under_a_new_protocol_revision_gets_a_warning(tmp_path, monkeypatch):
     (job,) = jobs(GOSSIP)
     leave_checkpoints(job, tmp_path, monkeypatch)
     monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
@@ -670,7 +668,7 @@ def test_a_run_that_goes_on_says_that_its_protocol_was_changed(tmp_path, monkeyp
     assert "warning: elastic_gossip was changed since this run began" in said
 
 
-def test_a_table_says_that_runs_are_on_different_data(digits, tmp_path, monkeypatch):
+def test_runs_on_different_data_get_a_warning(digits, tmp_path, monkeypatch):
     def finish_on(text: str, *seeds: int) -> bool:
         dataset = dataclasses.replace(digits, about={"sha256": text})
         monkeypatch.setattr(Config, "load", lambda _: dataset)

@@ -123,7 +123,7 @@ def test_the_mnist_tables_share_their_equal_runs():
 
 
 @pytest.mark.parametrize("length", LENGTHS, ids=str)
-def test_runs_have_the_same_name_where_they_have_the_same_settings(length):
+def test_runs_have_the_same_name_exactly_if_they_have_the_same_settings(length):
     runs = [
         ((table.group, row.name(config)), config.settings())
         for table, row in all_rows()
@@ -157,7 +157,7 @@ def test_a_row_that_sets_another_setting_has_a_name_of_its_own():
     assert len({row.name(row.run(seed=0)) for row in table.rows}) == 1 + len(own)
 
 
-def test_a_row_s_settings_come_before_the_table_s():
+def test_a_row_s_settings_override_the_table_s():
     text = table_of("A = { p = 1, halve_after = [2] }", "B = {}", settings="p = 0.5\nwidth = 8")
     a, b = table_file.parse("t", text).rows
     assert (
@@ -177,7 +177,7 @@ def test_a_row_s_settings_come_before_the_table_s():
     assert a.name(a.config) == same.name(same.config)
 
 
-def test_every_setting_of_a_run_can_be_set_but_for_those_that_its_length_decides():
+def test_a_row_accepts_the_settings_that_affect_a_synchronous_result():
     decided = {
         "seed",
         "validate_every",
@@ -207,7 +207,7 @@ def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
     assert {row.published for row in others} != {Published()}
 
 
-def test_what_is_done_with_a_sick_worker_is_in_a_run_s_name_only_if_its_row_says_so():
+def test_on_nan_is_in_a_run_s_name_only_if_its_row_sets_it():
     given = table_file.parse("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
     for row in given.rows:
         name = row.name(row.config)
@@ -310,7 +310,7 @@ def test_a_mistake_in_a_table_is_named_with_its_place_and_what_is_allowed(text, 
         assert word in str(error.value)
 
 
-def test_an_unknown_table_is_named_and_those_there_are():
+def test_an_unknown_table_is_refused_with_the_known_names():
     with pytest.raises(ValueError, match="'mnist'") as error:
         named_tables.load("mnist")
     for name in named_tables.names():
@@ -334,12 +334,12 @@ def test_rows_are_selected_by_label_in_the_table_s_order():
     ],
     ids=str,
 )
-def test_a_length_of_nothing_is_refused(length, flag):
+def test_a_length_or_seed_out_of_range_is_refused(length, flag):
     with pytest.raises(ValueError, match=flag):
         named_tables.load("mnist_protocols").rows[0].run(**{"seed": 0} | length)
 
 
-def test_what_an_editor_or_an_archive_leaves_is_no_table(tmp_path, monkeypatch):
+def test_hidden_files_of_editors_and_archives_are_not_tables(tmp_path, monkeypatch):
     monkeypatch.setattr(named_tables, "DIRECTORY", tmp_path)
     (tmp_path / "own.toml").write_text("")
     (tmp_path / "._own.toml").write_bytes(b"\xff")

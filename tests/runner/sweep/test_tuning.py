@@ -61,13 +61,13 @@ def read(path: Path) -> Results:
     return Results(path, [IMAGES, LANGUAGE])
 
 
-def test_the_best_is_the_lowest_where_lower_is_better():
+def test_the_best_choice_follows_the_metric_s_direction():
     scores = {(0.01,): 0.5, (0.1,): 0.7, (1.0,): 0.7}
     assert tuning.best(ACCURACY, scores) == (0.1,)  # of equals, the lowest rate
     assert tuning.best(LOSS, scores) == (0.01,)
 
 
-def test_a_score_that_is_no_number_is_the_worst():
+def test_nan_is_the_worst_score():
     for metric in (ACCURACY, LOSS):
         scores = [float("nan"), 0.5, 0.9]
         assert metric.best(scores, key=metric.or_worst) == metric.best(scores[1:])
@@ -119,7 +119,7 @@ def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
         assert ("†" in note) == (not is_full)
 
 
-def test_a_run_without_a_fault_is_as_long_as_the_table_s_whatever_was_to_be_done_with_one(tmp_path):
+def test_only_another_on_nan_action_than_the_table_s_marks_a_row(tmp_path):
     table = table_file.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
     (row,) = table.rows
     write(tmp_path, table, "A", 0.4, 0.01)
@@ -131,7 +131,7 @@ def test_a_run_without_a_fault_is_as_long_as_the_table_s_whatever_was_to_be_done
         assert Results(tmp_path, [table]).runs(table, row)[0].is_full == is_full
 
 
-def test_a_run_that_was_helped_does_not_keep_others_from_being_read(tmp_path):
+def test_a_record_with_an_isolated_worker_is_read_beside_an_all_reduce_row(tmp_path):
     """All-reduce cannot isolate a worker, and has a row in the same table."""
     both = "[rows]\nAR = { protocol = 'all_reduce' }\nEG = { protocol = 'elastic_gossip' }\n"
     table = table_file.parse("own", HEAD + "epochs = 3\n" + both)
@@ -141,7 +141,7 @@ def test_a_run_that_was_helped_does_not_keep_others_from_being_read(tmp_path):
     assert len(Results(tmp_path, [table]).of(table)) == 1
 
 
-def test_p_is_shown_only_where_it_makes_a_difference(results):
+def test_p_is_shown_only_for_rows_that_use_it(results):
     grid = comparison.summary(read(results), P_VARIES)
     column = grid.header.index("p")
     assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
@@ -172,7 +172,7 @@ def test_the_grid_is_in_the_report_with_what_was_chosen(results):
     assert grid.markdown() in text
 
 
-def test_a_rate_is_marked_where_a_better_one_may_lie_beyond_the_grid(results):
+def test_a_rate_inside_the_grid_is_not_marked(results):
     grid = (("learning_rate", (0.01, 0.1, 1.0)),)
     wider_rows = tuple(dataclasses.replace(row, grid=grid) for row in IMAGES.rows)
     wider = dataclasses.replace(IMAGES, rows=wider_rows)
@@ -183,7 +183,7 @@ def test_a_rate_is_marked_where_a_better_one_may_lie_beyond_the_grid(results):
     assert "edge" not in grid.note
 
 
-def test_a_table_of_losses_is_reported_without_a_word_of_accuracy(results):
+def test_a_table_of_losses_does_not_mention_accuracy(results):
     text = pages_of(results, LANGUAGE)
     assert f"Test {LOSS.label} after the last step" in text
     own = text.split("# Provenance")[0]
@@ -195,7 +195,7 @@ def test_a_table_of_losses_is_reported_without_a_word_of_accuracy(results):
     assert "| 0.5003 | 0.5003 – 0.5000 |" in line
 
 
-def test_unequal_data_have_a_panel_for_each_division_and_a_picture_of_the_shards(results):
+def test_non_iid_data_has_a_panel_for_each_partition_and_a_plot_of_the_shards(results):
     found = Results(results, [IMAGES])
     text = pages_of(results, IMAGES)
     assert "(figures/images-shards.png)" in text
@@ -207,7 +207,7 @@ def test_unequal_data_have_a_panel_for_each_division_and_a_picture_of_the_shards
         assert "Dirichlet 0.1" in titles
 
 
-def test_the_command_shows_own_tables_without_columns_of_what_was_published(results):
+def test_a_table_without_published_scores_has_no_columns_for_them(results):
     console = Console(file=io.StringIO(), width=200)
     terminal.show(console, results, [IMAGES])
     text = console.file.getvalue()  # type: ignore[attr-defined]
@@ -241,12 +241,12 @@ def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
         ("workers = [4, 8]", r"workers must be a whole number; got \[4, 8\]"),
     ],
 )
-def test_what_is_no_grid_is_refused(line, said):
+def test_an_invalid_grid_is_refused(line, said):
     with pytest.raises(ValueError, match=said):
         table_file.parse("t", f'title = "T"\ngroup = "g"\n[settings]\n{line}\n[rows]\nA = {{}}')
 
 
-def test_each_row_chooses_of_what_its_protocol_has_a_use_for(tmp_path):
+def test_each_row_tunes_only_the_settings_of_its_protocol(tmp_path):
     """Beside the learning rate, that is γ for CHOCO; and nothing is lost where all diverge but one."""
     table = table_file.parse(
         "own",
@@ -292,7 +292,7 @@ def test_a_fixed_value_can_stand_beside_a_list_with_it():
     assert len(distinct(SweepOptions().jobs(table, table.rows, [0]))) == 2
 
 
-def test_what_rows_share_is_for_those_that_have_a_use_for_it():
+def test_shared_settings_apply_only_to_rows_that_use_them():
     table = table_file.parse(
         "own",
         'title = "T"\ngroup = "g"\n[settings]\ngraph = "exponential"\npeers = "graph"\n'
@@ -322,7 +322,7 @@ def test_what_rows_share_is_for_those_that_have_a_use_for_it():
         ),
     ],
 )
-def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
+def test_the_project_s_tables_have_the_intended_protocols(name, protocols):
     of_group = [table for table in tables.load_all() if table.group == name]
     found = [row for table in of_group for row in table.rows]
     assert sorted({row.config.communication.protocol for row in found}) == protocols.split()
@@ -339,7 +339,7 @@ def test_our_tables_compare_the_protocols_that_they_are_of(name, protocols):
     assert len({row.name(row.run(0)) for row in found}) == len(found)
 
 
-def test_a_row_that_sets_what_others_have_tuned_is_not_joined_to_them(tmp_path):
+def test_a_row_that_fixes_a_tuned_setting_is_not_on_the_line_of_the_tuned_rows(tmp_path):
     """As a method with a tuned momentum, and the same without any."""
     table = table_file.parse(
         "own",
