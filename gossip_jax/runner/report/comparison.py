@@ -72,7 +72,8 @@ def _summary(
     varied = [name for name in _SETTINGS if len({row.config[name] for row in table.rows}) > 1]
     always = ("rank0" if table.is_from_thesis else "mean", "aggregate")
     shown = [of for of in SCORES if of in always or of in published]
-    units = {"steps" if runs.length.steps else "epochs" for _, runs in rows if runs}
+    lengths = [runs.length if runs else Length.of(row.config) for row, runs in rows]
+    units = {"steps" if length.steps else "epochs" for length in lengths}
     lines = tuple(
         (
             row.label,
