@@ -1,11 +1,12 @@
 #!/bin/bash
-# Trains on the GPUs of several nodes under SLURM: `sbatch docs/slurm.sh`, from a checkout that all nodes see.
+# Trains on the GPUs of several nodes under SLURM. Submit it with `sbatch docs/slurm.sh`, from a folder that
+# all nodes share and whose .venv has gossip_jax installed (for GPUs, with the extra cuda12 or cuda13).
 #
-# Before: `make setup`, and for GPUs `.venv/bin/python -m pip install --editable '.[cuda12]'`.
+# There is one process for each GPU, with one worker. The processes of a node divide its GPUs equally, so one
+# process for each node works too. On nodes without GPUs, remove --gpus-per-node.
 #
-# A process for each GPU, and one worker on each. (Or one process for each node. Of several on a node, each has
-# one GPU only, unless JAX_LOCAL_DEVICE_IDS names more.) Submitted once more, the run goes on from its last
-# checkpoint. On nodes without GPUs, leave --gpus-per-node out.
+# SIGTERM arrives 300 seconds before the time limit, and the run is saved at the end of its epoch, so keep
+# epochs shorter than that. If the job is requeued or submitted again, it resumes from its last checkpoint.
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=4
@@ -15,15 +16,14 @@
 #SBATCH --time=04:00:00
 #SBATCH --signal=TERM@300
 #SBATCH --output=%x-%j.log
+#SBATCH --open-mode=append
 
-# SIGTERM comes 300 seconds before the time is over, and has the run saved at the end of its epoch:
-# let an epoch be shorter than that.
 set -euo pipefail
 cd "$SLURM_SUBMIT_DIR"
 # shellcheck source=/dev/null
 source .venv/bin/activate
 
-out="runs/$SLURM_JOB_NAME" # on a file system that all nodes share
+out="runs/$SLURM_JOB_NAME"
 if [[ -e "$out/config.json" ]]; then
     settings=(--resume "$out")
 else
@@ -34,8 +34,17 @@ else
     )
 fi
 
-# Where a process is lost, or any node but the first, the others go on: SLURM would end them, but for the
-# first three flags. Without the first node they end: submit the job again.
-# auto: JAX finds process 0, and which process each one is, from SLURM's variables.
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" python -m experiments.train "${settings[@]}" \
-    --coordinator auto --join-timeout 600 --checkpoint-every 5
+# The coordinator runs here, outside srun: inside, SLURM would kill it when the tasks of its node end.
+port=${COORDINATOR_PORT:-$((20000 + ${SLURM_JOB_ID:-0} % 10000))}
+gossip-jax launch --coordinator-only "$port" &
+coordinator=$!
+trap 'kill "$coordinator" 2>/dev/null || true' EXIT
+# Wait until it listens, or process 0 would start its own.
+while kill -0 "$coordinator" 2>/dev/null && ! (: <"/dev/tcp/localhost/$port") 2>/dev/null; do
+    sleep 0.2
+done
+
+# The first three flags keep SLURM from ending the other tasks when one is lost. The run then survives the loss
+# of any process, and of any node except this one. Each task reads its --process-id from SLURM's variables.
+srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+    gossip-jax train "${settings[@]}" --coordinator "$HOSTNAME:$port" --join-timeout 600 --checkpoint-every 5

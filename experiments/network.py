@@ -27,65 +27,64 @@ from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
 
-_PORT = 29_400  # of the coordinator: nobody else is in its namespace
+_PORT = 29_400  # of the coordinator: no other process is in its namespace
 
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Train on CPUs, with each worker in a network namespace of its own, behind a link of a given rate.
+    """Train on CPUs, with each worker in its own network namespace, behind a link of a given rate.
 
-    It measures updates a second, bytes sent, and the time to an accuracy. Needs root, and Debian's
-    iproute2. It can be stopped at any moment: the same command goes on with what is missing, or was
-    measured for less time than is asked for now.
+    It measures steps a second, bytes sent, and the time to a target accuracy. It needs root and
+    iproute2. It can be stopped at any moment: the same command then runs what is missing, or was
+    measured for less time than is now requested.
     """
 
     rate: tuple[str, ...] = ("unlimited", "1gbit", "100mbit", "10mbit")
-    """Of each link, in each direction: a number with kbit, mbit or gbit, or "unlimited"."""
+    """Rates of the links, in each direction: a number with kbit, mbit or gbit, or "unlimited"."""
 
     protocols: tuple[ProtocolName, ...] = ("no_communication", "all_reduce", "elastic_gossip")
-    """What to compare."""
+    """Protocols to compare."""
 
     p: tuple[float, ...] = (1 / 8, 1 / 32, 1 / 128)
-    """How often workers talk. Each protocol whose rounds depend on p is run with each of these."""
+    """Communication probabilities. A protocol that uses p is run with each of them."""
 
     workers: int = 4
-    """W, each a process."""
+    """Number of workers. Each is a process."""
 
     dataset: DatasetName = "mnist"
-    """What to learn."""
+    """Dataset."""
 
     data_dir: Path | None = None
-    """Where the prepared datasets of tensorflow-datasets are, or the IDX files, as for
-    experiments.train."""
+    """Folder with the prepared tensorflow-datasets or the IDX files, as for gossip-jax train."""
 
     width: int = DEFAULTS["width"]
     """Units in each of the MLP's three hidden layers."""
 
     batch_size: int = DEFAULTS["batch_size"]
-    """Examples in an update, over all workers."""
+    """Examples in a step, over all workers."""
 
     table: str | None = None
     """A table of experiments/tables, such as race. Its rows are run with their own settings, instead of
     --protocols, --p, --workers, --dataset, --width and --batch-size, and each ends at --accuracy."""
 
     straggler: float = 1.0
-    """How many times as long as the others the last worker takes, also to send and receive."""
+    """Slow the last worker down by this factor, including its communication."""
 
     accuracy: float = 0.9
-    """Time is taken until the mean validation accuracy of the workers reaches this."""
+    """Target for the workers' mean validation accuracy. The time to reach it is measured."""
 
     seconds: float = 20.0
-    """How long to train with each protocol at a limited rate."""
+    """Seconds to train with each protocol at a limited rate."""
 
     longest: float = 600.0
     """Seconds after which a run ends even if it has not reached --accuracy: for runs at an unlimited
     rate, and for those of a --table."""
 
     out: Path = Path("results")
-    """The directory of the results: records go to network/ in it."""
+    """Results directory. The records go into its folder network/."""
 
     def check(self) -> None:
-        """Raises ValueError where one is out of range."""
+        """Raises ValueError if an option is out of range."""
         if not 2 <= self.workers <= 64:
             raise ValueError(f"network: --workers must be 2 to 64; got {self.workers}")
         check_slowdown("network", self.straggler)
@@ -105,11 +104,11 @@ class Options:
 
     @functools.cached_property
     def runs(self) -> dict[str, Config]:
-        """The runs at any rate, by their names.
+        """The runs to do at each rate, by name.
 
         Raises:
           ValueError: a setting is out of range, the rows of --table are not of one size and dataset, or
-            validation has not chosen yet of what they leave to it.
+            their hyperparameter search has not finished.
         """
         if self.table is not None:
             table = tables.load(self.table)
@@ -119,7 +118,7 @@ class Options:
                     f"dataset"
                 )
             rows = self._chosen(table) if any(row.grid for row in table.rows) else table.rows
-            # Files are called by these names.
+            # These names become file names.
             return {f"{table.name}-{row.label}".replace("/", "_"): row.config for row in rows}
         found = {}
         for protocol in self.protocols:
@@ -137,7 +136,7 @@ class Options:
         return found
 
     def _chosen(self, table: Table) -> list[Row]:
-        """The rows, with what validated best in the runs of `experiments.table`."""
+        """Returns the rows with the settings that validated best in the table's runs."""
         results, found = Results(self.out, [table]), list[Row]()
         for row in table.rows:
             runs = results.runs(table, row)
@@ -155,7 +154,7 @@ def main() -> None:
     xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.network")
     console = make_console()
-    signal.signal(signal.SIGTERM, _terminate)  # through the end of `network`, which clears up
+    signal.signal(signal.SIGTERM, _terminate)  # so that `network` cleans up
     with reported(ValueError, OSError, kept=options.out):
         options.check()
         require_tools()
@@ -175,10 +174,10 @@ def main() -> None:
 
 
 def _missing(options: Options, rate: str) -> dict[str, Config]:
-    """The runs without a record, or with one of less time than is asked for, by the path of that.
+    """Returns the runs whose record is missing or too short, by the record's path.
 
     Raises:
-      ValueError: a record is of other settings.
+      ValueError: a record has different settings.
     """
     missing, straggler, job = {}, options.straggler, _job(options, rate, {})
     for name, config in options.runs.items():
@@ -194,7 +193,7 @@ def _missing(options: Options, rate: str) -> dict[str, Config]:
 
 
 def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
-    """What all workers are to do at a rate."""
+    """Returns the workers' job for one rate."""
     first = next(iter(options.runs.values()))
     return Job(
         runs={path: config.settings() for path, config in runs.items()},
@@ -211,7 +210,7 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
 
 
 def _run(options: Options, rate: str, runs: dict[str, Config]) -> int:
-    """Has all workers do the runs; their exit code."""
+    """Starts the workers, and returns their exit code."""
     job = _job(options, rate, runs)
     worker = launcher.module_command("experiments.links.worker", json.dumps(dataclasses.asdict(job)))
     with network(job.workers, rate) as namespaces:

@@ -1,12 +1,14 @@
-"""Faults as real processes and files, many times: `python -m tools.repeat_faults ITEM TIMES`.
+"""Fault injection with real processes and files: `python -m tools.repeat_faults SCENARIO TIMES`.
 
-ITEM is "late" (processes that are late for each other), "kills" (runs killed again and again until they
-end, while they train or save beside that) or "lost" (of four processes, one or more are killed, stopped
-or cut off at a random moment). Prints a line for each time, and exits with 1 where something hung, was
-lost, or was not named. As root, on Linux.
+Scenarios:
+  late: one process starts late, or is suspended for a while.
+  kills: a run is killed and resumed until it finishes, while it trains or writes checkpoints.
+  lost: of four processes, one or more are killed, suspended or cut off at a random moment.
+
+It prints a line for each repetition, and exits with 1 if a run hung, lost work, or did not name the
+cause of its failure. It needs Linux, and root for "lost".
 """
 
-import dataclasses
 import json
 import math
 import os
@@ -25,7 +27,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from experiments.links.namespaces import DEVICE, UNLIMITED, address, inside, network
+from experiments.links.namespaces import UNLIMITED, address, inside, network, set_link
 from gossip_jax import cli
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
@@ -40,17 +42,18 @@ ENVIRONMENT = os.environ | {
     "XLA_FLAGS": "",
     "HOME": "/tmp",
 }
-HANGS = 1800  # seconds, after which a process is taken to
-SLOW = (
-    "import time; from gossip_jax.cli import train; from gossip_jax.runner.config import Config\n"
-    "load = Config.load\n"
-    "Config.load = lambda *given: (time.sleep({seconds}), load(*given))[1]\n"
-    "train.main()"
+TIMEOUT = 1800  # seconds after which a process counts as hung
+SLOW_LOADING = (
+    "import time; from gossip_jax import cli; from gossip_jax.runner.config import Config\n"
+    "import sys; load = Config.load\n"
+    "Config.load = lambda config: (time.sleep({seconds}), load(config))[1]\n"
+    "cli.main(['train', *sys.argv[1:]])"
 )
+TRAIN = ["-m", "gossip_jax", "train"]
 
 
-def figures(out: Path) -> dict[str, Any]:
-    """Of the result, without the time it took."""
+def result(out: Path) -> dict[str, Any]:
+    """Returns a run's result, without its speed."""
     found = json.loads((out / "result.json").read_text())["result"]
     return {name: value for name, value in found.items() if name != "updates_per_second"}
 
@@ -59,27 +62,26 @@ def start(
     out: Path,
     processes: int,
     odd: list[str],
-    variables: dict[str, str],
     *arguments: str,
     namespaces: Sequence[str] = (),
 ) -> list["subprocess.Popen[str]"]:
-    """Processes that train as one, of which process 1 is begun as `odd`, with variables of its own.
+    """Starts the processes of a run, each in its own namespace if `namespaces` are given.
 
-    Each is in a network namespace of its own, where there are some.
+    Process 1 is started with the interpreter arguments `odd`.
     """
     host = address(0) if namespaces else "localhost"
     place = ["--coordinator", f"{host}:{free_port()}", "--num-processes", str(processes)]
     batch = ["--workers", str(processes), "--batch-size", str(32 * processes), "--width", "16"]
     rest = [*batch, *place, *arguments, "--out", str(out), "--process-id"]
-    begun = [odd if number == 1 else ["-m", "experiments.train"] for number in range(processes)]
-    commands = [[sys.executable, *begun[number], *rest, str(number)] for number in range(processes)]
+    programs = [odd if number == 1 else TRAIN for number in range(processes)]
+    commands = [[sys.executable, *programs[number], *rest, str(number)] for number in range(processes)]
     if namespaces:
         commands = [inside(*pair) for pair in zip(namespaces, commands, strict=True)]
     return [
         subprocess.Popen(
             commands[number],
             cwd=ROOT,
-            env=ENVIRONMENT | (variables if number == 1 else {}),
+            env=ENVIRONMENT,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -89,8 +91,8 @@ def start(
 
 
 def end(started: list["subprocess.Popen[str]"]) -> tuple[list[int], list[str]]:
-    """Exit codes and messages; a process that hangs is killed, with code -9."""
-    deadline, said = time.monotonic() + HANGS, list[str]()
+    """Returns the exit codes and error messages. A hung process is killed, and has code -9."""
+    deadline, said = time.monotonic() + TIMEOUT, list[str]()
     for process in started:
         try:
             _, message = process.communicate(timeout=max(deadline - time.monotonic(), 1))
@@ -102,56 +104,56 @@ def end(started: list["subprocess.Popen[str]"]) -> tuple[list[int], list[str]]:
 
 
 def outcome(out: Path) -> tuple[Any, ...]:
-    """All that a run left, to the bit, but for the time that it took."""
+    """Returns the exact state, metrics and result of a run, without durations."""
     directory = RunDirectory(out)
     config = directory.read_config()
-    setup = run.set_up(config, config.task.load(None))
+    setup = run.set_up(config, config.load())
     progress = Journal(setup, directory.checkpoints).restore(config.training.epochs)
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
-    return state, [line | {"seconds": 0} for line in metrics], figures(out)
+    return state, [line | {"seconds": 0} for line in metrics], result(out)
 
 
 def kills(times: int) -> Iterator[tuple[str, bool, str]]:
-    """Runs whose checkpoints are written one after the other, beside the training, are killed."""
+    """Kills runs that write checkpoints continuously, and compares them with an uninterrupted one."""
     jax.config.update("jax_platforms", "cpu")
     arguments = ["--width", "64", "--epochs", "150", "--p", "0.5", "--backend", "vmap"]
     arguments += ["--checkpoint-seconds", "0"]
     with tempfile.TemporaryDirectory() as place:
         unbroken, log = Path(place, "unbroken"), Path(place, "log")
-        assert _ended(_begun([*arguments, "--out", str(unbroken)], log)) == 0
+        assert _wait(_fork_training([*arguments, "--out", str(unbroken)], log)) == 0
         for number in range(times):
             out, killed = Path(place, str(number)), 0
             while True:
                 saved, is_there = _saved(out), (out / "config.json").exists()
                 how = ["--resume", str(out)] if is_there else [*arguments, "--out", str(out)]
-                child = _begun(how, log)
-                while (code := _ended(child, os.WNOHANG)) is None and _saved(out) <= saved:
+                child = _fork_training(how, log)
+                while (code := _wait(child, os.WNOHANG)) is None and _saved(out) <= saved:
                     time.sleep(0.002)
                 time.sleep(random.uniform(0, 0.3))
-                code = _ended(child, os.WNOHANG) if code is None else code
+                code = _wait(child, os.WNOHANG) if code is None else code
                 if code is not None:
                     break
                 os.kill(child, signal.SIGKILL)
-                _ended(child)
+                _wait(child)
                 killed += 1
-            # In a process of its own: this one must hold no JAX backend, to have children.
-            is_equal = _ended(_forked(lambda out=out: int(outcome(out) != outcome(unbroken)))) == 0
+            # In a child, because this process must have no JAX backend when it forks.
+            is_equal = _wait(_forked(lambda out=out: int(outcome(out) != outcome(unbroken)))) == 0
             said = log.read_text().splitlines()[-1]
-            is_over = code == 0 or "has finished" in said  # killed when all had been written
+            is_over = code == 0 or "has finished" in said  # killed after its last write
             holds = is_over and is_equal and not list(out.rglob("*.unfinished*"))
             yield f"killed {killed} times", holds, said
             shutil.rmtree(out)
 
 
 def _saved(out: Path) -> int:
-    """The epoch of the last whole checkpoint."""
+    """Returns the epoch of the last complete checkpoint."""
     names = [path.name for path in out.glob("checkpoints/*")]
     return max((int(name) for name in names if name.isdecimal()), default=0)
 
 
-def _begun(arguments: list[str], log: Path) -> int:
-    """The command, in a process that has imported all it needs; its PID."""
+def _fork_training(arguments: list[str], log: Path) -> int:
+    """Forks `gossip-jax train`, which saves its imports, and returns the PID."""
 
     def command() -> int:
         with log.open("w") as shown:
@@ -168,7 +170,7 @@ def _begun(arguments: list[str], log: Path) -> int:
 
 
 def _forked(function: Callable[[], int]) -> int:
-    """The PID of a process that calls the function, and ends with what that returns."""
+    """Forks a process whose exit code is the function's result, and returns its PID."""
     sys.stdout.flush()
     if pid := os.fork():
         return pid
@@ -182,28 +184,27 @@ def _forked(function: Callable[[], int]) -> int:
     os._exit(code)
 
 
-def _ended(pid: int, how: int = 0) -> int | None:
-    """Its exit code; None where it has not ended, and `how` is not to wait."""
+def _wait(pid: int, how: int = 0) -> int | None:
+    """Returns a child's exit code; with WNOHANG, None if it is still running."""
     found, status = os.waitpid(pid, how)
     return os.waitstatus_to_exitcode(status) if found else None
 
 
 def late(times: int) -> Iterator[tuple[str, bool, str]]:
-    """One of three comes late to the first contact, or stops within the run: waited for, or named."""
+    """One of three processes starts late or is suspended: it must be waited for, or named."""
     epochs = ["--p", "0.01", "--epochs", "30", "--on-lost", "stop"]
-    normal = ["-m", "experiments.train"]
     with tempfile.TemporaryDirectory() as place:
         for number in range(times):
             out, kind = Path(place, str(number)), number % 4
             if kind < 2:
                 seconds, patience = (35, 300) if kind == 0 else (600, 10)
-                odd = ["-c", SLOW.format(seconds=seconds)]
-                started = start(out, 3, odd, {}, *epochs, "--join-timeout", str(patience))
+                odd = ["-c", SLOW_LOADING.format(seconds=seconds)]
+                started = start(out, 3, odd, *epochs, "--join-timeout", str(patience))
                 what = f"loads for {seconds} s, --join-timeout {patience}"
                 wanted = [0, 0, 0] if kind == 0 else [PEER_LOST] * 3
             else:
                 timeout = "90" if kind == 2 else "10"
-                started = start(out, 3, normal, {}, *epochs, "--peer-timeout", timeout)
+                started = start(out, 3, TRAIN, *epochs, "--peer-timeout", timeout)
                 while not (out / "checkpoints" / "1").exists() and started[1].poll() is None:
                     time.sleep(0.01)
                 started[1].send_signal(signal.SIGSTOP)
@@ -218,17 +219,19 @@ def late(times: int) -> Iterator[tuple[str, bool, str]]:
 
 
 def distance_from_isolated(out: Path) -> float:
-    """How far the replicas of a run that lost processes are from those of one in a single process, in
-    which the workers that were lost are isolated: the largest difference of a parameter.
+    """Compares a run that lost processes with a single-process run in which those workers are isolated.
+
+    Returns:
+      The largest difference of a parameter.
     """
     directory = RunDirectory(out)
-    config = dataclasses.replace(directory.read_config(), backend="vmap")
+    config = directory.read_config().replace(backend="vmap")
     lost = records.read(out / "result.json").provenance[-1].get("lost", {})
-    setup = run.set_up(config, config.task.load(None))
+    setup = run.set_up(config, config.load())
     progress = run.start(setup)
     while progress.epoch < config.training.epochs:
-        update = progress.epoch * setup.updates_per_epoch + 1
-        isolated = {int(worker): since for worker, since in lost.items() if since <= update}
+        step = setup.steps_after(progress.epoch) + 1
+        isolated = {int(worker): since for worker, since in lost.items() if since <= step}
         progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
     found = Journal(setup, directory.checkpoints).restore(config.training.epochs)
     left = [worker for worker in range(config.training.workers) if str(worker) not in lost]
@@ -237,47 +240,42 @@ def distance_from_isolated(out: Path) -> float:
 
 
 def lost(times: int) -> Iterator[tuple[str, bool, str]]:
-    """Of four processes, one is lost at any moment, sometimes two or three: the others end the run."""
+    """One to three of four processes are lost at a random moment: the others must finish the run."""
     arguments = ["--epochs", "60", "--validate-every", "5", "--p", "0.5"]
     with tempfile.TemporaryDirectory() as place, network(4, UNLIMITED) as names:
         for number in range(times):
             rng, out = random.Random(number), Path(place, str(number))
             victims = rng.sample(range(4), 1 + max(number % 10 - 7, 0))
-            # Process 0 has the coordinator beside it, without which nobody goes on.
+            # Cutting off process 0 would cut off the coordinator too.
             how = rng.choice(["killed", "stopped", "cut off"][: 2 if 0 in victims else 3])
-            normal = ["-m", "experiments.train"]
-            started = start(out, 4, normal, {}, *arguments, namespaces=names)
+            started = start(out, 4, TRAIN, *arguments, namespaces=names)
             while not out.exists() and all(process.poll() is None for process in started):
                 time.sleep(0.01)
             time.sleep(rng.uniform(0, 10))
             for victim in victims:
                 if how == "cut off":
-                    _set_link(names[victim], "down")
+                    set_link(names[victim], is_up=False)
                 else:
                     started[victim].send_signal(signal.SIGKILL if how == "killed" else signal.SIGSTOP)
             codes, said = end([process for i, process in enumerate(started) if i not in victims])
             for victim in victims:
                 started[victim].kill()
                 started[victim].communicate()
-                _set_link(names[victim], "up")
+                set_link(names[victim], is_up=True)
             distance = math.inf if any(codes) else distance_from_isolated(out)
             said = f"{codes}, {distance:.1e} from isolated {''.join(said)}"
             yield f"{victims} {how}", distance < 1e-6, said
 
 
-def _set_link(namespace: str, state: str) -> None:
-    subprocess.run(["ip", "-n", namespace, "link", "set", "dev", DEVICE, state], check=True)
+SCENARIOS = {"late": late, "kills": kills, "lost": lost}
 
 
-ITEMS = {"late": late, "kills": kills, "lost": lost}
-
-
-def main(item: str, times: int) -> None:
+def main(scenario: str, times: int) -> None:
     failed = 0
-    for number, (what, holds, said) in enumerate(ITEMS[item](times), 1):
+    for number, (what, holds, said) in enumerate(SCENARIOS[scenario](times), 1):
         failed += not holds
         print(f"{number} {'ok' if holds else 'FAILED'}: {what}: {said}", flush=True)
-    print(f"{item}: {times - failed} of {times} ok", flush=True)
+    print(f"{scenario}: {times - failed} of {times} ok", flush=True)
     sys.exit(failed > 0)
 
 

@@ -1,1 +1,1 @@
-"""Slow networks inside one machine, and the workers that train and measure behind them."""
+"""Simulated slow networks on one machine, and the workers that are measured behind them."""

@@ -1,12 +1,12 @@
-"""A slow network inside this machine: network namespaces on a bridge, each link limited by `tc`.
+"""A slow network on this machine: network namespaces on a bridge, each link limited by `tc`.
 
     worker 0: eth0 --- link0 \
     worker 1: eth0 --- link1 -- bridge
     worker 2: eth0 --- link2 /
 
-Namespaces carry the PID of the process that owns them. A second process clears them away when the owner
-has ended, however it did: run as `python -m experiments.links.namespaces PID`, it waits for the end of
-its standard input, which is the owner's.
+A namespace's name holds the PID of its owner. A janitor process, `python -m
+experiments.links.namespaces PID`, removes the namespaces when the owner closes its standard input, even
+if the owner was killed.
 """
 
 import contextlib
@@ -25,13 +25,13 @@ DEVICE = "eth0"
 """The network device of a worker, as seen in its namespace."""
 
 _PREFIX = "gossip"
-_HOSTS = Path("/etc/netns")  # `ip netns exec` puts what is in NAMESPACE/ there in the place of /etc/
+_HOSTS = Path("/etc/netns")  # `ip netns exec` mounts the files in NAMESPACE/ there over those in /etc/
 _QUEUE = "50ms"  # a packet that would wait longer is dropped
 _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 
 
 def bits_per_second(rate: str) -> float:
-    """Of a rate such as 100mbit, or of "unlimited"; ValueError where it is none."""
+    """Parses a rate such as 100mbit, or "unlimited". Raises ValueError for anything else."""
     if rate == UNLIMITED:
         return float("inf")
     found = re.fullmatch(r"(\d+(?:\.\d+)?)(kbit|mbit|gbit)", rate)
@@ -44,7 +44,7 @@ def bits_per_second(rate: str) -> float:
 
 
 def require_tools() -> None:
-    """Raises OSError, and says what to do, where namespaces cannot be made here."""
+    """Raises OSError, with the remedy, if namespaces cannot be created here."""
     missing = [tool for tool in ("ip", "tc") if shutil.which(tool) is None]
     if missing:
         raise OSError(
@@ -57,14 +57,15 @@ def require_tools() -> None:
 
 @contextlib.contextmanager
 def network(num_workers: int, rate: str) -> Iterator[list[str]]:
-    """A namespace for each worker, all on one bridge, with a limit for each direction of a link.
+    """Creates a namespace for each worker, all on one bridge, with each link limited in both
+    directions.
 
     Yields:
-      What to put before a command to have it run as worker 0, 1, ... Worker i has the address
-      `address(i)`, and it is what the host's name means there.
+      The names of the namespaces, for `inside`. Worker i has the address `address(i)`, and the host's
+      name resolves to it there.
 
     Raises:
-      OSError: it cannot be made. What was made of it goes.
+      OSError: the network cannot be created. Its finished parts are removed.
     """
     require_tools()
     bits_per_second(rate)
@@ -76,14 +77,14 @@ def network(num_workers: int, rate: str) -> Iterator[list[str]]:
         start_new_session=True,  # not reached by a terminal's interrupt
     )
     try:
-        _make(owner, num_workers, rate)
+        _create(owner, num_workers, rate)
         yield [_name(owner, worker) for worker in range(num_workers)]
     finally:
         janitor.communicate()  # closes its standard input
 
 
 def inside(namespace: str, command: Sequence[str]) -> list[str]:
-    """A command that runs another one in a namespace."""
+    """Returns a command that runs `command` in a namespace."""
     return ["ip", "netns", "exec", namespace, *command]
 
 
@@ -111,16 +112,16 @@ def _bridge_port(namespace: str) -> tuple[str, str]:
 
 
 def remove_stale() -> None:
-    """Removes the namespaces of owners that have ended, also of one that had this process's PID."""
-    for owner in {int(found[1]) for found in map(_owned, _existing()) if found}:
+    """Removes the namespaces of owners that have ended, including one that had this process's PID."""
+    for owner in {int(found[1]) for found in map(_match_owner, _existing()) if found}:
         if owner == os.getpid() or not Path("/proc", str(owner)).exists():
             remove(owner)
 
 
 def remove(owner: int) -> None:
-    """Ends what runs in a process's namespaces, and removes them, with all links between them."""
+    """Kills the processes in an owner's namespaces, and removes the namespaces with their links."""
     for name in _existing():
-        found = _owned(name)
+        found = _match_owner(name)
         if found and int(found[1]) == owner:
             try:
                 for process in _run("ip", "netns", "pids", name).split():
@@ -133,7 +134,7 @@ def remove(owner: int) -> None:
             shutil.rmtree(_HOSTS / name, ignore_errors=True)
 
 
-def _make(owner: int, num_workers: int, rate: str) -> None:
+def _create(owner: int, num_workers: int, rate: str) -> None:
     hub = _name(owner, "hub")
     _run("ip", "netns", "add", hub)
     _run("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
@@ -155,7 +156,7 @@ def _make(owner: int, num_workers: int, rate: str) -> None:
 
 
 def _limit(namespace: str, device: str, rate: str) -> None:
-    # The bucket holds what passes in 10 ms, as slow kernel timers tick, and at least a 64 KiB packet.
+    # The bucket holds 10 ms of traffic, one tick of a slow kernel timer, and at least 64 KiB.
     bucket = max(bits_per_second(rate) / 8 / 100, 1 << 16)
     limit = ("rate", rate, "burst", str(round(bucket)), "latency", _QUEUE)
     _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", "tbf", *limit)
@@ -176,7 +177,7 @@ def _name(owner: int, part: int | str) -> str:
     return f"{_PREFIX}-{owner}-{part}"
 
 
-def _owned(name: str) -> re.Match[str] | None:
+def _match_owner(name: str) -> re.Match[str] | None:
     return re.fullmatch(rf"{_PREFIX}-(\d+)-\w+", name)
 
 

@@ -1,4 +1,4 @@
-"""What was measured on links of a given rate, as files: one for each rate and protocol."""
+"""Records of measurements over slow links: one file for each rate and protocol."""
 
 import dataclasses
 import json
@@ -11,36 +11,37 @@ from gossip_jax.runner.util import numerics, strict_json
 from gossip_jax.runner.util.files import write_atomically
 
 FORMAT = 1
-"""Of the files: to be raised where their content changes its meaning."""
+"""The version of the files. Increase it if the meaning of their content changes."""
 
 
 @dataclasses.dataclass(frozen=True)
 class LinkRecord:
     """A training run, or its beginning, with each worker behind a link of its own.
 
-    The first part of a run, in which connections are made, counts for the time to an accuracy only.
+    The first interval, in which connections are made, counts only for the time to the target accuracy.
     """
 
-    settings: dict[str, Any]  # of the run, the link's rate among them
-    updates: int  # of the measured part
-    seconds: float  # that these took, validation left out
+    settings: dict[str, Any]  # of the run, including the link's rate
+    updates: int  # the measured steps
+    seconds: float  # that those took, without validation
     exchanges: int
     bytes_counted: list[float]  # by worker: from the rounds
     bytes_sent: list[float]  # by worker: by the kernel's counter of its interface
     bytes_framed: list[float] | None  # by worker: as a limited link counts, with every packet's headers
-    samples: list[list[float]]  # since the start: updates, seconds, mean validation accuracy
-    reached: list[float] | None  # updates and seconds at which the accuracy was that asked for
+    samples: list[list[float]]  # since the start: steps, seconds, mean validation accuracy
+    reached: list[float] | None  # the steps and seconds until the target accuracy
     provenance: dict[str, Any]
 
     @property
     def updates_per_second(self) -> float:
-        """Counts those of the measured part."""
+        """The measured steps a second."""
         return self.updates / self.seconds
 
     @property
     def arrival(self) -> tuple[float, float] | None:
-        """Updates and seconds after which the accuracy was that asked for, if it ever was. It is taken
-        to rise evenly between two validations, which are not as far apart in all runs.
+        """The steps and seconds until the target accuracy, or None if it was not reached.
+
+        They are interpolated linearly between two validations, whose spacing differs between runs.
         """
         if self.reached is None:
             return None
@@ -55,9 +56,7 @@ class LinkRecord:
 
 
 def settings(config: Config, rate: str, accuracy: float, straggler: float) -> dict[str, Any]:
-    """All that decides a record: the run's settings, but for its length where that decides nothing, the
-    rate, how slow the last worker is, and what ends it.
-    """
+    """Returns all that determines a record. The run's length counts only with a cosine schedule."""
     of_run = config.settings() | numerics.unusual()
     del of_run["validate_every"]
     if config.optimization.schedule != "cosine":
@@ -66,13 +65,13 @@ def settings(config: Config, rate: str, accuracy: float, straggler: float) -> di
 
 
 def write(path: Path, record: LinkRecord) -> None:
-    """Writes a record; OSError, which names the file, where that fails."""
+    """Writes a record, or raises an OSError that names the file."""
     content = {"format": FORMAT} | dataclasses.asdict(record)
     write_atomically(path, strict_json.dumps(content, indent=1) + "\n")
 
 
 def read(path: Path) -> LinkRecord:
-    """Reads a record; ValueError, which names the file, where it is damaged or of another format."""
+    """Reads a record. Raises ValueError if it is damaged or has another format."""
     try:
         content = json.loads(path.read_bytes())
         if content.pop("format") != FORMAT:
@@ -86,12 +85,12 @@ def read(path: Path) -> LinkRecord:
 
 
 def read_expected(path: Path, settings: dict[str, Any]) -> LinkRecord:
-    """Reads the record of a run with these settings; ValueError where it is of others."""
+    """Reads a record. Raises ValueError if it has different settings."""
     record = read(path)
     require_equal(path, record.settings, settings)
     return record
 
 
 def read_all(directory: Path) -> list[LinkRecord]:
-    """All records in a directory of results."""
+    """Reads all records in a directory of results."""
     return [read(path) for path in sorted((directory / "network").glob("[!.]*.json"))]

@@ -1,6 +1,6 @@
-"""One worker of `experiments.network`: trains behind its link, and measures.
+"""One worker of `experiments.network`: trains behind its link and measures speed and traffic.
 
-Run as `python -m experiments.links.worker JOB PROCESS`, with JOB the fields of `Job` in JSON.
+Run as `python -m experiments.links.worker JOB PROCESS`, where JOB holds the fields of `Job` as JSON.
 """
 
 import dataclasses
@@ -34,47 +34,51 @@ from gossip_jax.runner.util import cache, memory, numerics, xla
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported
 from gossip_jax.traffic import Traffic
 
-_VALIDATION = 1_000  # examples: a validation is frequent, and its time is not measured
-_LONGEST_PART = 100  # updates: workers that do not talk need not wait for others within a part
-_LONGEST_OF_RACE = 25  # the same where the time to the accuracy is measured
-_UPDATE = 0.05  # seconds to compute one, as a rough guess
-_PATIENCE = 6000.0  # seconds: of two parts, one may have no exchange and the next some over a slow link
+_VALIDATION_EXAMPLES = 1_000  # few, because validation is frequent; its time is not measured
+_MAX_INTERVAL = 100  # steps; within an interval, workers that do not communicate wait for nobody
+_MAX_RACE_INTERVAL = 25  # the same, if the time to the target accuracy is measured
+_STEP_SECONDS = 0.05  # a rough guess of one step's computation
+_NUM_INTERVALS = 4  # in a measurement, according to that guess
+_TIMEOUT = 6000.0  # seconds; one interval may have no exchange, and the next several over a slow link
 _ENDLESS = 2**30  # epochs
-_PARTS = 4  # of a measurement, as many as that guess can tell
 
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """What all workers do, one run after the other, at one rate."""
+    """The runs that all workers do in sequence, at one rate."""
 
-    runs: dict[str, dict[str, Any]]  # settings of experiments.train, by the file of the record
+    runs: dict[str, dict[str, Any]]  # training settings, by the path of the record
     rate: str
     workers: int
     port: int  # of the coordinator
-    accuracy: float  # of the validation examples
-    straggler: float  # times as long that the last worker takes
-    seconds: float  # to train with each, at least two parts
-    longest: float  # the same in a race
-    is_race: bool  # whether a run ends where it has the accuracy
+    accuracy: float  # the target, on the validation examples
+    straggler: float  # the slowdown factor of the last worker
+    seconds: float  # to measure each run; it has at least two intervals
+    longest: float  # the time limit of a race
+    is_race: bool  # whether a run ends at the target accuracy
     data_dir: str | None
 
     def is_enough(self, measured: float, total: float, reached: list[float] | None) -> bool:
-        """Whether a run may end: by its seconds, without the first part and with it, and by when it
-        reached the accuracy, or None.
+        """Returns whether a run may end.
+
+        Args:
+          measured: its seconds without the first interval.
+          total: its seconds with that interval.
+          reached: when it reached the target accuracy, if it has.
         """
         if self.is_race:
             return total >= self.longest or reached is not None
-        return measured >= self.seconds  # whatever is reached: what is measured is the speed
+        return measured >= self.seconds  # whatever the accuracy: this measures speed
 
 
 def main() -> None:
     """Runs the command line."""
     xla.configure()
-    make_console()  # Ctrl-C is then told to the others
+    make_console()  # from here on, a Ctrl-C is reported to the other processes
     job, process = Job(**json.loads(sys.argv[1])), int(sys.argv[2])
     memory.return_large_blocks()
     coordinator = f"{address(0)}:{job.port}"
-    options = ProcessOptions(coordinator, job.workers, process, on_lost="stop", peer_timeout=_PATIENCE)
+    options = ProcessOptions(coordinator, job.workers, process, on_lost="stop", peer_timeout=_TIMEOUT)
     make_cpu_devices(1)
     with reported(OSError):
         cache.use()
@@ -101,35 +105,35 @@ def _config(job: Job, settings: dict[str, Any]) -> Config:
 
 def measure(job: Job, config: Config, setup: Setup) -> LinkRecord:
     """Trains until the time is over or, in a race, the accuracy is reached."""
-    few = jax.tree.map(lambda leaf: leaf[:_VALIDATION], setup.validation)
-    # Only now, since the learning rate may fall over the epochs that were asked for.
+    few = jax.tree.map(lambda leaf: leaf[:_VALIDATION_EXAMPLES], setup.validation)
+    # Not earlier, because the learning-rate schedule may depend on the number of epochs.
     endless = dataclasses.replace(config, epochs=_ENDLESS, validate_every=_ENDLESS)
-    part = _part(job, config, setup)
-    setup = setup._replace(config=endless, updates_per_epoch=part, validation=few)
+    interval = _interval_steps(job, config, setup)
+    setup = setup._replace(config=endless, updates_per_epoch=interval, validation=few)
     measure = _Measure(job, config, setup)
     loop.train([setup], [run.start(setup)], (measure,))
     return measure.record()
 
 
 class _Measure:
-    """An observer that measures every part of a training run, and ends it when that is enough."""
+    """An observer that measures every interval of a run, and stops it when the job has enough."""
 
     def __init__(self, job: Job, config: Config, setup: Setup):
         self._job, self._config, self._setup = job, config, setup
         self._began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
-        self._parts: list[tuple[Traffic, float, np.ndarray, np.ndarray]] = []
-        self._samples: list[list[float]] = []  # updates, seconds, accuracy
+        self._intervals: list[tuple[Traffic, float, np.ndarray, np.ndarray]] = []
+        self._samples: list[list[float]] = []  # steps, seconds, accuracy
         self._reached: list[float] | None = None
         self._seconds, self._counted = 0.0, _counters()
 
     def __call__(self, after: Sequence[Epoch]) -> bool:
-        """Notes the seconds of the slowest worker, and the bytes sent and framed by each."""
+        """Records the slowest worker's seconds, and each worker's bytes without and with framing."""
         job, progress = self._job, after[0].progress
         counted = _counters()
         own = [progress.seconds - self._seconds, *(counted - self._counted).tolist()]
         every = np.array(self._setup.group.all_gather(own, "the measurement"))
-        self._parts.append((progress.traffic, float(every[:, 0].max()), every[:, 1], every[:, 2]))
-        first, *others = (seconds for _, seconds, *_ in self._parts)
+        self._intervals.append((progress.traffic, float(every[:, 0].max()), every[:, 1], every[:, 2]))
+        first, *others = (seconds for _, seconds, *_ in self._intervals)
         measured = sum(others)
         scores = evaluation.scores(self._setup, progress.state, self._setup.validation)
         accuracy = float(scores[ACCURACY.name].mean())
@@ -137,15 +141,15 @@ class _Measure:
         self._samples.append([updates, first + measured, accuracy])
         if self._reached is None and accuracy >= job.accuracy:
             self._reached = [updates, first + measured]
-        # What was sent to get here is not of the next part.
+        # The traffic of this measurement does not belong to the next interval.
         self._seconds, self._counted = progress.seconds, _counters()
-        return len(self._parts) > 1 and job.is_enough(measured, first + measured, self._reached)
+        return len(self._intervals) > 1 and job.is_enough(measured, first + measured, self._reached)
 
     def record(self) -> LinkRecord:
-        """All but the first part, in which connections are made."""
+        """Returns the record of all intervals but the first, in which connections are made."""
         job, setup = self._job, self._setup
-        first, last = self._parts[0][0], self._parts[-1][0]
-        _, seconds, sent, framed = (list(column) for column in zip(*self._parts[1:], strict=True))
+        first, last = self._intervals[0][0], self._intervals[-1][0]
+        _, seconds, sent, framed = (list(column) for column in zip(*self._intervals[1:], strict=True))
         return LinkRecord(
             settings=link_records.settings(self._config, job.rate, job.accuracy, job.straggler),
             updates=len(seconds) * setup.updates_per_epoch,
@@ -162,7 +166,7 @@ class _Measure:
 
 
 def _counters() -> np.ndarray:
-    """Bytes sent so far: by the kernel's counter of the device, and by that of its queue.
+    """Returns the bytes sent so far, as the kernel counts them for the device and for its queue.
 
     The kernel hands its devices packets of up to 64 KiB, with one header each; the queue counts them as
     the packets that they become on a cable, with all their headers. An unlimited link has no queue.
@@ -173,17 +177,17 @@ def _counters() -> np.ndarray:
     return np.array([sent, queues[0].get("bytes", 0)])
 
 
-def _part(job: Job, config: Config, setup: Setup) -> int:
-    """How many updates make a part, so that a measurement has some.
+def _interval_steps(job: Job, config: Config, setup: Setup) -> int:
+    """Returns the steps of an interval, such that a measurement has several intervals.
 
-    Where workers meet every τ updates, a part ends with a meeting: between two, they drift apart.
+    If workers synchronise every τ steps, an interval ends at such a step: in between they drift apart.
     """
     rounds = training.draw_rounds(setup.draw, setup.key, 1, 1_000)
     sent = run.sent(setup, rounds).bytes_sent.mean() / 1_000
-    update = _UPDATE + 8 * sent / bits_per_second(job.rate)
-    longest = _LONGEST_OF_RACE if job.is_race else _LONGEST_PART
-    part = min(max(int(job.seconds / _PARTS / update), 1), longest)
-    return min(-(-part // config["period"]) * config["period"], setup.updates_per_epoch)
+    step = _STEP_SECONDS + 8 * sent / bits_per_second(job.rate)
+    longest = _MAX_RACE_INTERVAL if job.is_race else _MAX_INTERVAL
+    interval = min(max(int(job.seconds / _NUM_INTERVALS / step), 1), longest)
+    return min(-(-interval // config["period"]) * config["period"], setup.updates_per_epoch)
 
 
 if __name__ == "__main__":

@@ -72,18 +72,22 @@ def test_a_second_signal_ends_at_once_unless_it_repeats_the_first(window, signal
     exit_at_once.assert_called_once_with(code)
 
 
-def test_while_it_is_imported_a_command_ends_without_a_traceback(tmp_path):
+INTERRUPTED_IMPORT = """
+import signal, sys
+from gossip_jax import cli
+signal.signal(signal.SIGINT, signal.default_int_handler)  # tests in the background ignore it
+sys.addaudithook(
+    lambda event, names: event == "import" and names[0] == "tyro" and signal.raise_signal(signal.SIGINT)
+)
+cli.main(["train", "--help"])
+"""
+
+
+def test_ctrl_c_while_a_command_is_imported_ends_it_without_a_traceback():
     """An import can swallow a KeyboardInterrupt."""
-    program = [sys.executable, "-m", "experiments.train", "--out", str(tmp_path / "out")]
-    # Tests in the background ignore it, and so would what they start.
-    heard = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL)"
-    command = [sys.executable, "-c", f"{heard}; os.execv({sys.executable!r}, {program})"]
-    with subprocess.Popen(command, cwd=Path(__file__).parents[2], stderr=subprocess.PIPE) as started:
-        maps = Path(f"/proc/{started.pid}/maps")
-        wait_for(lambda: "tensorstore" in maps.read_text())
-        started.send_signal(signal.SIGINT)
-        _, said = started.communicate(timeout=PATIENCE)
-    assert (started.returncode, said) == (-signal.SIGINT, b"")
+    command = [sys.executable, "-c", INTERRUPTED_IMPORT]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, timeout=PATIENCE)
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, b"")
 
 
 @pytest.mark.parametrize(("before", "is_handled"), [(signal.SIG_DFL, True), (signal.SIG_IGN, False)])

@@ -8,14 +8,15 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from gossip_jax.cli import launch
-from gossip_jax.runner.elastic import launcher
+from gossip_jax.runner.elastic import launcher, straggler
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
-from tests.support.commands import wait_for
+from tests.support.commands import PATIENCE, wait_for
 
 ROOT = Path(__file__).parents[2]
 
@@ -59,22 +60,30 @@ def test_a_failure_ends_all_processes_and_its_message_comes_last(capfd, monkeypa
     ]
 
 
-COMPUTES = """
-import os, time
+AWAITS_RESUMPTIONS = """
+import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCONT])
 if not os.fork():  # like a trainer
-    while time.process_time() < 0.5:
-        pass
-    print(time.monotonic())
+    for _ in range(3):
+        signal.sigwait([signal.SIGCONT])
     os._exit(0)
 os.wait()
 """
 
 
-def test_a_straggler_takes_so_many_times_as_long(capfd):
-    began = time.monotonic()
-    assert launcher.run([python(COMPUTES)] * 2, straggler=8) == 0
-    ended = {line[:3]: float(line[4:]) - began for line in capfd.readouterr().out.splitlines()}
-    assert ended["[1]"] > 2  # four, of which the machine's clock may miss some; however busy it is
+def test_a_straggler_is_suspended_for_its_share_of_the_time(monkeypatch):
+    waits = []
+
+    class Event(threading.Event):
+        def wait(self, timeout: Any = None) -> bool:
+            waits.append(timeout)
+            return super().wait(timeout)
+
+    monkeypatch.setattr(straggler, "threading", SimpleNamespace(Event=Event, Thread=threading.Thread))
+    monkeypatch.setattr(launcher, "_GRACE_PERIOD", PATIENCE)
+    assert launcher.run([python("pass"), python(AWAITS_RESUMPTIONS)], straggler=8) == 0
+    running, suspended = waits[:2]
+    assert (running + suspended) / running == pytest.approx(8)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A slow network of namespaces: it limits, it counts, and nothing is left, however its owner ends."""
+"""Network namespaces: rate limits, byte counters, and cleanup however their owner ends."""
 
 import os
 import shutil
@@ -77,7 +77,7 @@ def test_workers_reach_each_other_over_links_that_count_what_they_send():
 
 
 @needs_namespaces
-def test_the_host_s_name_is_the_worker_s_address_in_its_namespace():
+def test_the_host_name_resolves_to_the_workers_address_in_its_namespace():
     ask = [sys.executable, "-c", "import socket; print(socket.gethostbyname(socket.gethostname()))"]
     with network(2, "unlimited") as names:
         for worker, name in enumerate(names):
@@ -93,7 +93,7 @@ def test_nothing_is_left_after_an_error():
 
 
 def is_running(process: int) -> bool:
-    """Not so of one that has ended, and waits for its parent to notice."""
+    """A zombie does not count."""
     try:
         return Path("/proc", str(process), "stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -135,8 +135,8 @@ def test_nothing_is_left_of_an_owner_that_was_killed(number):
 
 
 @needs_namespaces
-def test_what_a_dead_owner_left_goes_at_the_next_start():
-    """Also one of the same PID, as a container that was started again has it."""
+def test_a_dead_owners_namespaces_are_removed_at_the_next_start():
+    """Even if it had the same PID, as in a restarted container."""
     ended = subprocess.Popen(["true"])
     ended.wait()
     for owner in (ended.pid, os.getpid()):
@@ -145,14 +145,14 @@ def test_what_a_dead_owner_left_goes_at_the_next_start():
         assert not of_process(ended.pid)
 
 
-def test_rates_are_read():
+def test_rates_are_parsed():
     assert bits_per_second("10mbit") == 1e7
     assert bits_per_second("2.5gbit") == 2.5e9
     assert bits_per_second("unlimited") == float("inf")
 
 
 @pytest.mark.parametrize("rate", ["fast", "10", "10 mbit", "-1mbit", "0mbit", "1kbit", "1000gbit", ""])
-def test_what_is_no_rate_is_named(rate):
+def test_an_invalid_rate_is_named(rate):
     with pytest.raises(ValueError, match=f"--rate must be unlimited or a number with.*got '{rate}'"):
         bits_per_second(rate)
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -15,8 +16,9 @@ from typing import Any
 import jax
 import numpy as np
 import pytest
+import safetensors.numpy
 
-from gossip_jax.cli import train
+from gossip_jax.cli import export, train
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.exit_codes import PEER_LOST
 from gossip_jax.runner.elastic.group import DistributedGroup
@@ -290,3 +292,47 @@ def test_a_process_may_pause_for_longer_than_gloo_waits_for_a_connection(fork, t
     processes.finish(0, 0, 0)
     assert len(processes.record["provenance"]) == 1
     assert processes.record["result"]["exchanges"] > 0
+
+
+TASK = """
+import jax, jax.numpy as jnp, numpy as np
+from gossip_jax.runner import Dataset, Task
+
+rng = np.random.default_rng(0)
+x, projection = rng.normal(size=(600, 6)).astype("f4"), rng.normal(size=(6, 16)).astype("f4")
+y = np.sin(x[:, 0]) + x[:, 1]
+
+def loss(params, batch, frozen):
+    head = params["head"]
+    return jnp.mean((jnp.tanh(batch[0] @ frozen) @ head["weight"] + head["bias"] - batch[1]) ** 2)
+
+task = Task(
+    data=Dataset(train=(x[:500], y[:500]), test=(x[500:], y[500:])),
+    init=lambda key: {"head": {"weight": jax.random.normal(key, (16,)), "bias": jnp.zeros(())}},
+    frozen=lambda: projection,
+    loss=loss,
+)
+"""
+
+
+def test_a_users_task_survives_a_lost_process_and_its_export_gives_its_test_score(
+    fork, called, tmp_path
+):
+    (source := tmp_path / "mine.py").write_text(TASK)
+    flags = f"--task {source}:task --workers 4 --batch-size 32 --epochs 4 --p 0.2 --learning-rate 0.01"
+    processes = Run(fork, flags, tmp_path / "run", {"kill": 3}, {})
+    processes.finish(KILLED, 0)
+    code, _, message = called(export.main, processes.out, "--out", tmp_path / "model.safetensors")
+    assert code == 0, message
+    model, data = (
+        safetensors.numpy.load_file(tmp_path / "model.safetensors"),
+        runpy.run_path(str(source)),
+    )
+    weight, bias = (
+        next(model[key] for key in model if key.endswith(end)) for end in ("weight", "bias")
+    )
+    loss = np.mean(
+        (np.tanh(data["x"][500:] @ data["projection"]) @ weight + bias - data["y"][500:]) ** 2
+    )
+    assert processes.record["result"]["worker_loss"][:2] == [None, None]
+    assert loss == pytest.approx(processes.record["result"]["aggregate_loss"], rel=1e-5)

@@ -1,4 +1,4 @@
-"""Workers that are gone: those that are left do what they would if the others were isolated."""
+"""After a loss, the remaining workers train as if the lost ones were isolated or did not exist."""
 
 import functools
 from typing import Any
@@ -26,7 +26,7 @@ KEY = gj.keys.run_key(3)
 @pytest.mark.parametrize("name", GRAPHS)
 @pytest.mark.parametrize("num_workers", [4, 8])
 @pytest.mark.slow_but_one
-def test_rounds_among_those_left_mix_as_where_the_others_are_away(name, num_workers, rng):
+def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
     graph = make_graph(name, num_workers)
     draw = gj.in_turn(graph) if name == "base" else gj.every(graph)
     rounds = training.draw_rounds(draw, KEY, 1, 6)
@@ -39,14 +39,14 @@ def test_rounds_among_those_left_mix_as_where_the_others_are_away(name, num_work
 
 
 @pytest.mark.parametrize("routes", ["pairs", "matchings"])
-def test_contacts_among_those_left_are_those_of_before_renumbered(routes):
+def test_restricting_rounds_keeps_the_contacts_and_renumbers_them(routes):
     rounds = training.draw_rounds(gj.uniform_peers(5, 0.7, routes=routes), KEY, 1, 30)
     found = initiated(absence.among(rounds, [0, 1, 4]))
     np.testing.assert_array_equal(found, np.asarray(initiated(rounds))[:, [0, 1, 4]][..., [0, 1, 4]])
     assert np.asarray(found).any()
 
 
-def test_a_graph_has_only_workers_of_its_own():
+def test_a_subgraph_refuses_unknown_workers():
     with pytest.raises(
         ValueError, match=r"some of the workers 0 to 3, in ascending order; got \[1, 4\]"
     ):
@@ -102,8 +102,32 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     assert here.scores["aggregate_accuracy"] == pytest.approx(there.scores["aggregate_accuracy"])
 
 
-def test_nothing_is_given_where_nothing_can_come_back(digits):
-    """Of these, each hears of those before it only: worker 0 would give all its weight away."""
+@pytest.mark.parametrize(
+    "protocol", ["local_sgd", "diloco", "streaming_diloco", "slowmo", "sparse_loco"]
+)
+@pytest.mark.slow_but_one
+def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors(protocol, digits):
+    """The third of three workers is lost in the middle of a period."""
+    settings = {"protocol": protocol, "period": 8, "width": 8, "epochs": 2, "backend": "vmap"}
+    config = Config(workers=3, batch_size=96, **settings).checked()
+    assert config.spec.survives_process_loss
+    three, survivors = (run.set_up(config, digits, workers=these) for these in ([0, 1, 2], [0, 1]))
+    assert three.updates_per_epoch % 8
+    first, _ = next(loop.epochs_of_one(three, run.start(three)))
+    state = jax.tree.map(lambda leaf: np.array(leaf)[:2], first.state)
+    two = run.set_up(Config(workers=2, batch_size=64, **settings), digits)
+    two = two._replace(shards=survivors.shards, updates_per_epoch=three.updates_per_epoch)
+    outcomes = []
+    for setup in (survivors, two):
+        start = run.start(setup)._replace(state=setup.program.placement.scatter(state), epoch=1)
+        outcomes.append(next(loop.epochs_of_one(setup, start)).progress)
+    found, expected = outcomes
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), found.state, expected.state)
+    assert found.traffic.bytes_sent.tolist() == [*expected.traffic.bytes_sent, 0]
+
+
+def test_edges_that_are_no_longer_on_a_cycle_are_dropped(digits):
+    """Each of these receives only from lower IDs, so worker 0 would give all its weight away."""
     config = Config(protocol="push_sum", workers=8, graph="exponential", width=8, backend="vmap")
     setup = run.set_up(config, digits, workers=(0, 1, 2, 3))
     (progress, _) = next(loop.epochs_of_one(setup, run.start(setup)))
@@ -118,7 +142,7 @@ def test_nothing_is_given_where_nothing_can_come_back(digits):
         ("star", (1, 2, 3), [0, 0, 0, 0]),  # without its hub
     ],
 )
-def test_workers_that_are_gone_send_nothing_and_get_nothing(graph, left, replicas, digits):
+def test_lost_workers_send_and_receive_nothing(graph, left, replicas, digits):
     config = Config(protocol="dpsgd", graph=graph, width=8, backend="vmap")
     setup = run.set_up(config, digits, workers=left)
     rounds = absence.among(training.draw_rounds(setup.draw, setup.key, 1, 5), left)

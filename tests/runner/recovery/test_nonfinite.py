@@ -1,4 +1,4 @@
-"""A worker that turns NaN is named, with its update; the others train on as they would without it."""
+"""--on-nan: a diverged worker is named with its step, and the others train on without it."""
 
 import collections
 import dataclasses
@@ -22,7 +22,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.runner import training as runner_training
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.recovery import nonfinite as faults
+from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -33,7 +33,7 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.replicas import copy_replica
 
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 updates an epoch
-_MOST = 4  # updates at which workers turn sick in a test
+_MOST = 4  # steps at which workers diverge in one test
 
 
 @pytest.fixture(scope="module")
@@ -43,9 +43,9 @@ def digits():
 
 @pytest.fixture(scope="module")
 def programs(digits) -> Programs:
-    """Of workers whose gradients are multiplied by a value at certain updates.
+    """Programs that multiply a worker's gradient by a value at certain steps.
 
-    Both are in the model's state, so that all tests share what is compiled: keys of those updates
+    Both are in the model's state, so that all tests share what is compiled: keys of those steps
     [_MOST, 2], and the value's bits, since a NaN there would count as one of the worker's.
     """
 
@@ -78,15 +78,15 @@ def programs(digits) -> Programs:
 
 @pytest.fixture
 def poison(programs, monkeypatch) -> Callable[..., None]:
-    """Has workers turn NaN, or infinite, at certain updates."""
+    """Makes workers NaN, or infinite, at certain steps."""
     start = run.start
     monkeypatch.setattr(run, "Programs", lambda *_: programs)
 
     def at(*where: tuple[int, int], value: float = np.nan) -> None:
         key = gj.keys.run_key(CONFIG.training.seed)
         keys = np.zeros((_MOST, 2), np.uint32)
-        for number, (worker, update) in enumerate(where):
-            keys[number] = jax.random.key_data(gj.keys.derive(key, Purpose.MODEL, update, worker))
+        for number, (worker, step) in enumerate(where):
+            keys[number] = jax.random.key_data(gj.keys.derive(key, Purpose.MODEL, step, worker))
 
         def start_poisoned(setup: run.Setup) -> run.Progress:
             progress = start(setup)
@@ -112,14 +112,14 @@ def healthy(poison) -> None:
     poison()
 
 
-def go(path, dataset, **changes: Any) -> str:
-    """Trains in a directory from where it is: what was shown."""
+def train(path, dataset, **changes: Any) -> str:
+    """Starts or resumes the run in a directory, and returns its output."""
     shown = io.StringIO()
     console = Console(file=shown, width=300)
     config = dataclasses.replace(CONFIG, **changes)
     directory = RunDirectory(path)
-    course, progress = runner_training.begin(run.set_up(config, dataset), directory, console)
-    runner_training.train(course, progress, directory, console)
+    journal, progress = runner_training.begin(run.set_up(config, dataset), directory, console)
+    runner_training.train(journal, progress, directory, console)
     return shown.getvalue()
 
 
@@ -144,16 +144,16 @@ def of_worker(state: Any, worker: int) -> list[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("worker", "update", "value"),
+    ("worker", "step", "value"),
     [(2, 10, np.nan), pytest.param(0, 18, np.inf, marks=pytest.mark.slow)],
 )
-def test_stop_names_the_worker_and_the_update_and_saves_the_run_as_it_was(
-    worker, update, value, poison, digits, tmp_path
+def test_stop_names_the_worker_and_the_step_and_saves_the_run_as_it_was(
+    worker, step, value, poison, digits, tmp_path
 ):
-    poison((worker, update), value=value)
-    said = f"worker {worker} became NaN or infinite at step {update}, in epoch 2: stopped"
+    poison((worker, step), value=value)
+    said = f"worker {worker} became NaN or infinite at step {step}, in epoch 2: stopped"
     with pytest.raises(Diverged, match=said) as error:
-        go(tmp_path, digits, on_nan="stop", checkpoint_every=0)
+        train(tmp_path, digits, on_nan="stop", checkpoint_every=0)
     assert "the run is as it was after epoch 1; resume with: gossip-jax train --resume" in str(
         error.value
     )
@@ -161,25 +161,52 @@ def test_stop_names_the_worker_and_the_update_and_saves_the_run_as_it_was(
     assert [line["epoch"] for line in lines(tmp_path)] == [1]
     assert RunDirectory(tmp_path).checkpoints.epochs() == [1]
     assert np.asarray(health.finite_workers(checkpoint(tmp_path, digits, 1).state)).all()
-    # It stops there again, and goes on with another policy.
+    # It stops there again, and continues with another policy.
     with pytest.raises(Diverged, match=said):
-        go(tmp_path, digits, on_nan="stop")
-    assert f"{said.removesuffix('stopped')}isolated" in go(tmp_path, digits)
+        train(tmp_path, digits, on_nan="stop")
+    assert f"{said.removesuffix('stopped')}isolated" in train(tmp_path, digits)
     assert result(tmp_path)["consensus_distance"] is not None
 
 
-def test_protocols_that_take_only_rounds_of_all_stop_so_too(poison, digits, tmp_path):
-    """Their rounds say of nobody that it is away, also where updates are watched."""
+@pytest.mark.parametrize("policy", ["stop", "isolate"])
+def test_a_nan_that_does_not_recur_in_the_replay_is_reported(policy, digits, monkeypatch, tmp_path):
+    """As after a flipped bit. With stop, the run stops; otherwise it continues from the replay."""
+    train_epoch = loop._train_epoch
+
+    def flip(*arguments: Any, is_watched: bool = False, **keywords: Any) -> Any:
+        (progress,), *rest = train_epoch(*arguments, is_watched=is_watched, **keywords)
+        if progress.epoch == 2 and not is_watched:
+            params = jax.tree.map(lambda leaf: leaf.at[1].set(np.nan), progress.state.params)
+            progress = progress._replace(state=progress.state._replace(params=params))
+        return [progress], *rest
+
+    train(tmp_path / "healthy", digits, epochs=2)
+    monkeypatch.setattr(loop, "_train_epoch", flip)
+    said, out = (
+        "worker 1 became NaN or infinite in epoch 2, but not in its replay",
+        tmp_path / "flipped",
+    )
+    if policy == "stop":
+        with pytest.raises(Diverged, match=f"{said}.* as it was after epoch 1"):
+            train(out, digits, on_nan=policy, epochs=2, checkpoint_every=0)
+        assert RunDirectory(out).checkpoints.epochs() == [1]
+    else:
+        assert f"warning: {said}" in train(out, digits, on_nan=policy, epochs=2)
+        assert result(out) == result(tmp_path / "healthy")
+
+
+def test_protocols_that_refuse_masked_rounds_stop_too(poison, digits, tmp_path):
+    """The replay must not mask their rounds."""
     poison((2, 10))
     with pytest.raises(Diverged, match="became NaN or infinite at step 10, in epoch 2: stopped"):
-        go(tmp_path, digits, on_nan="stop", protocol="exact_diffusion", momentum=0.0, epochs=2)
+        train(tmp_path, digits, on_nan="stop", protocol="exact_diffusion", momentum=0.0, epochs=2)
 
 
 @pytest.mark.parametrize("backend", ["vmap", pytest.param("pmap", marks=pytest.mark.slow)])
-def test_an_isolated_worker_infects_nobody_and_counts_no_more(backend, poison, digits, tmp_path):
-    """Everybody contacts somebody at every update, so that the sickness would spread at once."""
+def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digits, tmp_path):
+    """Every worker communicates at every step, so that a NaN would spread at once."""
     poison((2, 10))  # the first of epoch 2
-    shown = go(tmp_path, digits, p=1.0, backend=backend)
+    shown = train(tmp_path, digits, p=1.0, backend=backend)
     assert shown.count("became NaN") == 1
     assert "worker 2 is isolated since step 10" in shown
     last = checkpoint(tmp_path, digits, 4, p=1.0, backend=backend)
@@ -203,37 +230,37 @@ def test_an_isolated_worker_infects_nobody_and_counts_no_more(backend, poison, d
     assert all(line["training_loss"] is not None for line in lines(tmp_path))
 
 
-def test_who_has_it_from_another_at_the_same_update_stays(poison, digits, tmp_path):
-    """Push-sum sends what an update has made of a replica. Without workers 2 and 3, 0 would only send
+def test_a_worker_that_only_received_the_nan_is_not_isolated(poison, digits, tmp_path):
+    """Push-sum sends the replica after its step. Without workers 2 and 3, 0 would only send
     here, and be left without weight."""
     poison((2, 3), (3, 3))
     settings = {"protocol": "push_sum", "peers": "graph", "graph": "exponential", "epochs": 16}
-    go(tmp_path, digits, **settings)
+    train(tmp_path, digits, **settings)
     last = checkpoint(tmp_path, digits, 16, **settings)
     assert last.isolated == {2: 3, 3: 3}
     assert np.asarray(health.finite_workers(last.state)).all()
 
 
 @pytest.mark.slow
-def test_each_worker_is_out_from_its_own_first_sick_update(poison, digits, tmp_path):
+def test_each_worker_is_isolated_from_its_own_first_nonfinite_step(poison, digits, tmp_path):
     poison((1, 12), (3, 15), (0, 30))
-    shown = go(tmp_path, digits, p=1.0)
-    for worker, update, epoch in ((1, 12, 2), (3, 15, 2), (0, 30, 4)):
-        said = f"worker {worker} became NaN or infinite at step {update}, in epoch {epoch}: isolated"
+    shown = train(tmp_path, digits, p=1.0)
+    for worker, step, epoch in ((1, 12, 2), (3, 15, 2), (0, 30, 4)):
+        said = f"worker {worker} became NaN or infinite at step {step}, in epoch {epoch}: isolated"
         assert said in shown
     assert checkpoint(tmp_path, digits, 4, p=1.0).isolated == {1: 12, 3: 15, 0: 30}
 
 
 @pytest.mark.parametrize(
-    ("sick", "donor"),
+    ("diverged", "donor"),
     [([(3, 27)], 0), pytest.param([(3, 20), (0, 27)], 1, marks=pytest.mark.slow)],
 )
-def test_a_restarted_worker_goes_on_from_a_healthy_one(sick, donor, poison, digits, tmp_path):
-    """Who falls sick later in the same epoch is none. Update 27 is the last of epoch 3."""
-    poison(*sick)
-    shown = go(tmp_path, digits, on_nan="restart")
-    for worker, update in sick:
-        said = f"worker {worker} became NaN or infinite at step {update}, in epoch 3: restarted from"
+def test_a_restarted_worker_continues_from_a_healthy_one(diverged, donor, poison, digits, tmp_path):
+    """A worker that diverges later in the same epoch is no donor. Step 27 is the last of epoch 3."""
+    poison(*diverged)
+    shown = train(tmp_path, digits, on_nan="restart")
+    for worker, step in diverged:
+        said = f"worker {worker} became NaN or infinite at step {step}, in epoch 3: restarted from"
         assert f"{said} worker {donor}" in shown
     third, last = (checkpoint(tmp_path, digits, epoch, on_nan="restart") for epoch in (3, 4))
     assert of_worker(third.state, 3) == of_worker(third.state, donor)
@@ -246,49 +273,47 @@ def test_a_restarted_worker_goes_on_from_a_healthy_one(sick, donor, poison, digi
     ("epoch", "policy"),
     [pytest.param(1, "isolate", marks=pytest.mark.slow), (3, "isolate"), (2, "restart")],
 )
-def test_a_run_with_a_sick_worker_goes_on_to_the_bit(epoch, policy, poison, digits, tmp_path):
+def test_a_run_with_a_diverged_worker_resumes_bit_exactly(epoch, policy, poison, digits, tmp_path):
     poison((2, 14))
     whole, pieces = tmp_path / "whole", tmp_path / "pieces"
-    go(whole, digits, on_nan=policy)
-    go(pieces, digits, on_nan=policy, epochs=epoch)
-    go(pieces, digits, on_nan=policy)
+    train(whole, digits, on_nan=policy)
+    train(pieces, digits, on_nan=policy, epochs=epoch)
+    train(pieces, digits, on_nan=policy)
     assert lines(pieces) == lines(whole)
     assert result(pieces) == result(whole)
 
 
-def test_no_epoch_is_trained_again_from_before_a_worker_was_isolated(
-    poison, digits, monkeypatch, tmp_path
-):
-    """Where processes share no file system, only the first has the checkpoint after that."""
-    monkeypatch.setattr(faults, "most", lambda number, what: max(number, 0))  # another one has none
+def test_no_replay_starts_before_an_earlier_isolation(poison, digits, monkeypatch, tmp_path):
+    """If processes share no file system, only the first has the checkpoint after that."""
+    monkeypatch.setattr(
+        ProcessGroup, "all_gather", lambda _, value, name: [value, 0 if "checkpoint" in name else value]
+    )
     poison((1, 12), (3, 30))
     with pytest.raises(Diverged, match="all processes must see the checkpoint of epoch 2"):
-        go(tmp_path, digits)
+        train(tmp_path, digits)
     last = RunDirectory(tmp_path).checkpoints.epochs()[-1]
-    well = np.asarray(health.finite_workers(checkpoint(tmp_path, digits, last).state))
-    assert well.all()
+    finite = np.asarray(health.finite_workers(checkpoint(tmp_path, digits, last).state))
+    assert finite.all()
 
 
 @pytest.mark.parametrize("every", [0, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.slow
-def test_how_often_a_run_is_saved_does_not_change_what_becomes_of_the_sick(
-    every, poison, digits, tmp_path
-):
+def test_how_often_a_run_is_saved_does_not_change_the_recovery(every, poison, digits, tmp_path):
     poison((1, 12), (3, 15), (0, 30))
-    go(tmp_path / "often", digits)
-    go(tmp_path / "seldom", digits, checkpoint_every=every)
+    train(tmp_path / "often", digits)
+    train(tmp_path / "seldom", digits, checkpoint_every=every)
     assert lines(tmp_path / "seldom") == lines(tmp_path / "often")
     assert result(tmp_path / "seldom") == result(tmp_path / "often")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", ["isolate", "restart"])
-def test_one_that_turns_sick_in_an_epoch_that_is_not_validated_is_found(
+def test_a_worker_that_diverges_in_an_epoch_that_is_not_validated_is_found(
     policy, poison, digits, tmp_path
 ):
     poison((1, 12), (3, 22))
     shown = [
-        go(tmp_path / str(every), digits, validate_every=4, on_nan=policy, checkpoint_every=every)
+        train(tmp_path / str(every), digits, validate_every=4, on_nan=policy, checkpoint_every=every)
         for every in (None, 1)
     ]
     for text in shown:
@@ -299,13 +324,13 @@ def test_one_that_turns_sick_in_an_epoch_that_is_not_validated_is_found(
 
 
 @pytest.mark.parametrize("policy", [pytest.param("isolate", marks=pytest.mark.slow), "restart"])
-def test_a_run_that_went_on_with_a_sick_worker_can_be_resumed_with_another_policy(
+def test_a_run_that_continued_with_a_diverged_worker_can_be_resumed_with_another_policy(
     policy, poison, digits, tmp_path
 ):
-    """Sick already, it is out from the next update on."""
+    """The worker is excluded from the next step on."""
     poison((2, 10))
-    go(tmp_path, digits, p=0.0, on_nan="continue", epochs=2)
-    shown = go(tmp_path, digits, p=0.0, on_nan=policy)
+    train(tmp_path, digits, p=0.0, on_nan="continue", epochs=2)
+    shown = train(tmp_path, digits, p=0.0, on_nan=policy)
     assert re.findall(r"worker . became NaN.*: (\w+)", shown) == [
         {"isolate": "isolated", "restart": "restarted"}[policy]
     ]
@@ -327,18 +352,16 @@ def test_a_restarted_worker_keeps_its_own_share_of_what_is_conserved():
 
 
 @pytest.mark.slow
-def test_so_can_one_in_which_what_a_worker_keeps_for_itself_is_sick_too(poison, digits, tmp_path):
+def test_a_restart_also_resets_nonfinite_state_that_the_worker_would_keep(poison, digits, tmp_path):
     poison((2, 18))
     settings: dict[str, Any] = {"protocol": "push_sum", "peers": "uniform", "p": 0.0}
-    go(tmp_path, digits, **settings, on_nan="continue", epochs=2)
-    go(tmp_path, digits, **settings, on_nan="restart")
+    train(tmp_path, digits, **settings, on_nan="continue", epochs=2)
+    train(tmp_path, digits, **settings, on_nan="restart")
     assert np.asarray(health.finite_workers(checkpoint(tmp_path, digits, 4, **settings).state)).all()
 
 
 @pytest.mark.slow
-def test_seeds_that_train_together_stay_together_where_a_worker_of_one_is_sick(
-    poison, digits, tmp_path
-):
+def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poison, digits, tmp_path):
     poison((1, 12))  # of seed 0: the other has keys of its own
     configs = [dataclasses.replace(CONFIG, epochs=3, seed=seed) for seed in (0, 1)]
     setups = [run.set_up(config, digits) for config in configs]
@@ -358,29 +381,29 @@ def test_seeds_that_train_together_stay_together_where_a_worker_of_one_is_sick(
 
 
 @pytest.mark.parametrize("policy", [pytest.param("isolate", marks=pytest.mark.slow), "restart"])
-def test_where_no_worker_is_well_the_run_stops(policy, digits, tmp_path):
+def test_if_all_workers_diverge_the_run_stops(policy, digits, tmp_path):
     with pytest.raises(
         Diverged, match="epoch 1: all workers diverged; the run is as it was after epoch 0"
     ):
-        go(tmp_path, digits, on_nan=policy, learning_rate=1e30)
+        train(tmp_path, digits, on_nan=policy, learning_rate=1e30)
 
 
 def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):
     outcomes = []
     for policy in ("stop", "isolate", "restart", "continue"):
-        go(tmp_path / policy, digits, on_nan=policy, epochs=2)
+        train(tmp_path / policy, digits, on_nan=policy, epochs=2)
         outcomes.append((lines(tmp_path / policy), result(tmp_path / policy)))
     assert all(outcome == outcomes[0] for outcome in outcomes)
 
 
 @pytest.mark.slow
-def test_nothing_of_this_is_in_the_program_of_a_healthy_run(digits, monkeypatch):
+def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     """It is made of the instructions of `training.train_epoch`, and of no others."""
     monkeypatch.undo()  # what poisons
     setup = run.set_up(dataclasses.replace(CONFIG, epochs=1), digits, Programs(digits))
     list(loop.epochs_of_one(setup, run.start(setup)))
     loop.watched_epoch(setup, run.start(setup))
-    plain, watched = map(opcodes, setup.program._compiled.values())
+    plain, watched = map(opcodes, setup.program._epochs.values())
 
     task = program.make_learner(CONFIG.checked(), digits)
 
@@ -403,7 +426,7 @@ def opcodes(compiled: Any) -> collections.Counter[str]:
 @pytest.mark.slow
 def test_a_run_whose_workers_drop_out_is_the_same_on_every_backend(digits, tmp_path):
     for name in ("vmap", "pmap"):
-        go(tmp_path / name, digits, drop_rate=0.4, epochs=2, backend=name)
+        train(tmp_path / name, digits, drop_rate=0.4, epochs=2, backend=name)
     ours, theirs = result(tmp_path / "pmap"), result(tmp_path / "vmap")
     assert ours["exchanges"] == theirs["exchanges"]
     # Of 360 images, an accuracy may differ by one.
@@ -412,21 +435,21 @@ def test_a_run_whose_workers_drop_out_is_the_same_on_every_backend(digits, tmp_p
     np.testing.assert_allclose(*losses, rtol=1e-4)
 
 
-def test_workers_that_drop_out_talk_less_and_resume_to_the_bit(digits, tmp_path):
-    go(tmp_path / "plain", digits)
-    go(tmp_path / "whole", digits, drop_rate=0.5)
-    # A contact takes two who are there.
+def test_workers_that_drop_out_communicate_less_and_resume_bit_exactly(digits, tmp_path):
+    train(tmp_path / "plain", digits)
+    train(tmp_path / "whole", digits, drop_rate=0.5)
+    # An exchange needs both workers.
     share = result(tmp_path / "whole")["exchanges"] / result(tmp_path / "plain")["exchanges"]
     assert 0.1 < share < 0.5
-    go(tmp_path / "pieces", digits, drop_rate=0.5, epochs=2)
-    go(tmp_path / "pieces", digits, drop_rate=0.5)
+    train(tmp_path / "pieces", digits, drop_rate=0.5, epochs=2)
+    train(tmp_path / "pieces", digits, drop_rate=0.5)
     assert lines(tmp_path / "pieces") == lines(tmp_path / "whole")
     assert result(tmp_path / "pieces") == result(tmp_path / "whole")
 
 
-def test_a_worker_makes_those_updates_only_that_its_pace_leaves_it(poison, digits, tmp_path):
+def test_a_worker_takes_only_the_steps_of_its_pace(poison, digits, tmp_path):
     poison((2, 4), (3, 17), (2, 6))
-    shown = go(tmp_path, digits, pace=(1, 1, 3, 18), epochs=2)
+    shown = train(tmp_path, digits, pace=(1, 1, 3, 18), epochs=2)
     assert re.findall(r"worker . became NaN or infinite at step \d+", shown) == [
         "worker 2 became NaN or infinite at step 6"
     ]
