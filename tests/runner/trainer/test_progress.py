@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer import progress as console
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
@@ -23,7 +24,7 @@ class Clock:
 def test_progress_is_shown_from_the_start_and_runs_within_an_epoch(monkeypatch):
     clock, terminal = Clock(), io.StringIO()
     monkeypatch.setattr(console, "time", clock)
-    setup: Any = SimpleNamespace(config=SimpleNamespace(epochs=4), updates_per_epoch=10)
+    setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
     shown = EpochProgress(
         Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", setup
     )
@@ -56,7 +57,7 @@ def test_progress_is_shown_from_the_start_and_runs_within_an_epoch(monkeypatch):
 def test_what_is_compiled_once_does_not_count_for_the_time_that_is_left(monkeypatch):
     clock, log = Clock(), io.StringIO()
     monkeypatch.setattr(console, "time", clock)
-    setup: Any = SimpleNamespace(config=SimpleNamespace(epochs=300), updates_per_epoch=10)
+    setup: Any = SimpleNamespace(config=Config(epochs=300), steps_after=lambda epoch: 10 * epoch)
     with EpochProgress(Console(file=log, width=120), "dpsgd", setup, done=100) as shown:
         shown.enter("compiling")
         clock.now += 90
