@@ -17,29 +17,33 @@ from gossip_jax import (
 )
 from gossip_jax.axis import worker_index
 from gossip_jax.decentralise import DecentralisedState, decentralise
-from gossip_jax.delayed import delayed
+from gossip_jax.delayed import InFlight, delayed
 from gossip_jax.graphs import Graph
+from gossip_jax.migration import upgrade_state
 from gossip_jax.mixing import mixing_matrix
+from gossip_jax.optimizer import apply_gradients
+from gossip_jax.protocols._protocol import Protocol
+from gossip_jax.protocols._pushing import PushState
 from gossip_jax.protocols.all_reduce import all_reduce
-from gossip_jax.protocols.choco import choco
-from gossip_jax.protocols.diloco import diloco
+from gossip_jax.protocols.choco import ChocoState, choco
+from gossip_jax.protocols.diloco import CompressedOuterState, OuterState, diloco
 from gossip_jax.protocols.dpsgd import dpsgd
 from gossip_jax.protocols.elastic_averaging import ElasticAveragingState, elastic_averaging
 from gossip_jax.protocols.elastic_gossip import elastic_gossip
-from gossip_jax.protocols.exact_diffusion import exact_diffusion
+from gossip_jax.protocols.exact_diffusion import DiffusionState, exact_diffusion
 from gossip_jax.protocols.gosgd import gosgd
 from gossip_jax.protocols.gossip_pga import gossip_pga
 from gossip_jax.protocols.gossiping_sgd import gossiping_sgd
-from gossip_jax.protocols.gradient_tracking import gradient_tracking
+from gossip_jax.protocols.gradient_tracking import TrackingState, gradient_tracking
 from gossip_jax.protocols.local_sgd import local_sgd
 from gossip_jax.protocols.no_communication import no_communication
-from gossip_jax.protocols.noloco import noloco
+from gossip_jax.protocols.noloco import NolocoState, noloco
 from gossip_jax.protocols.post_local_sgd import post_local_sgd
 from gossip_jax.protocols.push_sum import push_sum
-from gossip_jax.protocols.quasi_global_momentum import quasi_global_momentum
+from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState, quasi_global_momentum
 from gossip_jax.protocols.slowmo import slowmo
-from gossip_jax.protocols.sparse_loco import sparse_loco
-from gossip_jax.protocols.streaming_diloco import streaming_diloco
+from gossip_jax.protocols.sparse_loco import SparseState, sparse_loco
+from gossip_jax.protocols.streaming_diloco import StreamingState, streaming_diloco
 from gossip_jax.rounds import Round, in_contact, initiated
 from gossip_jax.schedules import CommunicationSchedule, pairing, uniform_peers
 from gossip_jax.stacked import stacked
@@ -53,17 +57,30 @@ every, in_turn = schedules.static, schedules.round_robin
 at_random, independently = schedules.random_turn, schedules.bernoulli
 
 __all__ = [
+    "ChocoState",
     "CommunicationSchedule",
+    "CompressedOuterState",
     "DecentralisedState",
+    "DiffusionState",
     "Draw",
     "ElasticAveragingState",
     "Graph",
     "IdleDevicesWarning",
+    "InFlight",
     "Mapped",
+    "NolocoState",
+    "OuterState",
     "Placement",
+    "Protocol",
+    "PushState",
+    "QuasiGlobalState",
     "Round",
+    "SparseState",
+    "StreamingState",
+    "TrackingState",
     "absence",
     "all_reduce",
+    "apply_gradients",
     "at_random",
     "choco",
     "compression",
@@ -107,6 +124,7 @@ __all__ = [
     "traffic",
     "training",
     "uniform_peers",
+    "upgrade_state",
     "worker_index",
 ]
 

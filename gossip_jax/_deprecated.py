@@ -49,6 +49,10 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     },
     "gossip_jax.exchange": {
         "axis_size": "gossip_jax._legacy:axis_size",
+        "brought": "weighted_neighbour_sum",
+        "gathered": "all_gather",
+        "heard": "receive_scalar",
+        "of_worker": "select_worker",
     },
     "gossip_jax.graphs._graph:Graph": {
         "among": "subgraph",
@@ -75,6 +79,17 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "pairs": "gossip_jax._legacy:pairs",
         "used": "gossip_jax._legacy:used",
     },
+    "gossip_jax.mixing": {
+        "both_ways": "symmetrise",
+        "by_route": "gather_by_route",
+        "keeps_sum": "preserves_sum",
+    },
+    "gossip_jax.protocols.diloco": {
+        "checked_outer": "check_outer",
+    },
+    "gossip_jax.protocols.local_sgd": {
+        "counted": "count_traffic",
+    },
     "gossip_jax.rounds": {
         "also_stacked": "over_stacked_rounds",
         "is_known_silent": "gossip_jax._legacy:is_known_silent",
@@ -84,6 +99,11 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     },
     "gossip_jax.rounds:Round": {
         "away": "inactive",
+    },
+    "gossip_jax.spec:Spec": {
+        "draws": "needs_key",
+        "draws_rounds": "needs_schedule",
+        "may_miss_workers": "tolerates_dropout",
     },
     "gossip_jax.traffic": {
         "at": "select_rounds",
@@ -98,9 +118,14 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "silence": "Traffic.zero",
     },
     "gossip_jax.wire": {
+        "as_sent": "round_to",
         "bits": "gossip_jax._legacy:bits",
+        "decoded": "decode",
+        "encoded": "encode",
         "from_bits": "gossip_jax._legacy:from_bits",
+        "less_own": "subtract_self",
         "rounded": "gossip_jax._legacy:rounded",
+        "wide": "at_least_float32",
     },
     "gossip_jax.workers": {
         "on_blocks": "gossip_jax._shard_map:shard_map_workers",

@@ -1,6 +1,7 @@
-"""An optimizer made decentralised: the protocol in its place, and rounds that it draws itself."""
+"""`decentralise`: combines a local optimizer, a protocol and a communication schedule."""
 
-from collections.abc import Set
+import functools
+from collections.abc import Callable, Set
 from typing import Any, NamedTuple
 
 import jax
@@ -10,102 +11,106 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import axis, keys
-from gossip_jax.draws import Draw
-from gossip_jax.protocols import SPECS
+from gossip_jax.optimizer import Optimizer, apply_gradients
+from gossip_jax.protocols import SPECS, _accumulation
 from gossip_jax.protocols._protocol import Join, Protocol
 from gossip_jax.protocols.exact_diffusion import DiffusionState
 from gossip_jax.protocols.gradient_tracking import TrackingState
 from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState
-from gossip_jax.rounds import silence
+from gossip_jax.rounds import Round, silent_round
+from gossip_jax.schedules import CommunicationSchedule
 
-_ELSEWHERE = {
+_KEEPS_COPY = {
     "ScheduleFreeState": "schedule_free keeps a second copy of the parameters, z",
-    "SAMState": "sam goes back to a copy of the parameters at every sync_period-th update",
+    "SAMState": "sam goes back to a copy of the parameters at every sync_period-th step",
 }
-"""State classes of optimizers that hold parameters of their own, and go around the protocol."""
+"""State classes of optimizers that keep a copy of the parameters, and must wrap the protocol."""
 
-_NOWHERE = {
-    "MechanicState": "mechanize computes the parameters anew from those at the start",
-    "MadgradState": "madgrad computes the parameters anew from those at the start",
-    "COCOBState": "cocob computes the parameters anew from those at the start",
+_UNDOES_EXCHANGE = {
+    "MechanicState": "mechanize computes the parameters from their initial values",
+    "MadgradState": "madgrad computes the parameters from their initial values",
+    "COCOBState": "cocob computes the parameters from their initial values",
 }
-"""Likewise, of those whose updates take back what was exchanged, whichever way round."""
+"""State classes of optimizers that undo an exchange, both inside and around the protocol."""
 
-_SEARCHES = {"ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState"}
-"""Likewise, of those that try several steps, each by the loss that one worker has there."""
+_LINE_SEARCH = {"ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState"}
+"""State classes of line searches, which would follow each worker's own loss."""
 
 _ACCUMULATES = {"MultiStepsState", "ApplyEvery"}
-"""Likewise, of those whose updates are zero while they accumulate gradients."""
+"""State classes of optimizers whose updates are zero while they accumulate gradients."""
 
-_MOVES_ALWAYS = TrackingState, DiffusionState, QuasiGlobalState
-"""States of protocols that move workers also where the local update is zero."""
+_ADDS_TO_UPDATES = TrackingState, DiffusionState, QuasiGlobalState
+"""State classes of protocols that move a worker even if its local update is zero."""
 
 
 class DecentralisedState(NamedTuple):
-    """The state of an optimizer that counts its updates, to make its own rounds."""
+    """State of an optimizer that counts its steps in order to draw its own rounds."""
 
-    count: Any  # int32 scalar: the updates made, equal on every worker; the next round is of count + 1
-    inner: Any  # of the local optimizer and the protocol
+    count: Any  # int32 scalar: the completed steps, equal on all workers; the next round is count + 1
+    inner: Any  # the state of the local optimizer and the protocol
 
 
 def decentralise(
     optimizer: optax.GradientTransformation | optax.MultiSteps,
     protocol: optax.GradientTransformation | Join,
-    draw: Draw | None = None,
+    draw: CommunicationSchedule | None = None,
     key: Key[Array, ""] | None = None,
     axis_name: Any = None,
     *,
     explicit_rounds: bool = False,
 ) -> optax.GradientTransformationExtraArgs:
-    """Adds a protocol to an optimizer, in its right place: before it, after it, or around it.
+    """Adds a communication protocol to an optimizer, in the right position: before, after or around it.
 
-    If Elastic Gossip came before the optimizer, or before a `scale(-learning_rate)`, replicas would
-    drift apart without an error. Here, each protocol goes where it belongs.
+    The position matters: Elastic Gossip before the optimizer, or before a `scale(-learning_rate)`,
+    drives replicas apart without an error.
 
-    With a `draw`, the optimizer decides by itself who talks at each update. Then
-    `update(grads, state, params)` is all that it takes, so it works wherever an optimizer does, such as
-    in flax's `TrainState.apply_gradients`, or inside wrappers that pass no further arguments on. Its
-    rounds are `draw(key, 1)`, `draw(key, 2)` and so on; a `round=` that you pass is used instead. (One
-    inside another, as among the chips of each host, draws from a key derived from its own. The outer
-    protocol must then mix after the update, as `dpsgd("atc")` does: else both exchanges of an update
-    start from the same parameters, and replicas can move apart.)
-    Protocols in which all workers meet every so many updates, such as `diloco`, need no draw for that.
+    With a communication schedule (`draw`), the optimizer decides by itself who communicates at each
+    step. Then `update(grads, state, params)` needs no further argument, so it works wherever an optax
+    optimizer does, such as in flax's `TrainState.apply_gradients`. The rounds are `draw(key, 1)`,
+    `draw(key, 2)` and so on; a `round=` that you pass takes precedence. Protocols in which all workers
+    synchronise periodically, such as `diloco`, need no schedule. For the fastest silent steps, call
+    `gj.apply_gradients` instead of `update`.
 
-    Every worker must make the same number of updates. Wrappers that decide for each worker whether to
-    update at all, such as `optax.apply_if_finite`, therefore go around the local optimizer, and not
-    around the result.
+    Every worker must run the same number of steps. So wrappers that decide per worker whether to step,
+    such as `optax.apply_if_finite`, go around the local optimizer, not around the result.
 
-    Under `jax.vmap` over the workers, a round in which nobody talks runs no exchange. The exchange is
-    run at every update inside a conditional that differs between workers, and under a further
-    `jax.vmap` over several runs, such as seeds: for these, there is `training.train_epoch` with
-    `lockstep`. To accumulate gradients, put `optax.MultiSteps(local, k)` inside, and give the draw
-    `period=k`: around the result, it would have each exchange made k times. Only `exact_diffusion`,
-    `gradient_tracking` and `quasi_global_momentum` need it around the result: they add to each update.
+    To accumulate gradients, pass `optax.MultiSteps(local, k)` as the optimizer. Rounds and periods then
+    count micro-steps: give the schedule `period=k`, and multiply a protocol's own period by k. Around
+    the result, `MultiSteps` would run each exchange k times. Only `exact_diffusion`,
+    `gradient_tracking` and `quasi_global_momentum` need it there, because they add to every update.
+
+    Under `jax.vmap` over the workers, a silent round runs no exchange. The exchange does run at every
+    step inside a conditional that differs between workers, and under a further `jax.vmap` over runs,
+    such as seeds; for the latter, use `training.train_epoch` with `lockstep`.
+
+    Calls can be nested, for example for the chips within each host. The inner one draws from a key
+    derived from its own. The outer protocol must then mix after the local step, as `dpsgd("atc")` does;
+    otherwise both exchanges start from the same parameters, and replicas can diverge.
 
     Args:
-      optimizer: the local optimizer, with its learning rate.
+      optimizer: the local optimizer, including its learning rate.
       protocol: a protocol, such as `elastic_gossip(alpha=0.5)`. To wrap it in another transformation,
-        give a function from the local optimizer to both together:
+        pass a function from the local optimizer to the combination:
         `lambda local: optax.chain(local, optax.masked(elastic_gossip(alpha=0.5), mask))`. A wrapped
-        one always needs a draw, or `round=`.
-      draw: the rule for who talks to whom, such as `uniform_peers(num_workers, p)`. Without it, the
-        `update` of a protocol in which workers talk to some of the others needs `round=`.
-      key: what the rounds are drawn from, the same on every worker; `gj.keys.run_key(0)` by default.
-        With `gj.training.rounds_key(N)` the rounds are those of a trainer run with `--seed N`.
-      axis_name: the worker axis that a wrapped protocol has, if it is not `"workers"`. One that is not
-        wrapped is told itself, as in `elastic_gossip(alpha=0.5, axis_name="batch")`.
-      explicit_rounds: whether the caller passes `round=` at every step, as `training.train_epoch`
-        does. The state then has no step counter, for any protocol.
+        protocol always needs a schedule, or `round=`.
+      draw: the communication schedule, such as `uniform_peers(num_workers, p)`. Without it, a protocol
+        that communicates with peers needs `round=` in each `update`.
+      key: the key of the schedule, equal on all workers. Default: `gj.keys.run_key(0)`. With
+        `gj.training.rounds_key(N)`, the rounds are those of a trainer run with `--seed N`.
+      axis_name: the worker axis of a wrapped protocol, if it is not `"workers"`. Any other protocol
+        takes it itself, as in `elastic_gossip(alpha=0.5, axis_name="batch")`.
+      explicit_rounds: whether the caller passes `round=` at every step, as `training.train_epoch` does.
+        The state then has no step counter, for any protocol.
 
     Returns:
-      The optimizer. With a `draw`, or with a protocol in which all workers meet every so many updates,
-      its state is a `DecentralisedState`.
+      An optax optimizer. If it counts steps, because it has a schedule or a periodic protocol, its
+      state is a `DecentralisedState`.
 
     Raises:
-      TypeError: `protocol` is neither of the two, `draw` is no law of rounds, or `key` no key.
-      ValueError: the two are the wrong way round, or there is a key without a draw; in `init`, the
-        local optimizer keeps parameters of its own that the protocol would not exchange, or accumulates
-        gradients inside a protocol that adds to each update.
+      TypeError: an argument has the wrong type.
+      ValueError: optimizer and protocol are swapped, or there is a key without a schedule. In `init`:
+        the local optimizer keeps a copy of the parameters that the protocol would not exchange, or
+        accumulates gradients inside a protocol that adds to every update.
 
     Examples:
       >>> import gossip_jax as gj
@@ -117,11 +122,11 @@ def decentralise(
       >>> state.count
       Array([1, 1, 1, 1], dtype=int32)
     """
-    if isinstance(optimizer, optax.MultiSteps):  # what it makes of itself drops further arguments
+    if isinstance(optimizer, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
         steps: Any = optimizer
         optimizer = optax.GradientTransformationExtraArgs(steps.init, steps.update)
     protocol = _checked_protocol(optimizer, protocol)
-    local = _checked(optimizer, protocol)
+    local = _checked_local(optimizer, protocol)
     whole = protocol.join(local)
     if explicit_rounds and draw is not None:
         raise ValueError("decentralise: draw has no effect with explicit_rounds=True; pass only one")
@@ -134,8 +139,8 @@ def decentralise(
             return whole
     elif not callable(draw) or not hasattr(draw, "num_workers"):
         raise TypeError(
-            f"decentralise: draw must be a law of rounds, such as uniform_peers(num_workers, p); got "
-            f"{draw!r}"
+            f"decentralise: draw must be a communication schedule, such as "
+            f"uniform_peers(num_workers, p); got {draw!r}"
         )
     if key is not None:
         _check_key(key)
@@ -144,32 +149,45 @@ def decentralise(
     def init(params: Any) -> DecentralisedState:
         return DecentralisedState(jnp.zeros((), jnp.int32), whole.init(params))
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **others: Any):
+    def counted(
+        step: Callable[..., Any], updates: Any, state: Any, params: Any = None, **extra_args: Any
+    ) -> tuple[Any, DecentralisedState]:
+        """Calls the `update` or `apply` of the combination with the round of the next step."""
         if not isinstance(state, DecentralisedState):
             raise TypeError(
-                f"decentralise: the state is of another optimizer, such as one without a draw, or was "
-                f"restored without its types. Begin with that of init, or have that as the target when "
-                f"you restore it; got {type(state).__name__}"
+                f"decentralise: the state is of another optimizer, such as one without a schedule, or "
+                f"was restored without its types. Start from the state of init, or use that as the "
+                f"target when restoring; got {type(state).__name__}"
             )
         count = optax.safe_increment(state.count)
-        level = others.get("outer_rounds", 0)  # how many others are around this one
-        if round is None or level:
-            step, num_workers = axis.shared(count, name), axis.bound(name).size
-            if draw is None:
-                round = silence(num_workers, step)
-            else:
-                _check_size(draw, num_workers, name)
-                # Made only here: a program may make its optimizer before it sets JAX up.
-                own = keys.run_key(0) if key is None else key
-                # Else all levels would talk at the same updates.
-                round = draw(keys.derive(own, keys.Purpose.ROUNDS, level) if level else own, step)
-        updates, inner = whole.update(updates, state.inner, params, round=round, **others)
-        return updates, DecentralisedState(count, inner)
+        depth = extra_args.get("outer_rounds", 0)  # the number of enclosing calls of decentralise
+        if extra_args.get("round") is None or depth:
+            extra_args["round"] = _draw_round(draw, key, count, depth, name)
+        result, inner = step(updates, state.inner, params, **extra_args)
+        return result, DecentralisedState(count, inner)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
+        return counted(whole.update, updates, state, params, round=round, **extra_args)
+
+    return Optimizer(
+        init, update, functools.partial(counted, functools.partial(apply_gradients, whole))
+    )
 
 
-def _check_size(draw: Draw, num_workers: int, axis_name: Any) -> None:
+def _draw_round(
+    draw: CommunicationSchedule | None, key: Array | None, count: Array, depth: int, axis_name: Any
+) -> Round:
+    step, num_workers = axis.shared(count, axis_name), axis.bound(axis_name).size
+    if draw is None:
+        return silent_round(num_workers, step)
+    _check_size(draw, num_workers, axis_name)
+    # The default key is made only here: a program may create its optimizer before setting up JAX.
+    key = keys.run_key(0) if key is None else key
+    # With the same key, nested protocols would all communicate at the same steps.
+    return draw(keys.derive(key, keys.Purpose.ROUNDS, depth) if depth else key, step)
+
+
+def _check_size(draw: CommunicationSchedule, num_workers: int, axis_name: Any) -> None:
     if draw.num_workers != num_workers:
         raise ValueError(
             f"decentralise: the draw is for {draw.num_workers} workers, and there are {num_workers} on "
@@ -178,7 +196,7 @@ def _check_size(draw: Draw, num_workers: int, axis_name: Any) -> None:
 
 
 def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
-    """The protocol; raises unless it is one, or a function that wraps one, and comes second."""
+    """Checks the types and order of the first two arguments, and returns the second as a `Protocol`."""
     if isinstance(optimizer, Protocol):
         raise ValueError(
             "decentralise: the optimizer comes first and then the protocol, as in "
@@ -210,66 +228,74 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
     )
 
 
-def _checked(
+def _checked_local(
     optimizer: optax.GradientTransformation, protocol: Protocol
 ) -> optax.GradientTransformationExtraArgs:
-    """The local optimizer, whose `init` refuses state that the protocol would have to exchange too.
-
-    Another `decentralise` in it, as of the chips of a host, is told that the round is not its own.
-    """
-    optimizer = optax.with_extra_args_support(optimizer)
+    """Returns the local optimizer with an `init` that refuses state which the protocol would miss."""
 
     def init(params: Any) -> Any:
         state = optimizer.init(params)
         _check_state(state, is_before=protocol.place == "before")
-        if protocol.place == "after" and _found(state, _ACCUMULATES):
+        if protocol.place == "after" and _classes_in(state, _ACCUMULATES):
             _check_accumulating(jax.eval_shape(protocol.init, params))
         return state
 
-    def update(updates: Any, state: Any, params: Any = None, **others: Any) -> Any:
-        others["outer_rounds"] = others.get("outer_rounds", 0) + 1
-        return optimizer.update(updates, state, params, **others)
-
+    steps = _accumulation.as_multi_steps(optimizer)
+    if steps is None:
+        return optax.GradientTransformationExtraArgs(init, _nested(optimizer))
+    # It stays recognisable as a MultiSteps, so that all_reduce can communicate once per update.
+    update: Any = _accumulation.with_inner_update(steps, _nested(steps.inner_opt)).update
     return optax.GradientTransformationExtraArgs(init, update)
 
 
-def _found(state: Any, names: Set[str]) -> list[str]:
-    """Those of these classes that the state of an optimizer has in it."""
+def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
+    """Returns an `update` that tells any `decentralise` inside it that the round is not its own."""
+    inner = optax.with_extra_args_support(optimizer)
 
-    def is_of_them(node: Any) -> bool:
+    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        extra_args["outer_rounds"] = extra_args.get("outer_rounds", 0) + 1
+        return inner.update(updates, state, params, **extra_args)
+
+    return update
+
+
+def _classes_in(state: Any, names: Set[str]) -> list[str]:
+    """Returns those of the class names that occur in an optimizer state."""
+
+    def is_wanted(node: Any) -> bool:
         return type(node).__name__ in names
 
-    nodes = jax.tree.leaves(state, is_leaf=is_of_them)
-    return [type(node).__name__ for node in filter(is_of_them, nodes)]
+    nodes = jax.tree.leaves(state, is_leaf=is_wanted)
+    return [type(node).__name__ for node in filter(is_wanted, nodes)]
 
 
 def _check_state(state: Any, is_before: bool) -> None:
-    # What averages gradients exchanges no parameters.
-    refused = _SEARCHES if is_before else _SEARCHES | _ELSEWHERE.keys() | _NOWHERE.keys()
-    for name in _found(state, refused):
-        if name in _SEARCHES:
+    # A protocol that averages gradients does not exchange parameters.
+    refused = _LINE_SEARCH if is_before else _LINE_SEARCH | _KEEPS_COPY.keys() | _UNDOES_EXCHANGE.keys()
+    for name in _classes_in(state, refused):
+        if name in _LINE_SEARCH:
             raise ValueError(
-                "decentralise: the local optimizer searches along a line (as lbfgs does), where each "
-                "worker would go by its own loss. Use another local optimizer"
+                "decentralise: the local optimizer runs a line search (as lbfgs does), in which each "
+                "worker would follow its own loss. Use another local optimizer"
             )
-        if name in _ELSEWHERE:
-            wrapper = _ELSEWHERE[name].split()[0]
+        if name in _KEEPS_COPY:
+            wrapper = _KEEPS_COPY[name].split()[0]
             raise ValueError(
-                f"decentralise: {_ELSEWHERE[name]}, which the protocol would not exchange: replicas "
+                f"decentralise: {_KEEPS_COPY[name]}, which the protocol would not exchange: replicas "
                 f"would drift apart. Put it around: {wrapper}(decentralise(optimizer, protocol, draw), "
                 f"...)"
             )
         raise ValueError(
-            f"decentralise: {_NOWHERE[name]}, which takes back what was exchanged. Use another "
+            f"decentralise: {_UNDOES_EXCHANGE[name]}, which undoes each exchange. Use another "
             f"local optimizer, or all_reduce"
         )
 
 
-def _check_accumulating(state_of_protocol: Any) -> None:
-    if isinstance(state_of_protocol, _MOVES_ALWAYS):
+def _check_accumulating(protocol_state: Any) -> None:
+    if isinstance(protocol_state, _ADDS_TO_UPDATES):
         raise ValueError(
-            "decentralise: the protocol adds to each update, and would do so while gradients are only "
-            "accumulated, too. Do that around it: "
+            "decentralise: the protocol adds to each update, and would also do so while gradients are "
+            "only accumulated. Accumulate around it: "
             "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
         )
 

@@ -1,7 +1,7 @@
-"""What a protocol is to those who know it by name only: a command line, a report, a benchmark.
+"""Descriptions of the protocols, for code that selects them by name: commands, reports and benchmarks.
 
-Every file of `gossip_jax/protocols` has a `SPEC` beside its factory, and `gossip_jax.protocols.SPECS`
-has all of them by name. Nobody who runs or shows protocols needs another list of them.
+Each module of `gossip_jax.protocols` has a `SPEC` next to its factory, and `gossip_jax.protocols.SPECS`
+maps names to them. It is the only list of protocols.
 """
 
 import dataclasses
@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import optax
 
+from gossip_jax import _deprecated
 from gossip_jax.delayed import InFlight, delayed
 from gossip_jax.protocols._protocol import Protocol as Protocol
 from gossip_jax.rounds import Round
@@ -19,16 +20,16 @@ from gossip_jax.traffic import Traffic
 
 @dataclasses.dataclass(frozen=True)
 class Option:
-    """A hyper-parameter of a protocol that a user may set: an argument of its factory.
+    """A hyperparameter of a protocol that users can set; an argument of its factory.
 
     Args:
-      name: of the argument.
-      kind: its type as a command line reads it: `float`, `int`, `bool` or a `Literal`.
-      help: a sentence on what it is.
-      default: what it is where the user gives none; or a function of W that says so.
-      shown: the default in words, where it is a function.
-      is_traced: whether it is a value of the compiled program, so that one program serves all values.
-        Such an option is handed to the factory as a float32 scalar; any other one is compiled in.
+      name: the argument's name.
+      kind: its type on a command line: `float`, `int`, `bool` or a `Literal`.
+      help: a sentence that describes it.
+      default: its default, or a function that maps the number of workers to it.
+      shown: the default in words, if `default` does not show it.
+      is_traced: whether it is an input of the compiled program, so that one program serves all values.
+        The factory then gets it as a float32 scalar. All other options are compile-time constants.
     """
 
     name: str
@@ -39,23 +40,23 @@ class Option:
     is_traced: bool = False
 
     def default_for(self, num_workers: int) -> Any:
-        """What it is for W workers, where the user gives none."""
+        """Returns the default for a number of workers."""
         return self.default(num_workers) if callable(self.default) else self.default
 
 
 def moving_rate(default: float | Callable[[int], float], shown: str = "") -> Option:
-    """The option α, a value of the program."""
+    """Returns the option α, which is traced."""
     return Option(
-        "alpha", float, "The moving rate.", default, shown=shown or f"{default:g}", is_traced=True
+        "alpha", float, "Moving rate α.", default, shown=shown or f"{default:g}", is_traced=True
     )
 
 
 def communication_period(default: int = 1) -> Option:
-    """The option τ."""
+    """Returns the option τ."""
     return Option(
         "period",
         int,
-        "The communication period: only every so many updates may workers communicate.",
+        "Communication period: the number of steps between opportunities to communicate.",
         default,
     )
 
@@ -63,51 +64,51 @@ def communication_period(default: int = 1) -> Option:
 WIRE_DTYPE = Option(
     "wire_dtype",
     Literal["bfloat16", "float16"],
-    "The type in which parameters are sent; by default, it is their own.",
+    "Send messages in this 16-bit dtype, which halves their size.",
 )
 DELAYED = Option(
     "delayed",
     bool,
-    "Whether workers use what they receive one update later, so that nothing waits for it.",
+    "Apply received messages one step later, so that no step waits for them.",
     False,
 )
 
 
+@_deprecated.with_old_members
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Spec:
-    """What a protocol is to those who know it by name only.
+    """The description of a protocol.
 
     Args:
-      factory: makes it of its options, by keyword; its name is the protocol's. An argument
-        `learning_rate` is the local optimizer's: it is given that one's schedule, if it has one.
-      label: its name in a figure.
-      summary: half a sentence on what workers do, for a command line's help.
-      when: in which case one would choose it, in a sentence or two, for the documentation.
-      color: of its lines, as matplotlib names it.
-      line: the style of its lines, likewise.
-      rounds: what it needs of rounds: the step at most, peers, pairs, a graph, or a graph that never
-        changes.
-      traffic: what it sends over stacked rounds: `(rounds, params) -> Traffic`, with further arguments
-        for the options that decide it.
-      options: what a user may set.
-      check: raises ValueError where these options have replicas move apart: `(round, **options)`, of a
-        round as it is drawn, or its shapes.
-      make: makes it of the options, where that is not the factory itself.
-      defaults: of settings that are not the protocol's own, such as those of its rounds, by name.
-      averages_gradients: whether workers that start equal stay equal.
-      is_of_every_update: whether it is right only where workers talk at every update, or nearly so.
-      can_be_late: whether it can be `delayed`; this is then an option, too.
-      conserved: types of state whose sum over workers means something, so that a worker which starts
-        again from another's replica keeps its own.
-      needs_all: whether the others cannot go on without one of them: they would wait for it, or lack
-        what it holds.
+      factory: creates the protocol from keyword options; its name is the protocol's name. An argument
+        `learning_rate` is given the local optimizer's schedule, if there is one.
+      label: its name in plots.
+      summary: a clause that says what workers do, for command-line help.
+      color: its matplotlib colour.
+      line: its matplotlib line style.
+      rounds: what it needs from a round: only the step, peers, pairs, a graph, or a static graph.
+      traffic: `(rounds, params, **options) -> Traffic` for stacked rounds. It gets the options that its
+        signature names, and all others too if it takes `**options`.
+      options: the hyperparameters that users can set.
+      check: `(round, **options)`; raises ValueError if these options make replicas diverge. It gets a
+        round as the schedule returns it, or its shapes.
+      make: creates the protocol from the options, if they are not the factory's own arguments.
+      defaults: defaults of settings outside the protocol, such as those of its schedule, by name.
+      averages_gradients: whether replicas that start equal stay equal.
+      is_of_every_update: whether it needs workers to communicate at every step, or nearly so.
+      can_be_late: whether it supports `delayed`, which is then added to the options.
+      conserved: the state types whose sum over workers is an invariant. A worker that restarts from
+        another's replica keeps its own.
+      needs_all: whether it cannot continue without one of the workers, because the others would wait
+        for it or miss its state.
       can_resize: whether, despite `needs_all`, training can continue with fewer or more workers. This
         holds if the workers only take means, and any worker's state can be copied to a new one.
-      revision: the version of the algorithm. Increase it when a change alters the results of
-        training runs, so that stored runs of the earlier version are recognised as outdated.
+      when: a sentence or two on when to choose it, for the documentation.
+      revision: the version of the algorithm. Increase it when a change alters the results of training
+        runs, so that stored runs of the earlier version are recognised as outdated.
 
     Raises:
-      ValueError: the factory has no argument of an option's name.
+      ValueError: the factory has no argument with an option's name.
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
@@ -133,7 +134,7 @@ class Spec:
     def __post_init__(self):
         arguments = self._arguments
         for option in self.options:
-            if option.name not in arguments:
+            if option.name not in arguments and not _takes_any_keyword(self.make or self.factory):
                 raise ValueError(
                     f"Spec: {self.name} has no argument {option.name!r}; it has {', '.join(arguments)}"
                 )
@@ -146,37 +147,37 @@ class Spec:
 
     @property
     def name(self) -> str:
-        """Of the protocol, and of its factory."""
+        """The name of the protocol and of its factory."""
         return self.factory.__name__
 
     @property
-    def draws_rounds(self) -> bool:
-        """Whether workers talk when the rounds say so, with the probability and the period of these."""
+    def needs_schedule(self) -> bool:
+        """Whether a communication schedule decides when workers communicate."""
         return self.rounds != "none"
 
     @property
-    def may_miss_workers(self) -> bool:
-        """Whether workers can sit out updates, and sick ones be kept from the others."""
+    def tolerates_dropout(self) -> bool:
+        """Whether workers can be inactive for some steps, and diverged ones can be isolated."""
         return not self.needs_all and self.rounds != "fixed graph"
 
     @property
     def survives_process_loss(self) -> bool:
         """Whether the remaining workers can continue when the process of some others is lost."""
-        return self.may_miss_workers or self.can_resize
+        return self.tolerates_dropout or self.can_resize
 
     @property
     def kept_at_restart(self) -> tuple[type, ...]:
-        """The types of state that a worker keeps where the rest is copied from another one."""
+        """The state types that a worker keeps when the rest is copied from another worker."""
         return (*self.conserved, InFlight) if self.can_be_late else self.conserved
 
     @property
     def follows_learning_rate(self) -> bool:
-        """Whether it is made with the local optimizer's, as a schedule, where that changes."""
+        """Whether it takes the local optimizer's learning-rate schedule, as `learning_rate`."""
         return "learning_rate" in self._arguments
 
     @property
-    def draws(self) -> bool:
-        """Whether it is made with the run's key, since it draws something itself."""
+    def needs_key(self) -> bool:
+        """Whether it takes the run's key, as `key`, for randomness of its own."""
         return "key" in self._arguments
 
     def has(self, option: str) -> bool:
@@ -185,12 +186,12 @@ class Spec:
 
     @property
     def traced(self) -> tuple[str, ...]:
-        """The options that are values of the compiled program."""
+        """The names of the options that are inputs of the compiled program."""
         return tuple(option.name for option in self.options if option.is_traced)
 
     @property
     def compiled(self) -> tuple[str, ...]:
-        """The options that are compiled in."""
+        """The names of the options that are compile-time constants."""
         return tuple(option.name for option in self.options if not option.is_traced)
 
     def build(self, **options: Any) -> Protocol:
@@ -198,7 +199,7 @@ class Spec:
 
         Args:
           options: the protocol's options by name, including `delayed`; also `learning_rate` if
-            `follows_learning_rate`, and `key` if `draws`.
+            `follows_learning_rate`, and `key` if `needs_key`.
         """
         is_delayed = options.pop("delayed", False)
         protocol: Any = (self.make or self.factory)(**options)
@@ -216,16 +217,16 @@ class Spec:
         return self.build(**options).join(local)
 
     def count(self, rounds: Round, params: Any, **options: Any) -> Traffic:
-        """What is sent over stacked rounds, where each worker has a device of its own.
+        """Counts the traffic of stacked rounds, assuming one device per worker.
 
         Args:
-          rounds: the rounds drawn.
+          rounds: the stacked rounds.
           params: one worker's parameters, or their shapes and dtypes.
-          options: of the protocol, by name, here or as its factory calls them.
+          options: the protocol's options, or its factory's arguments, by name.
 
         Raises:
-          ValueError: the protocol has no such option; or one is missing that decides what is sent, and
-            has no default, or another one than on a command line.
+          ValueError: an option is unknown; or one that affects the traffic is missing, and the factory
+            has no default for it, or another one than the command line.
         """
         known = {option.name: option.default_for(rounds.num_workers) for option in self.options}
         arguments = inspect.signature(self.factory).parameters
@@ -234,7 +235,13 @@ class Spec:
             raise ValueError(f"{self.name} has no option {', '.join(sorted(unknown))}; {has}")
         needed = [name for name in known if name in inspect.signature(self.traffic).parameters]
         for name in needed:
-            is_sure = name not in arguments or arguments[name].default == known[name]
-            if name not in options and not is_sure:
+            is_unambiguous = name not in arguments or arguments[name].default == known[name]
+            if name not in options and not is_unambiguous:
                 raise ValueError(f"{self.name}: what it sends depends on {name}, which must be given")
+        if _takes_any_keyword(self.traffic):
+            needed = list(known)
         return self.traffic(rounds, params, **{name: (known | options)[name] for name in needed})
+
+
+def _takes_any_keyword(function: Callable[..., Any]) -> bool:
+    return any(one.kind is one.VAR_KEYWORD for one in inspect.signature(function).parameters.values())

@@ -1,4 +1,4 @@
-"""A replica as it travels: in how many messages, and in what type."""
+"""The wire format of a replica: how it is split into messages, and in which dtype it is sent."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -8,107 +8,108 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import _deprecated, axis
+from gossip_jax import _deprecated, _finite, axis
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
-SMALL = 128 * 1024  # bytes up to which copying a leaf costs less than a message of its own
-_CHUNKS = 8  # in which a replica travels, or fewer: what has arrived of one is used before the next
+SMALL = 128 * 1024
+"""Up to this many bytes, copying a leaf into a shared message is cheaper than sending it separately."""
+_MAX_CHUNKS = 8
 
 
 def chunks(leaves: Sequence[Array], small: int) -> list[list[int]]:
-    """The numbers of the leaves that travel at once: an eighth of all bytes, or one larger leaf.
+    """Groups the indices of leaves into parts of an eighth of all bytes, or of one larger leaf.
 
-    Those that are small come first, so that they share their messages.
+    Leaves of up to `small` bytes come first, so that they can share messages.
     """
     sizes = [leaf.size * leaf.dtype.itemsize for leaf in leaves]
-    enough = max(sum(sizes) / _CHUNKS, SMALL)
-    found: list[list[int]] = []
-    filled = enough
+    target = max(sum(sizes) / _MAX_CHUNKS, SMALL)
+    groups: list[list[int]] = []
+    filled = target
     for index in sorted(range(len(leaves)), key=lambda index: sizes[index] > small):
-        if filled >= enough:
-            found.append([])
+        if filled >= target:
+            groups.append([])
             filled = 0
-        found[-1].append(index)
+        groups[-1].append(index)
         filled += sizes[index]
-    return found
+    return groups
 
 
 def pack(leaves: Sequence[Array], small: int) -> tuple[list[Array], Callable[[Sequence[Array]], Any]]:
-    """The messages for some leaves: one for each large leaf, and one for all small ones of a type.
+    """Packs leaves into messages: one for each large leaf, and one for all small leaves of a dtype.
 
     Args:
-      leaves: of one worker's replica.
-      small: the bytes up to which a leaf is small.
+      leaves: arrays of one worker.
+      small: the size in bytes up to which a leaf is small.
 
     Returns:
-      The messages, and what makes leaves like these of messages like those.
+      The messages, and a function that unpacks such messages into leaves.
     """
-    # The leaves in each message. What shard_map divides over further axes does not go with the others.
-    together: dict[Any, list[int]] = {}
+    # Leaves that shard_map splits over further axes do not share a message with the others.
+    groups: dict[Any, list[int]] = {}
     for index, leaf in enumerate(leaves):
         is_small = leaf.size * leaf.dtype.itemsize <= small
         kind = (leaf.dtype, axis.varying_over(leaf)) if is_small else index
-        together.setdefault(kind, []).append(index)
+        groups.setdefault(kind, []).append(index)
     messages = [
-        leaves[of[0]] if len(of) == 1 else jnp.concatenate([leaves[index].ravel() for index in of])
-        for of in together.values()
+        leaves[group[0]] if len(group) == 1 else jnp.concatenate([leaves[i].ravel() for i in group])
+        for group in groups.values()
     ]
 
     def unpack(messages: Sequence[Array]) -> list[Array]:
-        found = list(leaves)
-        for of, message in zip(together.values(), messages, strict=True):
-            if len(of) == 1:  # as it came: to flatten a leaf that is divided over devices gathers it
-                found[of[0]] = message
+        unpacked = list(leaves)
+        for group, message in zip(groups.values(), messages, strict=True):
+            if len(group) == 1:  # not flattened, which would gather a sharded leaf
+                unpacked[group[0]] = message
                 continue
-            ends = np.cumsum([leaves[index].size for index in of])[:-1]
-            for index, piece in zip(of, jnp.split(message.ravel(), ends), strict=True):
-                found[index] = piece.reshape(leaves[index].shape)
-        return found
+            ends = np.cumsum([leaves[index].size for index in group])[:-1]
+            for index, piece in zip(group, jnp.split(message.ravel(), ends), strict=True):
+                unpacked[index] = piece.reshape(leaves[index].shape)
+        return unpacked
 
     return messages, unpack
 
 
-def wide(array: Array) -> Array:
-    """An array of floating point in float32, or as it is where it is wider."""
-    array = array if hasattr(array, "dtype") else jnp.asarray(array)  # a number of Python's
-    # Not by jnp.promote_types, which refuses bfloat16 where jax_numpy_dtype_promotion is strict.
+def at_least_float32(array: Array) -> Array:
+    """Converts a narrow floating-point array to float32; wider ones are returned unchanged."""
+    array = array if hasattr(array, "dtype") else jnp.asarray(array)  # a Python number
+    # jnp.promote_types would refuse bfloat16 if jax_numpy_dtype_promotion is strict.
     return array if array.dtype.itemsize >= 4 else array.astype(jnp.float32)
 
 
-def as_sent(array: Array, dtype: np.dtype | None) -> Array:
-    """What the wire type holds of an array, in the array's own type; all of it, where that is None.
+def round_to(array: Array, dtype: np.dtype | None) -> Array:
+    """Rounds an array to the precision of `dtype`, but keeps its own dtype. None means no rounding.
 
-    What is finite stays so: beyond the largest number of the wire type stands that number. The
-    derivative is taken as that of the array itself.
+    Finite values beyond the range of `dtype` become its largest value. The derivative is that of the
+    identity (straight-through).
     """
     if dtype is None or dtype == array.dtype:
         return array
-    # Not by casting there and back, which XLA may leave out (xla_allow_excess_precision).
+    # A cast there and back would not do: XLA may remove it (xla_allow_excess_precision).
     wire, own = jnp.finfo(dtype), jnp.finfo(array.dtype)
-    # That both types hold: the largest of the one may be rounded up to infinity in the other.
+    # The largest value that both dtypes hold: one's maximum may round to infinity in the other.
     largest = (2 - 2.0 ** -min(wire.nmant, own.nmant)) * 2.0 ** (min(wire.maxexp, own.maxexp) - 1)
-    held = jnp.where(jnp.isfinite(array), jnp.clip(array, -largest, largest), array)
-    held = lax.stop_gradient(held)
-    rounded = lax.reduce_precision(held, wire.nexp, wire.nmant)
-    if wire.nexp < own.nexp:  # what is subnormal there, reduce_precision takes for 0
-        unit = float(wire.tiny) * 2.0**-wire.nmant
-        rounded = jnp.where(jnp.abs(held) < float(wire.tiny), jnp.round(held / unit) * unit, rounded)
+    clipped = jnp.where(jnp.isfinite(array), jnp.clip(array, -largest, largest), array)
+    clipped = lax.stop_gradient(clipped)
+    rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
+    if wire.nexp < own.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
+        unit, is_subnormal = float(wire.tiny) * 2.0**-wire.nmant, jnp.abs(clipped) < float(wire.tiny)
+        rounded = jnp.where(is_subnormal, jnp.round(clipped / unit) * unit, rounded)
     return _straight_through(array, rounded)
 
 
-def less_own(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
-    """`arrived - weight · own`, of a sum of what was sent in the wire type, in the type of that sum.
+def subtract_self(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
+    """Returns `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
 
-    What is own is rounded as what arrives, so that rounding is no difference.
+    `own` is first rounded to the wire `dtype`, so that rounding does not count as a difference.
     """
-    own = wide(as_sent(own, dtype))
+    own = _finite.without_masks(at_least_float32(round_to(own, dtype)))
     return arrived - weight.astype(own.dtype) * own
 
 
 @jax.custom_jvp
 def _straight_through(array: Array, rounded: Array) -> Array:
-    """The second value, with the derivative of the first."""
+    """Returns `rounded`, with the derivative of `array`."""
     return rounded
 
 
@@ -117,14 +118,14 @@ def _(primals: Any, tangents: Any) -> Any:
     return _straight_through(*primals), tangents[0]
 
 
-def encoded(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
-    """What goes over the wire of an array that is `as_sent` in a type; in its own, where that is None.
+def encode(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
+    """Converts an array, already rounded by `round_to`, to the message that is sent.
 
     Args:
-      array: what a worker sends.
-      dtype: the wire type.
-      as_integers: whether to send bits in any case. Narrow floats always travel as bits, since XLA
-        sends them as float32 on CPU; others as they are, since there a change to bits is a copy.
+      array: the values to send.
+      dtype: the wire dtype, or None for the array's own.
+      as_integers: whether to send raw bits in any case. Narrow floats always are, because XLA would
+        send them as float32 on CPU. Others are not by default, because there a bitcast is a copy.
     """
     array = array.astype(dtype or array.dtype)
     if array.dtype.itemsize >= 4 and not as_integers:
@@ -132,8 +133,8 @@ def encoded(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
     return lax.bitcast_convert_type(array, f"uint{8 * array.dtype.itemsize}")
 
 
-def decoded(message: Array, dtype: np.dtype | None, own: np.dtype) -> Array:
-    """What was `encoded` in the wire type, in its own type."""
+def decode(message: Array, dtype: np.dtype | None, own: np.dtype) -> Array:
+    """Inverts `encode`: converts a message in the wire `dtype` to an array of dtype `own`."""
     dtype = np.dtype(dtype or own)
     is_bits = message.dtype != dtype
     return (lax.bitcast_convert_type(message, dtype) if is_bits else message).astype(own)

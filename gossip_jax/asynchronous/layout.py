@@ -199,7 +199,7 @@ class Snapshot:
 
 @functools.partial(jax.jit, static_argnums=1)
 def _copy(leaves: list[Array], dtype: np.dtype | None) -> list[Array]:
-    return [jnp.copy(wire.as_sent(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
+    return [jnp.copy(wire.round_to(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
 
 
 @functools.partial(jax.jit, donate_argnums=1)

@@ -1,4 +1,4 @@
-"""The protocols, one file each: optax gradient transformations that run under a worker axis."""
+"""The protocols, one per module: optax gradient transformations that run under a worker axis."""
 
 from gossip_jax.protocols import (
     all_reduce,
@@ -49,4 +49,4 @@ SPECS: dict[str, Spec] = {
         choco,
     )
 }
-"""What each protocol is to those who know it by name only, in the order in which they are shown."""
+"""The `Spec` of each protocol by name, in the order in which they are listed."""

@@ -102,7 +102,7 @@ def _sharded(messages: Array) -> Array:
 
 def _all_gather(messages: Any, axis_name: Any) -> Any:
     """All workers' messages, [W, n]. Under FSDP each device gathers only its own part of them."""
-    gather, axes = functools.partial(exchange.gathered, axis_name=axis_name), inner_axes()
+    gather, axes = functools.partial(exchange.all_gather, axis_name=axis_name), inner_axes()
     if not axes or axis.varying_over(messages):
         return gather(messages)
     # Left to itself, XLA would assemble the message on each device first, and send it from all of them.

@@ -1,63 +1,51 @@
-"""What the factories of the protocols return."""
+"""`Protocol`, the type that the protocol factories return."""
 
+import functools
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
 
-import jax
 import optax
 from jax import Array
 
+from gossip_jax.optimizer import Apply, Optimizer
+from gossip_jax.protocols import _accumulation, _arguments, _in_place
 from gossip_jax.rounds import Round
 
 Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]
-"""From the local optimizer to that optimizer with the protocol."""
+"""Combines a local optimizer with a protocol."""
 
 
-class Late(NamedTuple):
-    """A protocol in two halves, between which what was sent may be in flight."""
+class SendReceive(NamedTuple):
+    """A protocol split in two halves, so that `delayed` can keep its messages in flight in between."""
 
     send: Callable[[Any, Any, Round], tuple[Any, Array]]
-    """(params, state, round) -> the weighted sum of what arrives, as the parameters, and its weight."""
+    """(params, state, round) -> (weighted sum of the received replicas, sum of the weights)"""
     take: Callable[[Any, Any, Any, Round, Any, Array], tuple[Any, Any]]
-    """(updates, state, params, round, sum, weight) -> (updates, state)"""
-
-
-def _of_trained(update: Callable[..., Any]) -> Callable[..., Any]:
-    """An `update` that names the first parameter without one, as equinox has none for frozen layers."""
-
-    def checked(updates: Any, state: Any, params: Any = None, **others: Any) -> Any:
-        trained = {path for path, _ in jax.tree.leaves_with_path(updates)}
-        for path, _ in jax.tree.leaves_with_path(params):
-            if path not in trained:
-                raise ValueError(
-                    f"there is no update for the parameter {jax.tree_util.keystr(path)}: give the "
-                    f"optimizer only the parameters that are trained (with equinox, divide the model "
-                    f"by eqx.partition)"
-                )
-        return update(updates, state, params, **others)
-
-    return checked
+    """(updates, state, params, round, weighted sum, sum of the weights) -> (updates, state)"""
 
 
 class Protocol(optax.GradientTransformationExtraArgs):
-    """An optax transformation that knows where it goes.
+    """An optax transformation that communicates, and knows its position relative to the optimizer.
 
-    It is the pair of `init` and `update` that optax knows, and can be used wherever one can.
+    It is optax's pair `(init, update)`, and can be used wherever one can.
 
     Args:
-      init: from parameters to the state.
-      update: as of any transformation; it takes `round=`.
-      place: "before" or "after" the local optimizer; or, for one that wraps it, what makes of it the
-        whole.
+      init: maps the parameters to the state.
+      update: as in optax; it takes `round=`.
+      place: "before" the local optimizer, for a protocol that averages gradients, or "after" it. For a
+        protocol that wraps the local optimizer, the function that does so.
       axis_name: the worker axis.
-      late: the protocol in two halves; None, where it has none.
-      goes_by_step: whether it asks nothing of a round but its step: then no draw is needed.
+      late: the protocol's two halves, if it supports `delayed`.
+      goes_by_step: whether it reads only the step of a round, and so needs no communication schedule.
+      make_apply: maps the local optimizer to the `apply` of the combination, for `apply_gradients`. By
+        default, silent rounds are compiled separately from the others.
     """
 
     place: Literal["before", "after"] | Join
     axis_name: Any
-    late: Late | None
+    late: SendReceive | None
     goes_by_step: bool
+    make_apply: Callable[[Any], Apply] | None
 
     def __new__(
         cls,
@@ -65,16 +53,32 @@ class Protocol(optax.GradientTransformationExtraArgs):
         update: Callable[..., Any],
         place: Literal["before", "after"] | Join = "after",
         axis_name: Any = "workers",
-        late: Late | None = None,
+        late: SendReceive | None = None,
         goes_by_step: bool = False,
+        make_apply: Callable[[Any], Apply] | None = None,
     ):
-        protocol = super().__new__(cls, init, _of_trained(update) if place == "after" else update)
+        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
         protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
-        protocol.goes_by_step = goes_by_step
+        protocol.goes_by_step, protocol.make_apply = goes_by_step, make_apply
         return protocol
 
     def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-        """The local optimizer and this protocol, each in its place."""
-        if callable(self.place):
-            return optax.with_extra_args_support(self.place(local))
-        return optax.chain(self, local) if self.place == "before" else optax.chain(local, self)
+        """Combines a local optimizer with this protocol, in the right order."""
+        if self.place == "before":
+            return optax.chain(self, local)
+        joined = self.place(local) if callable(self.place) else optax.chain(local, self)
+        joined = optax.with_extra_args_support(joined)
+        if self.make_apply is not None:
+            apply = self.make_apply(optax.with_extra_args_support(local))
+        else:
+            apply = functools.partial(_in_place.apply_by_round, joined, self.axis_name)
+        update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
+        return Optimizer(joined.init, update, apply)
+
+
+def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
+    def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        _arguments.check_all_trained(updates, params)
+        return update(updates, state, params, **extra_args)
+
+    return checked

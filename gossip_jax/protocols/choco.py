@@ -24,7 +24,7 @@ from gossip_jax.protocols._compressed import (
     make_compressor,
     shared_key,
 )
-from gossip_jax.protocols._outer import copied, moved, towards, wide_shapes
+from gossip_jax.protocols._outer import float32_copy, float32_shapes, updated_params, updates_towards
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, routes_in_use
 from gossip_jax.spec import Option, Spec
@@ -89,12 +89,12 @@ def choco(
     gamma = checks.in_range("choco", "gamma", gamma, "(0, 1]")
 
     def init(params: Any) -> ChocoState:
-        zeros = jax.tree.map(jnp.zeros_like, copied(params))
+        zeros = jax.tree.map(jnp.zeros_like, float32_copy(params))
         return ChocoState(zeros, jax.tree.map(jnp.zeros_like, zeros))
 
     def advance(point: Any, state: ChocoState, round: Round, step_key: Array) -> ChocoState:
         """Exchanges the compressed differences, and updates the public copies with them."""
-        weights = exchange.of_worker(graph_weights(round), axis_name)
+        weights = exchange.select_worker(graph_weights(round), axis_name)
 
         def encode(y: Array, x: Array) -> Array:
             return encoded(compressor, jnp.where(_is_mask(y), 0, y - x), step_key)
@@ -122,10 +122,10 @@ def choco(
 
         def gossip(carry: tuple[Any, ChocoState]) -> tuple[Any, ChocoState]:
             updates, state = carry
-            point = moved(params, updates)
+            point = updated_params(params, updates)
             state = with_auto_axes(advance, (point, state, round, shared_key(key, round)), like=state)
             new = jax.tree.map(lambda y, pull: y + rate.astype(y.dtype) * pull, point, state.pull)
-            return towards(new, params, updates), state
+            return updates_towards(new, params, updates), state
 
         if 0 not in round.num_routes:
             return gossip((updates, state))
@@ -167,7 +167,7 @@ def _traffic(
     pack_indices: bool = False,
 ) -> traffic.Traffic:
     made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
-    return traffic.point_to_point(rounds, made.message(wide_shapes(params)))
+    return traffic.point_to_point(rounds, made.message(float32_shapes(params)))
 
 
 def _check(round: Round, compressor: str, fraction: float, gamma: float, **_: Any) -> None:

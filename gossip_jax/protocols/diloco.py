@@ -1,6 +1,6 @@
-"""DiLoCo (Douillard et al., 2023, https://arxiv.org/abs/2311.08105): an outer optimizer of mean moves.
+"""DiLoCo (Douillard et al., 2023, https://arxiv.org/abs/2311.08105): local SGD with an outer optimizer.
 
-every τ updates:  φ ← outer(φ, (1/W) Σ_k (φ - θ_k - u_k)),    θ_i ← φ
+every τ steps:  φ ← outer(φ, (1/W) Σ_k (φ - θ_k - u_k)),    θ_i ← φ
 """
 
 from typing import Any, NamedTuple
@@ -8,24 +8,38 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
+from jaxtyping import Array, Key
 
-from gossip_jax import exchange
-from gossip_jax.protocols import local_sgd
-from gossip_jax.protocols._outer import copied, periodic, stepped
+from gossip_jax import _deprecated
+from gossip_jax.compression import Compressor
+from gossip_jax.protocols import _outer_mean
+from gossip_jax.protocols._outer import float32_copy, float32_shapes, outer_update, periodic
+from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
+from gossip_jax.traffic import Traffic
+
+__getattr__ = _deprecated.module_getattr(__name__)
 
 
 class OuterState(NamedTuple):
-    """Of an outer optimizer, equal on every worker."""
+    """State of `diloco` and `slowmo`; equal on all workers."""
 
-    params: Any  # φ: as the parameters, in float32 or wider
-    optimizer: Any  # the state of the outer optimizer
+    params: Any  # the outer parameters φ: the parameters' structure, in float32 or wider
+    optimizer: Any  # the outer optimizer's state
+
+
+class CompressedOuterState(NamedTuple):
+    """State of `diloco` with a compressor."""
+
+    params: Any  # as in `OuterState`
+    optimizer: Any  # as in `OuterState`
+    error: Any  # this worker's error-feedback buffer, like `params`
 
 
 def nesterov(learning_rate: float = 0.7, momentum: float = 0.9) -> optax.GradientTransformation:
-    """The outer optimizer of DiLoCo's paper."""
+    """Returns the outer optimizer of the DiLoCo paper: SGD with Nesterov momentum."""
     return optax.sgd(learning_rate, momentum=momentum or None, nesterov=bool(momentum))
 
 
@@ -33,63 +47,103 @@ def diloco(
     outer: optax.GradientTransformation | None = None,
     period: int = 500,
     axis_name: str = "workers",
-) -> optax.GradientTransformationExtraArgs:
-    """DiLoCo: every τ updates an outer optimizer takes the mean move of all workers as a gradient.
+    wire_dtype: Any = None,
+    compressor: Compressor | None = None,
+    key: Key[Array, ""] | None = None,
+) -> Protocol:
+    """DiLoCo: every τ steps, an outer optimizer takes the workers' mean change as its gradient.
 
-    Where `round.step % τ == 0` the outer gradient is `Δ = φ - θ`, with θ the parameters after the local
-    update, as a mean over workers; the outer optimizer moves the outer parameters φ by it, and all
-    workers go on from φ. The state of the local optimizer stays each worker's own. It sends one mean of
-    the parameters every τ updates, and keeps two more copies of them: φ and the outer momentum.
+    If `round.step % τ == 0`, the outer gradient is the mean over workers of `Δ = φ - θ`, where θ are
+    the parameters after the local step. The outer optimizer updates the outer parameters φ with it, and
+    all workers continue from φ. The local optimizer's state is not averaged. This sends one all-reduce
+    of the parameters every τ steps, and stores two more copies of them: φ and the outer momentum.
 
-    With `optax.sgd(1.0)` as the outer optimizer it is `local_sgd`, with `optax.sgd(α, momentum=β)` it
-    is `slowmo`. Even with a single worker, training differs from that with the local optimizer alone: φ
-    follows θ as in lookahead.
+    With `optax.sgd(1.0)` as the outer optimizer this is `local_sgd`, and with
+    `optax.sgd(α, momentum=β)` it is `slowmo`. Even a single worker trains differently than with the
+    local optimizer alone: φ follows θ as in Lookahead.
 
     Args:
-      outer: any optax optimizer; where None, SGD with learning rate 0.7 and Nesterov momentum 0.9.
+      outer: any optax optimizer. Its schedules count outer steps, not local ones. Default: SGD with
+        learning rate 0.7 and Nesterov momentum 0.9.
       period: the communication period τ, 1 or more.
       axis_name: the worker axis.
+      wire_dtype: "bfloat16" or "float16", to round Δ and its mean to that dtype and halve the bytes.
+      compressor: a compressor from `gj.compression` for Δ, such as `quantise_std(4)`. With error
+        feedback: what it leaves out is stored, in one more copy of the parameters, and added to the
+          next
+        Δ. Messages go to all other workers, so they save bytes only if compressed by more than W / 2.
+      key: the key of random compressors, equal on all workers. Default: `gj.keys.run_key(0)`.
 
     Returns:
-      A transformation whose state is an `OuterState`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`, of which it uses the step. Start all replicas equal.
+      A protocol that goes after the optimizer and needs no communication schedule. Its state is an
+      `OuterState`, or a `CompressedOuterState`. All replicas must start equal.
 
     Raises:
-      ValueError: τ is out of range; in `update`, `params` or `round` is missing, or the round is for
-        another number of workers.
-      TypeError: `outer` is no optimizer; in `update`, a parameter is not floating point.
+      ValueError: τ is out of range, or `wire_dtype` is not supported or combined with a compressor. In
+        `update`: `params` or `round` is missing, or the round is for another number of workers.
+      TypeError: `outer` is not an optimizer, or `compressor` not a `Compressor`. In `update`: a
+        parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.adamw(4e-4), diloco(period=100))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.diloco(optax.sgd(0.25), period=1))
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # 0.25 of the mean change
+      [-0.5, -0.5]
 
     References:
       Douillard et al., *DiLoCo: Distributed Low-Communication Training of Language Models*, 2023
       (https://arxiv.org/abs/2311.08105)
     """
-    return outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name)
+    mean = OuterMean("diloco", axis_name, wire_dtype, compressor, key)
+    return outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name, mean)
 
 
 def outer_mean(
-    owner: str, outer: optax.GradientTransformation, period: int, axis_name: str
+    owner: str,
+    outer: optax.GradientTransformation,
+    period: int,
+    axis_name: str,
+    mean: OuterMean | None = None,
+    extra_args: tuple[str, ...] = (),
 ) -> Protocol:
-    """A step of an outer optimizer along the mean move of all workers, every τ updates."""
-    checked_outer(owner, outer)
+    """Creates a protocol that steps an outer optimizer on the workers' mean change, every τ steps.
 
-    def init(params: Any) -> OuterState:
-        start = copied(params)
-        return OuterState(start, outer.init(start))
+    Args:
+      owner: the protocol's public name, for error messages.
+      outer: the outer optimizer.
+      period: τ.
+      axis_name: the worker axis.
+      mean: averages the outer gradients. Default: an uncompressed all-reduce.
+      extra_args: the extra arguments of `update` that are passed on to the outer optimizer.
+    """
+    check_outer(owner, outer)
+    average = OuterMean(owner, axis_name) if mean is None else mean
 
-    def meet(move: Any, state: OuterState, round: Round) -> tuple[Any, OuterState]:
-        del round
-        gradient = exchange.mean(jax.tree.map(jnp.negative, move), axis_name)
-        new = OuterState(*stepped(outer, gradient, state.optimizer, state.params))
-        return new.params, new
+    def make_state(params: Any, optimizer: Any, error: Any) -> Any:
+        if error is None:
+            return OuterState(params, optimizer)
+        return CompressedOuterState(params, optimizer, error)
 
-    return periodic(owner, period, axis_name, init, meet, has_outer=True)
+    def init(params: Any) -> Any:
+        start = float32_copy(params)
+        return make_state(start, outer.init(start), average.init_error(start))
+
+    def outer_step(change: Any, state: Any, round: Round, **given: Any) -> tuple[Any, Any]:
+        own = jax.tree.map(jnp.negative, change)
+        gradient, error = average(own, getattr(state, "error", None), round)
+        params, optimizer = outer_update(outer, gradient, state.optimizer, state.params, **given)
+        return params, make_state(params, optimizer, error)
+
+    return periodic(owner, period, axis_name, init, outer_step, has_outer=True, extra_args=extra_args)
 
 
-def checked_outer(owner: str, outer: Any) -> None:
-    """Raises TypeError unless it is an optimizer."""
+def check_outer(owner: str, outer: Any) -> None:
+    """Raises TypeError unless `outer` is an optax optimizer."""
     if not isinstance(outer, optax.GradientTransformation):
         raise TypeError(
             f"{owner}: outer must be an optax optimizer, such as optax.sgd(0.7, momentum=0.9); got "
@@ -98,36 +152,52 @@ def checked_outer(owner: str, outer: Any) -> None:
 
 
 OUTER = (
-    Option(
-        name="outer_learning_rate",
-        kind=float,
-        help="The learning rate of the outer SGD.",
-        default=0.7,
-    ),
-    Option(
-        name="outer_momentum",
-        kind=float,
-        help="The Nesterov momentum of the outer SGD.",
-        default=0.9,
-    ),
+    Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7),
+    Option("outer_momentum", float, "Nesterov momentum of the outer SGD.", 0.9),
 )
+
+
+def _make(
+    outer_learning_rate: float,
+    outer_momentum: float,
+    period: int,
+    wire_dtype: Any = None,
+    compressor: str | Compressor | None = None,
+    key: Array | None = None,
+    **compression: Any,
+) -> Protocol:
+    outer = nesterov(outer_learning_rate, outer_momentum)
+    made = compressor_from_options("diloco", compressor, **compression)
+    return diloco(outer, period, wire_dtype=wire_dtype, compressor=made, key=key)
+
+
+def _traffic(
+    rounds: Round,
+    params: Any,
+    period: int,
+    wire_dtype: Any = None,
+    compressor: str | Compressor | None = None,
+    **options: Any,
+) -> Traffic:
+    made = compressor_from_options("diloco", compressor, **_outer_mean.compression_options(options))
+    mean = OuterMean("diloco", wire_dtype=wire_dtype, compressor=made)
+    return mean.count_traffic(rounds, float32_shapes(params), period)
+
 
 SPEC = Spec(
     factory=diloco,
     label="DiLoCo",
-    summary="an outer optimizer takes the mean change of all workers as a gradient",
+    summary="an outer optimizer takes the mean change of all workers as its gradient",
     when=(
-        "For models that train with AdamW, when the network is so slow that workers should meet "
-        "only once in a hundred updates or so."
+        "For models that train with AdamW, when the network is so slow that workers should synchronise "
+        "only about every hundred steps."
     ),
     color="teal",
     line="-",
     rounds="none",
-    traffic=local_sgd.counted,
-    options=(*OUTER, communication_period(100)),
-    make=lambda outer_learning_rate, outer_momentum, period: diloco(
-        nesterov(outer_learning_rate, outer_momentum), period
-    ),
+    traffic=_traffic,
+    options=(*OUTER, communication_period(100), *_outer_mean.OPTIONS),
+    make=_make,
     needs_all=True,
     can_resize=True,
 )

@@ -1,19 +1,23 @@
 """Elastic Averaging SGD, synchronous (Zhang, Choromanska, LeCun, 2015,
 https://arxiv.org/abs/1412.6651).
 
-every τ updates:  θ_i ← θ_i + u_i - α (θ_i - c),    c ← c + α Σ_i (θ_i - c)
-staggered, the sum is over those whose turn it is
+every τ steps:  θ_i ← θ_i + u_i - α (θ_i - c),    c ← c + α Σ_i (θ_i - c)
+if staggered, the sum is over the workers whose turn it is
 """
 
+import functools
+from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax import Array
 
-from gossip_jax import axis, checks, exchange, traffic, wire
-from gossip_jax.protocols import _arguments, _outer
+from gossip_jax import _finite, axis, checks, exchange, traffic, wire
+from gossip_jax.optimizer import Apply
+from gossip_jax.protocols import _arguments, _in_place, _outer
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period, moving_rate
@@ -23,9 +27,9 @@ Phase = Literal["together", "staggered"]
 
 
 class ElasticAveragingState(NamedTuple):
-    """The centre variable c, which every worker holds, equal everywhere."""
+    """State of `elastic_averaging`; equal on all workers."""
 
-    center: Any  # as the parameters, in float32 or wider
+    center: Any  # the centre variable c: the parameters' structure, in float32 or wider
 
 
 def elastic_averaging(
@@ -33,44 +37,46 @@ def elastic_averaging(
     period: int = 1,
     axis_name: str = "workers",
     phase: Phase = "together",
-) -> optax.GradientTransformationExtraArgs:
-    """Synchronous EASGD: every worker and a centre pull each other together, every τ updates.
+) -> Protocol:
+    """Synchronous EASGD: every τ steps, the workers and a centre variable pull each other together.
 
-    Where `round.step % τ == 0`, worker i moves by `u_i - α (θ_i - c)` and the centre by
-    `α Σ_i (θ_i - c)`, with the θ from before the update; else worker i moves by `u_i`. The centre
-    starts as the worker's parameters, so start all replicas equal. Only the local updates change the
-    sum `c + Σ_i θ_i`. The centre overshoots where `α W > 1`; where `α (W + 1) ≥ 2`, it and the workers
-    move apart.
+    If `round.step % τ == 0`, worker i moves by `u_i - α (θ_i - c)` and the centre by `α Σ_i (θ_i - c)`,
+    with θ from before the local step; otherwise worker i moves by `u_i`. The centre starts at the
+    worker's parameters, so all replicas must start equal. Only the local updates change the sum
+    `c + Σ_i θ_i`. The centre overshoots if `α W > 1`, and diverges if `α (W + 1) ≥ 2`.
 
-    With `phase="staggered"` worker i has its turn where `(round.step + ⌊i τ / W⌋) % τ == 0`: workers
-    meet the centre one by one, each every τ updates, as in asynchronous EASGD; those whose turns
-    coincide (W > τ) meet the same old centre. Every turn is an all-reduce, so this sends min(W, τ)
-    times as much as `phase="together"`.
+    With `phase="staggered"`, worker i synchronises if `(round.step + ⌊i τ / W⌋) % τ == 0`: workers take
+    turns, each every τ steps, as in asynchronous EASGD. Workers whose turns coincide (W > τ) see the
+    same old centre. Every turn is an all-reduce, so this sends min(W, τ) times as much as `"together"`.
 
-    After SGD with Nesterov momentum this is EAMSGD. As usual, θ is the look-ahead point, where the
+    After SGD with Nesterov momentum this is EAMSGD. As usual, θ is then the look-ahead point, where the
     gradient is taken, and the pull acts on θ.
 
-    No worker is a server: each holds the centre, and one all-reduce of the parameters moves it. A
-    single worker has nobody to average with: it trains as without the protocol, and the centre stays
-    where it began.
+    There is no parameter server: each worker holds the centre, and one all-reduce of the parameters
+    updates it. A single worker trains as without the protocol, and its centre does not move.
 
     Args:
-      alpha: the moving rate α, in (0, 1], the same on all workers.
+      alpha: the moving rate α, in (0, 1], equal on all workers.
       period: the communication period τ, 1 or more.
       axis_name: the worker axis.
       phase: "together" or "staggered".
 
     Returns:
-      A transformation whose state is an `ElasticAveragingState`, to go *after* the optimizer in the
-      chain. Its `update` needs `params` and `round=`, of which it uses the step.
+      A protocol that goes after the optimizer and needs no communication schedule. Its state is an
+      `ElasticAveragingState`.
 
     Raises:
-      ValueError: α or τ is out of range, or `phase` is neither of the two; in `update`, `params` or
-        `round` is missing, the round is for another number of workers, or α is too large for W.
+      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, the round is
+        for another number of workers, or α is too large for W.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), elastic_averaging(alpha=0.2, period=32))
+      >>> import gossip_jax as gj
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.elastic_averaging(alpha=0.25))
+      >>> def step(params, grads):  # the centre is at 0
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(0 * params), params)[0]
+      >>> gj.place(2, "vmap").map(step)(jnp.array([4.0, 8.0]), jnp.zeros(2)).tolist()
+      [3.0, 6.0]
 
     References:
       Zhang, Choromanska, LeCun, *Deep learning with Elastic Averaging SGD*, 2015
@@ -83,56 +89,81 @@ def elastic_averaging(
         raise ValueError(f"elastic_averaging: phase must be 'together' or 'staggered'; got {phase!r}")
 
     def init(params: Any) -> ElasticAveragingState:
-        return ElasticAveragingState(_outer.copied(params))
+        return ElasticAveragingState(_outer.float32_copy(params))
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+    def whose_turn(round: Round) -> Array:
+        return (round.step + _offsets(round.num_workers, period, phase)) % period == 0
+
+    def checked(params: Any, round: Any) -> Round:
         round = _arguments.checked_round("elastic_averaging", params, round, axis_name)
-        if round.num_workers == 1:
-            return updates, state
         if isinstance(alpha, int | float):
             check_rate(round, alpha, period, phase)
+        return round
 
-        is_due = (round.step + _offsets(round.num_workers, period, phase)) % period == 0
+    def force(theta: Array, center: Array) -> Array:
+        return _finite.scaled_difference(
+            jnp.asarray(alpha, float), wire.at_least_float32(theta), center
+        )
 
-        def away_of(theta, c):
-            return jnp.asarray(alpha, float).astype(c.dtype) * (wire.wide(theta) - c)
+    def pull(params: Any, round: Round, carry: tuple[Any, Any]) -> tuple[Any, ElasticAveragingState]:
+        updates, (center,) = carry
+        forces = jax.tree.map(force, params, center)
+        if phase == "together":  # sending the parameters themselves lets the transfer start earlier
+            mean = jax.tree.map(force, exchange.mean(params, axis_name), center)
+        else:
+            is_mine = whose_turn(round)[axis.worker_index(axis_name)]
+            forces = _outer.cast_like(jax.tree.map(lambda f: jnp.where(is_mine, f, 0), forces), params)
+            mean = _outer.at_least_float32(exchange.mean(forces, axis_name))
+        pulled = _outer.updated_params(updates, jax.tree.map(jnp.negative, forces))
+        center = jax.tree.map(lambda c, f: c + round.num_workers * f, center, mean)
+        return _outer.cast_like(pulled, updates), ElasticAveragingState(center)
 
-        def pull(moved):
-            updates, center = moved
-            away = jax.tree.map(away_of, params, center)
-            if phase == "together":  # parameters can be sent before anything is computed of them
-                mean = jax.tree.map(away_of, exchange.mean(params, axis_name), center)
-            else:
-                is_mine = is_due[axis.worker_index(axis_name)]
-                away = jax.tree.map(lambda own: jnp.where(is_mine, own, jnp.zeros_like(own)), away)
-                away = optax.tree.cast_like(away, params)
-                mean = _outer.wide(exchange.mean(away, axis_name))
-            updates = jax.tree.map(lambda u, own: u - own.astype(u.dtype), updates, away)
-            return updates, jax.tree.map(lambda c, of_all: c + round.num_workers * of_all, center, mean)
+    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+        round = checked(params, round)
+        if round.num_workers == 1:
+            return updates, state
+        change = functools.partial(pull, params, round)
+        return exchange.when(whose_turn(round).any(), change, (updates, state), axis_name)
 
-        updates, center = exchange.when(is_due.any(), pull, (updates, state.center), axis_name)
-        return updates, ElasticAveragingState(center)
+    def apply(local: Any, grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+        _arguments.check_all_trained(grads, params)
+        round = checked(params, extra_args.get("round"))
 
-    return Protocol(init, update, "after", axis_name, goes_by_step=True)
+        def step(change: Callable[..., Any], carry: Any) -> tuple[Any, Any]:
+            params, (local_state, own) = carry
+            updates, local_state = local.update(grads, local_state, params, **extra_args)
+            updates, own = change(params, updates, own)
+            return optax.apply_updates(params, updates), (local_state, own)
+
+        if round.num_workers == 1 or _in_place.is_small(params):
+            return step(lambda p, u, own: update(u, own, p, round=round), (params, state))
+        active = functools.partial(step, lambda p, u, own: pull(p, round, (u, own)))
+        silent = functools.partial(step, lambda p, u, own: (u, own))
+        return _in_place.either(whose_turn(round).any(), active, silent, (params, state), axis_name)
+
+    def make_apply(local: optax.GradientTransformation) -> Apply:
+        return functools.partial(apply, local)
+
+    return Protocol(init, update, "after", axis_name, goes_by_step=True, make_apply=make_apply)
 
 
 def check_rate(round: Round, alpha: float, period: int, phase: Phase) -> None:
-    """Raises ValueError where workers and centre would move apart.
+    """Raises ValueError if α makes the workers and the centre diverge.
 
-    k of them that meet it at once multiply what lies between their mean and the centre by
-    1 - α (k + 1). Of staggered groups, which can differ by one, the largest decides: to be safe, since
-    the others may make up for it.
+    When k workers synchronise at once, the distance between their mean and the centre is multiplied by
+    1 - α (k + 1). Staggered groups can differ in size by one. The largest decides, which is
+    conservative, because the others may compensate.
     """
     at_once = round.num_workers if phase == "together" else -(-round.num_workers // period)
     if at_once > 1 and alpha * (at_once + 1) >= 2:
         raise ValueError(
             f"elastic_averaging: alpha must be less than {2 / (at_once + 1):.3g} where {at_once} "
-            f"workers meet the centre at once: else they can move apart; got {alpha}"
+            f"workers synchronise at once: otherwise they can diverge; got {alpha}"
         )
 
 
 def _offsets(num_workers: int, period: int, phase: Phase) -> np.ndarray:
-    """By how many updates the turns of workers come earlier: int32 [W]."""
+    """Returns by how many steps each worker's turn comes earlier: int32 [W]."""
     workers = np.arange(num_workers) * (phase == "staggered")
     return (workers * period // num_workers).astype(np.int32)
 
@@ -140,26 +171,26 @@ def _offsets(num_workers: int, period: int, phase: Phase) -> np.ndarray:
 def _traffic(rounds: Round, params: Any, period: int, phase: Phase) -> Traffic:
     steps = np.asarray(rounds.step)[..., None] + _offsets(rounds.num_workers, period, phase)
     is_due = (steps % period == 0).any(axis=-1)
-    return traffic.counted_collective(traffic.at(rounds, is_due), params)
+    return traffic.all_reduce(traffic.select_rounds(rounds, is_due), params)
 
 
 SPEC = Spec(
     factory=elastic_averaging,
     label="EASGD",
-    summary="all workers and a central model move towards each other, every τ updates",
-    when=("When you want one central model, which changes slowly and can be evaluated at any time."),
+    summary="all workers and a central model move towards each other, every τ steps",
+    when="When you want one central model that changes slowly and can be evaluated at any time.",
     color="tab:green",
     line="-.",
     rounds="none",
     traffic=_traffic,
-    # EASGD's authors take 0.9 / W: W workers pull at the centre at once.
+    # The authors use 0.9 / W, because W workers pull at the centre at once.
     options=(
         moving_rate(lambda num_workers: 0.9 / num_workers, shown="0.9 / W"),
         communication_period(),
         Option(
             "phase",
             Phase,
-            "Whether workers meet the centre all at once, or one after the other.",
+            "Whether workers synchronise with the centre all at once, or in turn.",
             "together",
         ),
     ),

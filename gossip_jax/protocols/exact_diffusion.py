@@ -1,5 +1,5 @@
 """Exact diffusion (Yuan et al., 2019, https://arxiv.org/abs/1702.05122), and D² (Tang et al., 2018,
-https://arxiv.org/abs/1803.07068), its other weights.
+https://arxiv.org/abs/1803.07068), which differs in its weights.
 
 θ'_i = Σ_k w̄_ik (θ_k + u_k + c_k),    c_i ← θ'_i - θ_i - u_i,    w̄ = (I + w) / 2, or w for D²
 """
@@ -17,77 +17,86 @@ from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._outer import wide, wide_shapes
+from gossip_jax.protocols._outer import at_least_float32, float32_shapes
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import Option, Spec
-from gossip_jax.traffic import counted_routes
+from gossip_jax.traffic import point_to_point
 
 Weights = Literal["half", "whole"]
 
 
 class DiffusionState(NamedTuple):
-    """What mixing took a worker away from its own update, the last time; the sum over workers is 0."""
+    """State of `exact_diffusion`."""
 
-    correction: Any  # as the parameters, in float32 or wider: what is rounded would add up
+    # c: the last step minus the local update; it sums to zero over workers. It has the parameters'
+    # structure, in float32 or wider, because rounding errors would accumulate.
+    correction: Any
 
 
-def exact_diffusion(
-    weights: Weights = "half", axis_name: str = "workers"
-) -> optax.GradientTransformationExtraArgs:
-    """Exact diffusion: D-PSGD without its bias, in one message, on a graph that stays the same.
+def exact_diffusion(weights: Weights = "half", axis_name: str = "workers") -> Protocol:
+    """Exact diffusion: D-PSGD without its bias on non-IID data, with one message, on a static graph.
 
-    `θ' = Σ_k w̄_ik (θ_k + u_k + c_k)`, `c ← θ' - θ - u`: what mixing has changed is carried over to the
-    next update. The sum of c over workers stays 0, and with unequal data workers come to the optimum
-    at a constant step size. With the weights w̄ = (I + w) / 2 ("half") it is exact diffusion, also
-    known as NIDS, for any symmetric w; with w̄ = w ("whole") it is D², whose w must have no eigenvalue
-    of -1/3 or below: a ring of an even number of workers has one.
+    `θ' = Σ_k w̄_ik (θ_k + u_k + c_k)` and `c ← θ' - θ - u`: the effect of mixing is carried over to the
+    next step. The sum of c over workers stays 0, and workers reach the optimum at a constant step size
+    even on non-IID data. With w̄ = (I + w) / 2 ("half") this is exact diffusion, also known as NIDS,
+    for any symmetric w. With w̄ = w ("whole") it is D², for which w must have no eigenvalue of -1/3 or
+    below; a ring with an even number of workers has one.
 
-    Use SGD as the local optimizer. With Adam, or gradients that each worker clips, the mean update is
-    zero elsewhere than at the optimum for all data; then take `gradient_tracking("gradients")`.
+    Use SGD as the local optimizer. With Adam or per-worker gradient clipping, the mean update vanishes
+    at another point than the optimum; use `gradient_tracking("gradients")` for those.
 
-    It needs the same symmetric weights at every update. A round in which nobody talks, or one worker is
-    away, would make it diverge, so `update` raises an error.
+    It needs the same symmetric weights at every step. A silent round or an inactive worker would make
+    it diverge, so `update` refuses schedules that allow either.
 
     Args:
       weights: "half" or "whole".
       axis_name: the worker axis.
 
     Returns:
-      A transformation whose state is a `DiffusionState`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`, from `gj.every(graph)`. Start all replicas equal.
+      A protocol that goes after the optimizer and needs the schedule `gj.schedules.static(graph)`. Its
+      state is a `DiffusionState`. All replicas must start equal.
 
     Raises:
-      ValueError: `weights` is none of these; in `update`, `params` or `round` is missing, the round is
-        for another number of workers, its graph may change, or has weights that are not symmetric or,
-        for "whole", an eigenvalue too low.
+      ValueError: `weights` is unknown. In `update`: `params` or `round` is missing, the round is for
+        another number of workers, its graph may change, or the graph's weights are not symmetric or,
+        for "whole", have too low an eigenvalue.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), exact_diffusion())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.static(gj.graphs.ring(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.exact_diffusion(), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # -1 and -3, half mixed
+      [-1.5, -2.5]
 
     References:
       Yuan, Ying, Zhao, Sayed, *Exact Diffusion for Distributed Optimization and Learning*, 2019
       (https://arxiv.org/abs/1702.05122); Tang, Lian, Yan, Zhang, Liu, *D²: Decentralized Training over
       Decentralized Data*, 2018 (https://arxiv.org/abs/1803.07068)
     """
-    own = "exact_diffusion"
+    name = "exact_diffusion"
     if weights not in get_args(Weights):
-        raise ValueError(f"{own}: weights must be 'half' or 'whole'; got {weights!r}")
+        raise ValueError(f"{name}: weights must be 'half' or 'whole'; got {weights!r}")
 
     def init(params: Any) -> DiffusionState:
-        return DiffusionState(jax.tree.map(jnp.zeros_like, wide(params)))
+        return DiffusionState(jax.tree.map(jnp.zeros_like, at_least_float32(params)))
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round = _arguments.checked_round(own, params, round, axis_name)
-        _arguments.require_fixed(own, round, may_be_silent=False)
+        round = _arguments.checked_round(name, params, round, axis_name)
+        _arguments.require_fixed(name, round, may_be_silent=False)
         _check(round.graph, weights)
-        of_graph = graph_weights(round) / (2 if weights == "half" else 1)
-        params = wide(params)
-        given = optax.tree.cast_like(updates, params)
-        directions = jax.tree.map(jnp.add, given, state.correction)
+        mixing_weights = graph_weights(round) / (2 if weights == "half" else 1)
+        params = at_least_float32(params)
+        local = optax.tree.cast_like(updates, params)
+        directions = jax.tree.map(jnp.add, local, state.correction)
         point = jax.tree.map(jnp.add, params, directions)
-        moves = exchange.mix(directions, point, round, of_graph, axis_name)
-        correction = jax.tree.map(jnp.subtract, moves, given)
+        moves = exchange.mix(directions, point, round, mixing_weights, axis_name)
+        correction = jax.tree.map(jnp.subtract, moves, local)
         return optax.tree.cast_like(moves, updates), DiffusionState(correction)
 
     return Protocol(init, update, "after", axis_name)
@@ -95,7 +104,7 @@ def exact_diffusion(
 
 @functools.cache
 def _check(graph: Graph, weights: str) -> None:
-    """Raises ValueError unless the weights of a graph are such that workers come to the optimum."""
+    """Raises ValueError unless the method converges with the weights of this graph."""
     matrix = mixing_matrix_of(graph, graph.weights)
     if not np.allclose(matrix, matrix.T):
         raise ValueError(
@@ -113,21 +122,21 @@ def _check(graph: Graph, weights: str) -> None:
 SPEC = Spec(
     factory=exact_diffusion,
     label="exact diffusion",
-    summary="neighbours average, and correct for what that changes, so that no bias is left",
+    summary="neighbours average their parameters, with a correction that removes the bias",
     when=(
-        "When workers see different data and train with SGD, and the graph never changes. It sends "
-        "half as much as gradient_tracking."
+        "For SGD on non-IID data, if the graph never changes. It sends half as much as "
+        "gradient_tracking."
     ),
     color="mediumturquoise",
     line="--",
     rounds="fixed graph",
     is_of_every_update=True,
-    traffic=lambda rounds, params: counted_routes(rounds, wide_shapes(params)),
+    traffic=lambda rounds, params: point_to_point(rounds, float32_shapes(params)),
     options=(
         Option(
             "weights",
             Weights,
-            "Half of the graph's weights (exact diffusion), or the whole of them (D²).",
+            "Mix with half of the graph's weights (exact diffusion) or with the whole (D²).",
             "half",
         ),
     ),

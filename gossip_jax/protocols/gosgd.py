@@ -5,42 +5,50 @@ every s pushes ½ w_s:   θ_r ← (w_r θ_r + Σ_s w_s θ_s) / (w_r + Σ_s w_s),
 
 from typing import Any
 
-import optax
-
 from gossip_jax.protocols import _pushing
+from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import WIRE_DTYPE, Spec
 
 
-def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> optax.GradientTransformationExtraArgs:
-    """GoSGD: now and then a worker sends its parameters with half of its weight to another one.
+def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
+    """GoSGD: a worker occasionally pushes its parameters, with half of its weight, to a random peer.
 
-    After its local update, a worker that initiates contact halves its weight and pushes its parameters
-    with the other half to the peer that it picked. A worker that receives takes the weighted mean of
-    its own parameters and all that it was sent, and adds up the weights. Messages change neither
-    `Σ w = W` (the paper divides the weights by W) nor `Σ w θ`. The model to use is the weighted mean;
-    the plain mean is nearly the same.
+    After its local step, a worker that initiates a contact halves its weight, and sends its parameters
+    with the other half to the peer that it selected. A receiver takes the weighted mean of its own
+    parameters and all that it received, and adds up the weights. Messages preserve `Σ w = W` (the paper
+    divides the weights by W) and `Σ w θ`. The model to use is the weighted mean; the plain mean is
+    nearly the same.
 
-    It is `push_sum`, except that a local update u moves the parameters by u, not by u / w. This is the
-    synchronous form: a message arrives in the round in which it is sent. In a round of peers, each
-    contact sends one replica in each direction, although the rule needs only one of them. On a graph in
-    which some workers have more neighbours than others, they count more; `push_sum` does not do that.
+    This is `push_sum`, except that a local update u moves the parameters by u, not by u / w. It is the
+    synchronous form: a message arrives in the round in which it is sent. With a peer schedule, each
+    contact sends one replica in each direction, although the rule needs only one. On a graph, workers
+    with more neighbours count more; `push_sum` has no such bias.
 
     Args:
       axis_name: the worker axis.
-      wire_dtype: the type of floating point that parameters are sent in, "bfloat16" or "float16"; their
-        own type by default. Weights are sent as they are.
+      wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
+        Weights are not rounded.
 
     Returns:
-      A transformation whose state holds the weight, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`.
+      A protocol that goes after the optimizer and needs a communication schedule. Its state is a
+      `PushState`.
 
     Raises:
-      ValueError: `wire_dtype` is no type that replicas are sent in; in `update`, `params` or `round` is
-        missing, or the round is for another number of workers.
+      ValueError: `wire_dtype` is not supported. In `update`: `params` or `round` is missing, or the
+        round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), gosgd())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.uniform_peers(2, p=1.0)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.gosgd(), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([0.0, 0.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # each pushes to the other
+      [2.0, 2.0]
 
     References:
       Blot, Picard, Cord, Thome, *Gossip training for deep learning*, 2016
@@ -52,12 +60,12 @@ def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> optax.GradientT
 SPEC = Spec(
     factory=gosgd,
     label="GoSGD",
-    summary="a worker sends its parameters to a random peer, which takes a weighted mean",
-    when="When you compare with work that uses it. A contact costs as much as with Elastic Gossip.",
+    summary="a worker pushes its parameters to a random peer, which takes a weighted mean",
+    when="To compare with work that uses it. A contact costs as much as in Elastic Gossip.",
     color="tab:pink",
     line="--",
     rounds="peers",
-    traffic=_pushing.counted,
+    traffic=_pushing.count_traffic,
     options=(WIRE_DTYPE,),
     can_be_late=True,
     conserved=(_pushing.PushState,),

@@ -1,6 +1,6 @@
-"""Gossip-PGA (Chen et al., 2021, https://arxiv.org/abs/2105.09080): mixing, and a mean now and then.
+"""Gossip-PGA (Chen et al., 2021, https://arxiv.org/abs/2105.09080): gossip with periodic averaging.
 
-θ_i ← Σ_k w_ik (θ_k + u_k),    every τ updates (1/W) Σ_k instead
+θ_i ← Σ_k w_ik (θ_k + u_k),    every τ steps (1/W) Σ_k instead
 """
 
 from typing import Any
@@ -8,69 +8,84 @@ from typing import Any
 import optax
 
 from gossip_jax import traffic
+from gossip_jax.optimizer import Apply
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.dpsgd import dpsgd
-from gossip_jax.protocols.local_sgd import averaging, counted
+from gossip_jax.protocols.local_sgd import averaging, count_traffic
 from gossip_jax.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 from gossip_jax.traffic import Traffic
 
 
-def gossip_pga(
-    global_period: int, axis_name: str = "workers", wire_dtype: Any = None
-) -> optax.GradientTransformationExtraArgs:
-    """Gossip-PGA: `dpsgd("atc")`, and every τ updates the exact mean over all workers.
+def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
+    """Gossip-PGA: `dpsgd("atc")`, with a global average every τ steps.
 
-    At such an update workers first mix, and then take the mean. On a doubly stochastic graph, mixing
-    does not change the mean.
+    At such a step, workers first mix and then average. On a doubly stochastic graph, mixing does not
+    change the mean.
 
     Args:
-      global_period: the period τ of the exact mean, 1 or more.
+      global_period: the period τ of the global average, 1 or more.
       axis_name: the worker axis.
-      wire_dtype: the type of floating point that parameters are mixed in, "bfloat16" or "float16";
-        their own type by default. The exact mean is taken in float32 at least.
+      wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent to neighbours.
+        Default: their own. The global average is always sent in float32 or wider.
 
     Returns:
-      A transformation without values in its state, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`.
+      A stateless protocol that goes after the optimizer. It needs a communication schedule.
 
     Raises:
-      ValueError: τ is out of range, or `wire_dtype` is no type that replicas are sent in; in `update`,
-        `params` or `round` is missing, or the round is for another number of workers.
+      ValueError: τ is out of range, or `wire_dtype` is not supported. In `update`: `params` or `round`
+        is missing, or the round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), gossip_pga(global_period=16))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.static(gj.graphs.ring(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.gossip_pga(global_period=16), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([2.0, 2.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # neighbours average
+      [1.0, 1.0]
 
     References:
       Chen, Yuan, Zhang, Pan, Xu, Yin, *Accelerating Gossip SGD with Periodic Global Averaging*, 2021
       (https://arxiv.org/abs/2105.09080)
     """
-    mixed = dpsgd("atc", axis_name, wire_dtype)
-    both = optax.chain(mixed, averaging("gossip_pga", global_period, axis_name))
-    return Protocol(*both, "after", axis_name)
+    gossip = dpsgd("atc", axis_name, wire_dtype)
+    average = averaging("gossip_pga", global_period, axis_name)
+
+    def make_apply(local: optax.GradientTransformation) -> Apply:
+        assert average.make_apply is not None
+        gossip_then_average = average.make_apply(gossip.join(local))
+
+        def apply(grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+            local_state, empty = state
+            nested = (local_state, empty[0]), empty[1]
+            params, ((local_state, _), _) = gossip_then_average(grads, nested, params, **extra_args)
+            return params, (local_state, empty)
+
+        return apply
+
+    both = optax.chain(gossip, average)
+    return Protocol(both.init, both.update, "after", axis_name, make_apply=make_apply)
 
 
 def _traffic(rounds: Round, params: Any, global_period: int, wire_dtype: Any) -> Traffic:
-    mixed = traffic.counted_routes(rounds, params, wire_dtype)
-    return mixed + counted(rounds, params, global_period)
+    gossip = traffic.point_to_point(rounds, params, wire_dtype)
+    return gossip + count_traffic(rounds, params, global_period)
 
 
 SPEC = Spec(
     factory=gossip_pga,
     label="Gossip-PGA",
-    summary="neighbours average their parameters, and now and then all workers do",
-    when=(
-        "When a sparse graph mixes too slowly, and you can afford an average over all workers now"
-        " and then."
-    ),
+    summary="neighbours average their parameters, and all workers do so periodically",
+    when="When a sparse graph mixes too slowly, and you can afford an occasional all-reduce.",
     color="mediumpurple",
     line="-.",
     rounds="graph",
     traffic=_traffic,
-    options=(
-        Option("global_period", int, "Every so many updates all take the mean.", 16),
-        WIRE_DTYPE,
-    ),
+    options=(Option("global_period", int, "Steps between global averages.", 16), WIRE_DTYPE),
     needs_all=True,
 )

@@ -1,54 +1,61 @@
 """Gossiping SGD (Jin et al., 2016, https://arxiv.org/abs/1611.04581).
 
-pull:  θ_i ← θ_i + u_i - ½ (θ_i - θ_k)    for the one peer k whom i picked
-push:  θ_i ← u_i + mean of θ_i and of θ_k for every k that picked i
+pull:  θ_i ← θ_i + u_i - ½ (θ_i - θ_k)    for the one peer k that i selected
+push:  θ_i ← u_i + mean of θ_i and of θ_k for every k that selected i
 """
 
 from typing import Any, Literal
 
-import optax
 from jax import Array
 
 from gossip_jax import traffic
-from gossip_jax.mixing import by_route, received
+from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
+from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, initiated
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 
 
 def gossiping_sgd(
     variant: Literal["pull", "push"] = "pull", axis_name: str = "workers", wire_dtype: Any = None
-) -> optax.GradientTransformationExtraArgs:
-    """Gossiping SGD: a worker averages itself with what it fetched, or with what it was sent.
+) -> Protocol:
+    """Gossiping SGD: a worker averages its parameters with those that it pulls, or that are pushed to
+    it.
 
-    *Pull*: worker i moves by `u_i - ½ (θ_i - θ_k)` towards the one peer k that it picked; the peer
-    does not move. *Push*: worker i sends θ_i to the peer that it picked; who received replicas
-    this round becomes the mean of its own and all of them, plus its own `u_i`. The θ are the
-    parameters before the update. Neither keeps the sum of the parameters over workers.
+    *Pull*: worker i moves by `u_i - ½ (θ_i - θ_k)` towards the peer k that it selected; the peer does
+    not move. *Push*: worker i sends θ_i to the peer that it selected; a worker that receives replicas
+    takes the mean of them and its own, and adds its update `u_i`. θ are the parameters before the local
+    step. Neither variant preserves the sum of the parameters over workers.
 
-    In a round of peers, each contact sends one replica in each direction, as in Elastic Gossip,
-    although the rule needs only one of them. In a round of routes replicas go one way, from the source
-    of a route, and nobody sends back.
+    With a peer schedule, each contact sends one replica in each direction, as in Elastic Gossip,
+    although the rule needs only one. With a graph schedule, replicas travel one way along each route.
 
     Args:
       variant: "pull" or "push".
       axis_name: the worker axis.
-      wire_dtype: the type of floating point that parameters are sent in, such as "bfloat16", which
-        halves the bytes; their own type by default. A worker then rounds its own parameters in the same
-        way before it averages, so that replicas that agree stay as they are.
+      wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
+        Each worker rounds its own parameters in the same way, so equal replicas stay unchanged.
 
     Returns:
-      A transformation without state, to go *after* the optimizer in the chain. Its `update` needs
-      `params` and `round=`.
+      A stateless protocol that goes after the optimizer. It needs a communication schedule.
 
     Raises:
-      ValueError: an unknown variant, or `wire_dtype` no type that replicas are sent in; in `update`,
-        `params` or `round` is missing, the round is for another number of workers or, with "pull", may
-        use several routes at once.
+      ValueError: the variant is unknown, or `wire_dtype` is not supported. In `update`: `params` or
+        `round` is missing, the round is for another number of workers or, with "pull", may use several
+        routes at once.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1, momentum=0.9), gossiping_sgd("push"))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.uniform_peers(2, p=1.0)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.gossiping_sgd("pull"), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([0.0, 0.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # each pulls from the other
+      [2.0, 2.0]
 
     References:
       Jin, Yuan, Iandola, Keutzer, *How to scale distributed deep learning?*, 2016
@@ -64,15 +71,15 @@ def _pull(round: Round) -> tuple[Round, Array]:
         if max(round.num_routes) > 1:
             raise ValueError(
                 f"gossiping_sgd: with 'pull' a worker fetches from one peer in a round, and rounds of "
-                f"{round.graph.name} may use {max(round.num_routes)} routes at once; draw them by "
-                f"at_random or in_turn, or use dpsgd"
+                f"{round.graph.name} may use {max(round.num_routes)} routes at once; use the "
+                f"schedule random_turn or round_robin, or the protocol dpsgd"
             )
         return round, received(round).astype(float) / 2
-    return round, by_route(round, initiated(round)).astype(float) / 2
+    return round, gather_by_route(round, initiated(round)).astype(float) / 2
 
 
 def _push(round: Round) -> tuple[Round, Array]:
-    sent = received(round) if round.peer is None else by_route(round, initiated(round).T)
+    sent = received(round) if round.peer is None else gather_by_route(round, initiated(round).T)
     sent = sent.astype(float)
     return round, sent / (1 + sent.sum(axis=0, keepdims=True))
 
@@ -83,17 +90,17 @@ _WEIGHTS = {"pull": _pull, "push": _push}
 SPEC = Spec(
     factory=gossiping_sgd,
     label="Gossiping SGD",
-    summary="a worker averages its parameters with those that it fetched from a peer, or was sent",
-    when=("In the same cases as elastic_gossip. Gossiping SGD is simpler, and about as good on MNIST."),
+    summary="a worker averages its parameters with those that it pulls from a peer, or is pushed",
+    when="In the same cases as elastic_gossip. It is simpler, and about as accurate on MNIST.",
     color="tab:orange",
     line="--",
     rounds="peers",
-    traffic=traffic.counted_routes,
+    traffic=traffic.point_to_point,
     options=(
         Option(
             "variant",
             Literal["pull", "push"],
-            "Whether a worker fetches its peer's parameters, or sends its own.",
+            "Whether a worker pulls its peer's parameters, or pushes its own.",
             "pull",
         ),
         WIRE_DTYPE,

@@ -1,4 +1,4 @@
-"""Gradient tracking (Pu and Nedić, 2021, https://arxiv.org/abs/1805.11454): mixing the directions, too.
+"""Gradient tracking (Pu and Nedić, 2021, https://arxiv.org/abs/1805.11454) for non-IID data.
 
 s_i = u_i + c_i,    θ_i ← Σ_k w_ik (θ_k + s_k),    c_i ← Σ_k w_ik s_k - u_i
 """
@@ -13,43 +13,42 @@ from gossip_jax import axis, exchange
 from gossip_jax.health import is_finite
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._outer import moved, wide, wide_shapes
+from gossip_jax.protocols._outer import at_least_float32, float32_shapes, updated_params
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec
-from gossip_jax.traffic import counted_routes
+from gossip_jax.traffic import point_to_point
 
 Tracked = Literal["updates", "gradients"]
 
 
 class TrackingState(NamedTuple):
-    """By how much others move differently, as far as a worker knows; the sum over workers is 0."""
+    """State of `gradient_tracking`."""
 
-    correction: Any  # as the parameters, in float32 or wider: what is rounded would add up
+    # c: this worker's estimate of the mean update minus its own; it sums to zero over workers. It
+    # has the parameters' structure, in float32 or wider, because rounding errors would accumulate.
+    correction: Any
 
 
-def gradient_tracking(
-    track: Tracked = "updates", axis_name: str = "workers"
-) -> optax.GradientTransformationExtraArgs:
-    """Gradient tracking: workers mix parameters and directions, and each follows the mean direction.
+def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") -> Protocol:
+    """Gradient tracking: workers mix parameters and directions, so that each follows the mean
+    direction.
 
-    With unequal data D-PSGD ends away from the optimum at any constant step size, since at the optimum
-    the workers' own gradients are not zero. Here a worker moves by `s = u + c`, in which the correction
-    c approaches the mean update minus the worker's own: `θ ← Σ_k w_ik (θ_k + s_k)`,
-    `c ← Σ_k w_ik s_k - u`. The sum of c over workers stays 0. It sends two replicas where `dpsgd` sends
-    one. If a worker leaves for good, it takes its c along: begin anew with the state of `init`, or the
-    others drift.
+    On non-IID data, D-PSGD misses the optimum at any constant step size, because the workers' own
+    gradients are not zero there. Here a worker moves by `s = u + c`, where the correction c approaches
+    the mean update minus the worker's own: `θ ← Σ_k w_ik (θ_k + s_k)` and `c ← Σ_k w_ik s_k - u`. The
+    sum of c over workers stays 0. This sends two replicas where `dpsgd` sends one. A worker that leaves
+    for good takes its c along, so the others drift unless they restart from the state of `init`.
 
-    It tracks updates, which go with any local optimizer; or gradients, before the local optimizer sees
-    them: then a drop of the learning rate takes effect at once, and an adaptive optimizer adapts to the
-    tracked gradient. That form goes *around* the local optimizer, which `gj.decentralise` sees to. If a
-    worker's gradient is not finite, it counts as zero for the others in that round. The worker can go
-    on if its local optimizer skips such updates, as `optax.apply_if_finite` does.
+    Tracking "updates" works with any local optimizer, and converges to where the mean update is zero.
+    For SGD that is the optimum; with Adam or per-worker gradient clipping it is not. Tracking
+    "gradients" corrects them before the local optimizer sees them. Then a drop of the learning rate
+    takes effect at once, and an adaptive optimizer adapts to the tracked gradient. That form wraps the
+    local optimizer, so it needs `gj.decentralise`. In it, a non-finite gradient counts as zero for the
+    other workers, and the worker itself can continue if its optimizer skips the step, as
+    `optax.apply_if_finite` does.
 
-    With updates, workers come to where the mean update is zero. For SGD, that is the optimum for all
-    their data. With Adam, or gradients that each worker clips, it is not: then track gradients.
-
-    Workers should talk at every update, or nearly so. With a momentum in the local optimizer and a
+    Workers should communicate at every step, or nearly so. With a momentum in the local optimizer and a
     period of 16 or more, training can diverge.
 
     Args:
@@ -57,46 +56,54 @@ def gradient_tracking(
       axis_name: the worker axis.
 
     Returns:
-      A transformation whose state is a `TrackingState`, to go *after* the optimizer in the chain, or
-      for `gj.decentralise`. Its `update` needs `params` and `round=`; the graph may change from round
-      to round. Start all replicas equal.
+      A protocol that needs a communication schedule, whose graph may change from round to round. Its
+      state is a `TrackingState`. All replicas must start equal.
 
     Raises:
-      ValueError: `track` is none of these; in `update`, `params` or `round` is missing, the round is
-        for another number of workers, or the weights of its graph do not keep the sum over workers.
+      ValueError: `track` is unknown. In `update`: `params` or `round` is missing, the round is for
+        another number of workers, or its weights do not preserve the sum over workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), gradient_tracking())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.static(gj.graphs.ring(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.gradient_tracking(), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # the mean update
+      [-2.0, -2.0]
 
     References:
       Pu, Nedić, *Distributed Stochastic Gradient Tracking Methods*, 2021
       (https://arxiv.org/abs/1805.11454)
     """
-    own = "gradient_tracking"
+    name = "gradient_tracking"
     if track not in get_args(Tracked):
-        raise ValueError(f"{own}: track must be 'updates' or 'gradients'; got {track!r}")
+        raise ValueError(f"{name}: track must be 'updates' or 'gradients'; got {track!r}")
 
     def init(params: Any) -> TrackingState:
-        return TrackingState(jax.tree.map(jnp.zeros_like, wide(params)))
+        return TrackingState(jax.tree.map(jnp.zeros_like, at_least_float32(params)))
 
     def checked(params: Any, round: Any) -> Round:
-        round = _arguments.checked_round(own, params, round, axis_name)
-        _arguments.require_kept_sum(own, round)
+        round = _arguments.checked_round(name, params, round, axis_name)
+        _arguments.require_preserved_sum(name, round)
         return round
 
     def mixed(updates: Any, point: Any, directions: Any, round: Round) -> tuple[Any, Any]:
-        """Updates that mix the point, and mixed directions."""
+        """Returns the updates that also mix `point`, and the mixed directions."""
         both, sent = (updates, directions), (point, directions)
         return exchange.mix(both, sent, round, graph_weights(round), axis_name)
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round, params = checked(params, round), wide(params)
-        given = optax.tree.cast_like(updates, params)
-        directions = jax.tree.map(jnp.add, given, state.correction)
+        round, params = checked(params, round), at_least_float32(params)
+        own_updates = optax.tree.cast_like(updates, params)
+        directions = jax.tree.map(jnp.add, own_updates, state.correction)
         point = jax.tree.map(jnp.add, params, directions)
         moves, mean = mixed(directions, point, directions, round)
-        correction = jax.tree.map(jnp.subtract, mean, given)
+        correction = jax.tree.map(jnp.subtract, mean, own_updates)
         return optax.tree.cast_like(moves, updates), TrackingState(correction)
 
     def around(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
@@ -108,24 +115,24 @@ def gradient_tracking(
         def update_both(
             updates: Any, state: Any, params: Any = None, *, round: Any = None, **others: Any
         ):
-            tracking, of_local = state
+            tracking, local_state = state
             round = checked(params, round)
-            gradient = optax.tree.cast_like(updates, wide(params))
+            gradient = optax.tree.cast_like(updates, at_least_float32(params))
             tracked = optax.tree.cast_like(
                 jax.tree.map(jnp.add, gradient, tracking.correction), updates
             )
-            moves, of_local = local.update(tracked, of_local, params, round=round, **others)
-            # What is not finite concerns the local optimizer alone: the corrections would stay so.
-            is_known = axis.on_all_shards(is_finite(gradient), axis_name)
-            gradient = jax.tree.map(lambda leaf: jnp.where(is_known, leaf, 0), gradient)
+            moves, local_state = local.update(tracked, local_state, params, round=round, **others)
+            # Only the local optimizer sees a non-finite gradient: a correction would never recover.
+            is_usable = axis.on_all_shards(is_finite(gradient), axis_name)
+            gradient = jax.tree.map(lambda leaf: jnp.where(is_usable, leaf, 0), gradient)
             directions = jax.tree.map(jnp.add, gradient, tracking.correction)
-            moves, mean = mixed(moves, moved(params, moves), directions, round)
-            return moves, (TrackingState(jax.tree.map(jnp.subtract, mean, gradient)), of_local)
+            moves, mean = mixed(moves, updated_params(params, moves), directions, round)
+            return moves, (TrackingState(jax.tree.map(jnp.subtract, mean, gradient)), local_state)
 
         return optax.GradientTransformationExtraArgs(init_both, update_both)
 
     if track == "gradients":
-        return Protocol(init, _arguments.only_around(own), around, axis_name)
+        return Protocol(init, _arguments.refuse_chaining(name), around, axis_name)
     return Protocol(init, update, "after", axis_name)
 
 
@@ -134,21 +141,21 @@ SPEC = Spec(
     label="gradient tracking",
     summary="neighbours average parameters and directions, so that each follows the mean direction",
     when=(
-        "When workers see different data. At a constant step size, it reaches the optimum for all"
-        " their data together. It sends two replicas to each neighbour."
+        "For non-IID data: it reaches the global optimum at a constant step size. It sends two "
+        "replicas to each neighbour."
     ),
     color="navy",
     line="-",
     rounds="graph",
     is_of_every_update=True,
-    traffic=lambda rounds, params: counted_routes(rounds, (wide_shapes(params),) * 2),
+    traffic=lambda rounds, params: point_to_point(rounds, (float32_shapes(params),) * 2),
     options=(
         Option(
             "track",
             Tracked,
-            "Whether updates are tracked, or gradients before the local optimizer.",
+            "Track the updates, or the gradients before the local optimizer.",
             "updates",
         ),
     ),
-    needs_all=True,  # the sum of the corrections is 0: who leaves would take a part with it
+    needs_all=True,  # the corrections must sum to 0, and a lost worker takes its part along
 )

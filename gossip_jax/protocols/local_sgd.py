@@ -1,77 +1,102 @@
-"""Local SGD (Stich, 2019, https://arxiv.org/abs/1805.09767): the mean model, every τ updates.
+"""Local SGD (Stich, 2019, https://arxiv.org/abs/1805.09767): periodic model averaging.
 
-every τ updates:  θ_i ← (1/W) Σ_k (θ_k + u_k)
+every τ steps:  θ_i ← (1/W) Σ_k (θ_k + u_k)
 """
 
 from typing import Any
 
+import jax
 import optax
+from jax import Array
 
-from gossip_jax import exchange, traffic
-from gossip_jax.protocols._outer import periodic, wide_shapes
+from gossip_jax import _deprecated, _finite, checks, exchange, traffic, wire
+from gossip_jax.protocols._outer import float32_shapes, periodic
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
-from gossip_jax.spec import Spec, communication_period
+from gossip_jax.spec import WIRE_DTYPE, Spec, communication_period
 from gossip_jax.traffic import Traffic
 
+__getattr__ = _deprecated.module_getattr(__name__)
 
-def local_sgd(period: int, axis_name: str = "workers") -> optax.GradientTransformationExtraArgs:
-    """Local SGD: workers train alone, and take the mean of their parameters every τ updates.
 
-    Where `round.step % τ == 0` every worker becomes the mean over workers of the parameters after the
-    local update. The state of the local optimizer, such as a momentum, stays each worker's own: with
-    plain SGD and τ = 1 it is All-reduce SGD, with a momentum or Adam it is not. Updates after the last
-    multiple of τ are not averaged.
+def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
+    """Local SGD: workers train independently, and average their parameters every τ steps.
+
+    If `round.step % τ == 0`, every worker takes the mean of all parameters after the local step. The
+    local optimizer's state, such as a momentum, is not averaged: with plain SGD and τ = 1 this is
+    All-reduce SGD, but with a momentum or Adam it is not. Steps after the last multiple of τ are not
+    averaged.
 
     Args:
       period: the communication period τ, 1 or more.
       axis_name: the worker axis.
+      wire_dtype: "bfloat16" or "float16", to halve the bytes sent. Default: float32, or the parameters'
+        dtype if that is wider. Each worker then moves by the mean of the rounded parameters minus its
+        own rounded parameters, so replicas agree only up to the wire dtype's precision.
+        `diloco(optax.sgd(1.0), wire_dtype=...)` is local SGD that sends the change since the last
+        average instead: it is more accurate and leaves replicas equal, but stores a copy of the model.
 
     Returns:
-      A transformation without state, to go *after* the optimizer in the chain. Its `update` needs
-      `params` and `round=`, of which it uses the step.
+      A stateless protocol that goes after the optimizer. It needs no communication schedule.
 
     Raises:
-      ValueError: τ is out of range; in `update`, `params` or `round` is missing, or the round is for
-        another number of workers.
+      ValueError: τ is out of range, or `wire_dtype` is not supported. In `update`: `params` or `round`
+        is missing, or the round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), local_sgd(period=16))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.local_sgd(period=1))
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([2.0, 2.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # the mean of -1 and 3
+      [1.0, 1.0]
 
     References:
       Stich, *Local SGD Converges Fast and Communicates Little*, 2019
       (https://arxiv.org/abs/1805.09767)
     """
-    return averaging("local_sgd", period, axis_name)
+    return averaging("local_sgd", period, axis_name, wire_dtype)
 
 
-def averaging(owner: str, period: int, axis_name: str) -> Protocol:
-    """The mean of the parameters, every τ updates."""
+def averaging(
+    owner: str, period: int, axis_name: str, wire_dtype: Any = None, start: int | None = None
+) -> Protocol:
+    """Creates a protocol that averages the parameters every τ steps; only after `start`, if given."""
+    wire_dtype = checks.wire_dtype(owner, wire_dtype)
 
-    def update(point: Any, state: Any, round: Round) -> tuple[Any, Any]:
-        return exchange.mean(point, axis_name), state
+    def average(point: Any, state: Any, round: Round) -> tuple[Any, Any]:
+        mean = exchange.mean(point, axis_name, wire_dtype)
+        return mean if wire_dtype is None else jax.tree.map(keep_residual, point, mean), state
 
-    return periodic(owner, period, axis_name, optax.init_empty_state, update)
+    def keep_residual(own: Array, mean: Array) -> Array:
+        """Keeps what rounding left out, so that progress below the wire precision is not lost."""
+        return mean + _finite.difference(own, wire.round_to(own, wire_dtype))
+
+    return periodic(owner, period, axis_name, optax.init_empty_state, average, start=start)
 
 
-def counted(rounds: Round, params: Any, period: int) -> Traffic:
-    """What is sent where all take a mean of what is as large as the parameters, every τ updates."""
-    return traffic.counted_collective(rounds, wide_shapes(params), period)
+def count_traffic(rounds: Round, params: Any, period: int, wire_dtype: Any = None) -> Traffic:
+    """Counts one all-reduce of the parameters every τ steps."""
+    return traffic.all_reduce(rounds, traffic.as_sent(float32_shapes(params), wire_dtype), period)
 
 
 SPEC = Spec(
     factory=local_sgd,
     label="local SGD",
-    summary="all workers average their parameters every τ updates",
+    summary="all workers average their parameters every τ steps",
     when=(
-        "When all workers can meet, but not at every update. It is the simplest protocol of this kind."
+        "When all workers can synchronise, but not at every step. It is the simplest protocol of this "
+        "kind."
     ),
     color="tab:brown",
     line="-.",
     rounds="none",
-    traffic=counted,
-    options=(communication_period(),),
+    traffic=count_traffic,
+    options=(communication_period(), WIRE_DTYPE),
     needs_all=True,
     can_resize=True,
 )

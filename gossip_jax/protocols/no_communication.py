@@ -1,34 +1,50 @@
-"""No communication: every worker trains alone, the lower end of every comparison.
+"""No communication: every worker trains alone, the lower bound in every comparison.
 
 θ_i ← θ_i + u_i
 """
 
+import functools
+
 import optax
 
 from gossip_jax import traffic
+from gossip_jax.optimizer import Apply, apply_gradients
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import Spec
 
 
-def no_communication() -> optax.GradientTransformationExtraArgs:
-    """Every worker trains alone: `θ_i ← θ_i + u_i`.
+def no_communication() -> Protocol:
+    """No communication: every worker trains alone, `θ_i ← θ_i + u_i`.
 
     Returns:
-      A transformation that changes nothing. Its `update` ignores `round`.
+      A protocol that changes nothing. Its `update` ignores `round`.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), no_communication())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.no_communication())
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # plain SGD
+      [-1.0, -3.0]
     """
-    return Protocol(*optax.with_extra_args_support(optax.identity()))
+    identity = optax.with_extra_args_support(optax.identity())
+
+    def make_apply(local: optax.GradientTransformation) -> Apply:
+        return functools.partial(apply_gradients, optax.chain(local, identity))
+
+    return Protocol(identity.init, identity.update, make_apply=make_apply)
 
 
 SPEC = Spec(
     factory=no_communication,
     label="no communication",
-    summary="every worker trains by itself",
-    when="To see what communication is worth, or to train the members of an ensemble.",
+    summary="every worker trains alone",
+    when="To measure what communication gains, or to train the members of an ensemble.",
     color="crimson",
     line=":",
     rounds="none",
-    traffic=lambda rounds, params: traffic.silence(rounds.num_workers),
+    traffic=lambda rounds, params: traffic.Traffic.zero(rounds.num_workers),
 )

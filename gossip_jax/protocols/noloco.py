@@ -1,6 +1,6 @@
 """NoLoCo (Kolehmainen et al., 2025, https://arxiv.org/abs/2506.10911): outer steps between pairs.
 
-every τ updates, with g the pair:
+every τ steps, with g the pair:
 δ_i ← a δ_i + b mean_g(θ + u - φ) + c (mean_g(φ) - φ_i),    φ_i ← φ_i + δ_i,    θ_i ← φ_i
 """
 
@@ -8,22 +8,22 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import optax
 from jax import Array
 
 from gossip_jax import checks, exchange, traffic
 from gossip_jax.mixing import graph_weights
-from gossip_jax.protocols._outer import copied, periodic, wide_shapes
+from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
+from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic
 
 
 class NolocoState(NamedTuple):
-    """A worker's own slow parameters and how they moved; both in float32 or wider."""
+    """State of `noloco`. Both fields have the parameters' structure, in float32 or wider."""
 
-    params: Any  # φ_i
-    move: Any  # δ_i
+    params: Any  # φ_i: this worker's outer parameters
+    move: Any  # δ_i: their last step
 
 
 def noloco(
@@ -32,41 +32,50 @@ def noloco(
     learning_rate: float = 0.7,
     pull: float | None = None,
     axis_name: str = "workers",
-) -> optax.GradientTransformationExtraArgs:
-    """NoLoCo: as DiLoCo, but workers meet in pairs: nobody waits for all, and there is no collective.
+) -> Protocol:
+    """NoLoCo: DiLoCo between pairs of workers, with no all-reduce and no global barrier.
 
-    Every worker has slow parameters φ_i of its own. Where `round.step % τ == 0`, those that the round
-    brings together take the mean of how far they came, `Δ = θ + u - φ`, and of their φ: with the rates
-    a (`momentum`), b (`learning_rate`) and c (`pull`), `δ_i ← a δ_i + b mean(Δ) + c (mean(φ) - φ_i)`,
-    then `φ_i ← φ_i + δ_i`, and the worker goes on from φ_i. Two replicas go each way, Δ and φ. Whoever
-    meets nobody at such an update takes its own step.
+    Every worker has its own outer parameters φ_i. If `round.step % τ == 0`, the workers that the round
+    pairs average their change `Δ = θ + u - φ` and their φ. With the rates a (`momentum`), b
+    (`learning_rate`) and c (`pull`), `δ_i ← a δ_i + b mean(Δ) + c (mean(φ) - φ_i)` and `φ_i ← φ_i +
+    δ_i`, and the worker continues from φ_i. Two replicas, Δ and φ, travel each way. A worker without a
+    peer takes the outer step alone.
 
-    Draw the rounds by `gj.pairing(W, p=1, period=τ)`, or by another draw with the same period τ.
-    Contacts at other updates are not used. With a different period, `gj.in_turn` may bring the same
-    pairs together each time. In a round of several contacts, or of a graph, means are taken by
-    `gj.mixing_matrix`. The model to use is the mean of replicas, or any of them; they agree
-    approximately. Even with a single worker, training differs from that with the local optimizer alone.
+    Use the schedule `gj.schedules.pairing(W, p=1, period=τ)`, or another with the same period τ.
+    Contacts at other steps are ignored, and with a different period, `round_robin` may pair the same
+    workers every time. With several peers, or on a graph, means are weighted by `gj.mixing_matrix`. The
+    model to use is the mean replica, or any replica: they agree approximately. Even a single worker
+    trains differently than with the local optimizer alone.
 
-    Keep the momentum at 0.8 or below: with 0.9, replicas can move apart.
+    Keep the momentum at 0.8 or below: with 0.9, replicas can diverge.
 
     Args:
       period: the communication period τ, 1 or more.
       momentum: a, in [0, 1).
       learning_rate: b, above 0.
-      pull: c, 0 or more; as b where None.
+      pull: c, 0 or more. Default: b.
       axis_name: the worker axis.
 
     Returns:
-      A transformation whose state is a `NolocoState`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`. Start all replicas equal.
+      A protocol that goes after the optimizer and needs a communication schedule. Its state is a
+      `NolocoState`. All replicas must start equal.
 
     Raises:
-      ValueError: an argument is out of range; in `update`, `params` or `round` is missing, or the round
+      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
         is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.adam(1e-3), noloco(period=50))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.pairing(2, p=1.0)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.noloco(1, learning_rate=0.5), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # half the mean change
+      [-1.0, -1.0]
 
     References:
       Kolehmainen, Blagoev, Donaghy, Ersoy, Nies, *NoLoCo: No-all-reduce Low Communication Training
@@ -79,34 +88,36 @@ def noloco(
         c = checks.in_range("noloco", "pull", pull, "[0, inf)")
 
     def init(params: Any) -> NolocoState:
-        start = copied(params)
+        start = float32_copy(params)
         return NolocoState(start, jax.tree.map(jnp.zeros_like, start))
 
-    def meet(delta: Any, state: NolocoState, round: Round) -> tuple[Any, NolocoState]:
-        nothing = jax.tree.map(jnp.zeros_like, state.params)
+    def outer_step(delta: Any, state: NolocoState, round: Round) -> tuple[Any, NolocoState]:
+        zeros = jax.tree.map(jnp.zeros_like, state.params)
         mean_delta, to_mean = exchange.mix(
-            (delta, nothing), (delta, state.params), round, graph_weights(round), axis_name
+            (delta, zeros), (delta, state.params), round, graph_weights(round), axis_name
         )
 
-        def accelerate(move: Array, mean: Array, away: Array) -> Array:
-            return a * move + b * mean + c * away
+        def accelerate(move: Array, mean: Array, pull: Array) -> Array:
+            return a * move + b * mean + c * pull
 
         move = jax.tree.map(accelerate, state.move, mean_delta, to_mean)
         new = NolocoState(jax.tree.map(jnp.add, state.params, move), move)
         return new.params, new
 
-    return periodic("noloco", period, axis_name, init, meet, has_outer=True, is_of_all=False)
+    return periodic("noloco", period, axis_name, init, outer_step, has_outer=True, is_collective=False)
 
 
 def _traffic(rounds: Round, params: Any, period: int) -> Traffic:
-    wide = wide_shapes(params)
-    return traffic.counted_routes(traffic.at(rounds, traffic.due(rounds, period)), (wide, wide))
+    shapes = float32_shapes(params)
+    return traffic.point_to_point(
+        traffic.select_rounds(rounds, traffic.is_sync_step(rounds, period)), (shapes, shapes)
+    )
 
 
 SPEC = Spec(
     factory=noloco,
     label="NoLoCo",
-    summary="as DiLoCo, but between pairs, so that nobody waits for all",
+    summary="DiLoCo between pairs of workers, with no all-reduce",
     when="Like diloco, when no worker should have to wait for all the others.",
     color="deepskyblue",
     line="-",
@@ -114,11 +125,11 @@ SPEC = Spec(
     traffic=_traffic,
     options=(
         communication_period(50),
-        Option("pair_momentum", float, "The momentum of the outer steps.", 0.5),
+        Option("pair_momentum", float, "Momentum of the outer steps.", 0.5),
         Option(
             "pair_learning_rate",
             float,
-            "The rate at which workers follow the mean move of a pair, and its mean parameters.",
+            "Rate at which workers follow their pair's mean change and mean parameters.",
             0.7,
         ),
     ),

@@ -1,17 +1,21 @@
 """Post-local SGD (Lin et al., 2020, https://arxiv.org/abs/1808.07217): All-reduce, then local SGD.
 
-before start:     g_i ← (1/W) Σ_k g_k, then the local optimizer
-from then on, every τ updates:  θ_i ← (1/W) Σ_k (θ_k + u_k)
+up to step start:  g_i ← (1/W) Σ_k g_k, then the local optimizer
+after it, every τ steps:  θ_i ← (1/W) Σ_k (θ_k + u_k)
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 import optax
+from jax import Array
 
-from gossip_jax import checks, exchange, traffic
+from gossip_jax import checks, traffic
+from gossip_jax.optimizer import Apply
 from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._outer import wide_shapes
+from gossip_jax.protocols._gradient_mean import behind_all_reduce
+from gossip_jax.protocols._outer import float32_shapes
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.local_sgd import averaging
 from gossip_jax.rounds import Round
@@ -19,85 +23,100 @@ from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic
 
 
-def post_local_sgd(
-    start: int, period: int, axis_name: str = "workers"
-) -> optax.GradientTransformationExtraArgs:
-    """Post-local SGD: All-reduce SGD for the first updates, local SGD after them.
+def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Protocol:
+    """Post-local SGD: All-reduce SGD for the first steps, and local SGD after them.
 
-    Up to update `start` workers take the mean of their gradients, so that replicas that start equal
-    are equal at the switch; from then on they train alone, and take the mean of their parameters at the
-    updates that τ divides. It goes *around* the local optimizer, which `gj.decentralise` sees to:
-    gradients are averaged before it, and parameters after it.
+    Up to step `start`, workers average their gradients as under `all_reduce`, including the loss that
+    an optimizer may read, so replicas that start equal are equal at the switch. After it they train
+    independently, and average their parameters at every step that is a multiple of τ. (PyTorch's
+    implementation averages at steps `start + 1 + k τ` instead.)
+
+    The protocol wraps the local optimizer, so it needs `gj.decentralise`.
 
     Args:
-      start: the last update with averaged gradients, 1 or more.
-      period: the communication period τ from then on, 1 or more.
+      start: the last step with averaged gradients, 1 or more.
+      period: the communication period τ after it, 1 or more.
       axis_name: the worker axis.
 
     Returns:
-      A transformation for `gj.decentralise`. In a chain of one's own its `update` raises an error.
+      A protocol for `gj.decentralise`. In an `optax.chain`, its `update` raises an error.
 
     Raises:
-      ValueError: an argument is out of range; in `update`, `params` or `round` is missing, or the round
+      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
         is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
+      >>> import jax.numpy as jnp
+      >>> import optax
       >>> import gossip_jax as gj
-      >>> optimizer = gj.decentralise(optax.sgd(0.1), post_local_sgd(start=1000, period=16))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.post_local_sgd(start=1000, period=16))
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # still All-reduce
+      [-2.0, -2.0]
 
     References:
       Lin, Stich, Patel, Jaggi, *Don't Use Large Mini-Batches, Use Local SGD*, 2020
       (https://arxiv.org/abs/1808.07217)
     """
-    start = checks.at_least_one("post_local_sgd", "start", start)
-    averaged = averaging("post_local_sgd", period, axis_name)
+    name = "post_local_sgd"
+    start = checks.at_least_one(name, "start", start)
+    average = averaging(name, period, axis_name, start=start)
 
-    def mean_gradient(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round = _arguments.checked_round("post_local_sgd", params, round, axis_name)
-
-        def mean(gradient: Any) -> Any:
-            return exchange.varying(exchange.mean(gradient, axis_name), axis_name)
-
-        return exchange.when(round.step <= start, mean, updates, axis_name), state
-
-    def mean_params(updates: Any, state: Any, params: Any = None, *, round: Any = None, **others: Any):
-        round = _arguments.checked_round("post_local_sgd", params, round, axis_name)
-
-        def mean(updates: Any) -> Any:
-            return averaged.update(updates, state, params, round=round, **others)[0]
-
-        return exchange.when(round.step > start, mean, updates, axis_name), state
+    def is_warm_up(params: Any, extra_args: dict[str, Any]) -> Array:
+        return _arguments.checked_round(name, params, extra_args.get("round"), axis_name).step <= start
 
     def around(local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
-        before = optax.GradientTransformationExtraArgs(optax.init_empty_state, mean_gradient)
-        after = optax.GradientTransformationExtraArgs(optax.init_empty_state, mean_params)
-        return optax.chain(before, local, after)
+        chained = optax.chain(behind_all_reduce(name, local, axis_name, is_warm_up), average)
 
-    update = _arguments.only_around("post_local_sgd")
-    return Protocol(optax.init_empty_state, update, around, axis_name, goes_by_step=True)
+        def init(params: Any) -> Any:
+            first, last = chained.init(params)  # pyright: ignore[reportGeneralTypeIssues]
+            return *first, last
+
+        return optax.GradientTransformationExtraArgs(init, _with_flat_state(chained.update))
+
+    def make_apply(local: optax.GradientTransformation) -> Apply:
+        assert average.make_apply is not None
+        return _with_flat_state(
+            average.make_apply(behind_all_reduce(name, local, axis_name, is_warm_up))
+        )
+
+    update = _arguments.refuse_chaining(name)
+    return Protocol(
+        optax.init_empty_state, update, around, axis_name, goes_by_step=True, make_apply=make_apply
+    )
+
+
+def _with_flat_state(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Adapts a step on the state `((a, b), c)` to `(a, b, c)`, the layout in checkpoints."""
+
+    def flat(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        result, (first, last) = step(updates, (tuple(state[:2]), state[2]), params, **extra_args)
+        return result, (*first, last)
+
+    return flat
 
 
 def _traffic(rounds: Round, params: Any, start: int, period: int) -> Traffic:
-    is_early = np.asarray(rounds.step) <= start
-    late = traffic.at(rounds, ~is_early)
-    gradients = traffic.counted_collective(traffic.at(rounds, is_early), params)
-    return gradients + traffic.counted_collective(late, wide_shapes(params), period)
+    is_warm_up = np.asarray(rounds.step) <= start
+    later = traffic.select_rounds(rounds, ~is_warm_up)
+    gradients = traffic.all_reduce(traffic.select_rounds(rounds, is_warm_up), params)
+    return gradients + traffic.all_reduce(later, float32_shapes(params), period)
 
 
 SPEC = Spec(
     factory=post_local_sgd,
     label="post-local SGD",
-    summary=(
-        "all workers average their gradients at first, and later their parameters every τ updates"
-    ),
-    when="When local_sgd loses accuracy because the workers drift too far apart in the beginning.",
+    summary="all workers average their gradients at first, and later their parameters every τ steps",
+    when="When local_sgd loses accuracy because replicas drift too far apart early in training.",
     color="sienna",
     line="--",
     rounds="none",
     traffic=_traffic,
     options=(
-        Option("start", int, "The last update at which gradients are averaged.", 100),
+        Option("start", int, "Last step at which gradients are averaged.", 100),
         communication_period(),
     ),
     needs_all=True,

@@ -6,48 +6,57 @@ x_i ← Σ_k p_ik (w_k z_k + u_k),    w_i ← Σ_k p_ik w_k,    z_i = x_i / w_i
 from typing import Any
 
 import jax
-import optax
 from jax import Array
 
 from gossip_jax.protocols import _pushing
+from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import WIRE_DTYPE, Spec
 
 
-def push_sum(
-    axis_name: str = "workers", wire_dtype: Any = None
-) -> optax.GradientTransformationExtraArgs:
-    """Stochastic gradient push (SGP): workers send shares of what they hold, and need no answer.
+def push_sum(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
+    """Stochastic gradient push (SGP): workers push weighted shares of their parameters, one way.
 
-    A worker k that sends to d others keeps the share p_kk = 1 / (1 + d) of its sum `x = w z` and of its
-    weight w, and sends as much (p_ik) to each of them. What it trains, and what the parameters are, is
-    `z = x / w`. So a worker need not send to as many as it hears from. Graphs can be directed, a worker
-    can send to several at once, workers can be away, and all still come to the mean. `Σ w = W` and, but
-    for the local updates, `Σ w z` stay. The local update u is added to x before it is sent, and so
-    moves z by u / w. A worker that sends again and again and receives nothing has a small w, and may
-    diverge. So draw rounds in which senders mostly receive, too, such as those of a graph; for
-    `gj.uniform_peers`, and for `gj.pairing` with p < 1, take `gosgd`, which does not divide by w.
+    Each worker has a weight w and a mass `x = w z`, where z are its parameters. A worker k with d
+    receivers keeps the share p_kk = 1 / (1 + d) of both, and sends as much (p_ik) to each receiver. So
+    in-degree and out-degree need not match: graphs can be directed, a worker can send to several peers
+    at once, workers can be inactive, and all still converge to the mean. `Σ w = W` is preserved, and so
+    is `Σ w z` apart from the local updates.
 
-    In a round of peers, a worker pushes to the one that it picked. Where each worker hears from d
-    others and sends to d, and those that it hears from also send to d (rings, exponential graphs,
-    matchings with nobody away), all weights stay 1, and `dpsgd("atc")` on a graph of equal weights does
-    the same.
+    The local update u is added to x before it is sent, and thus moves z by u / w. A worker that keeps
+    sending without receiving gets a small w, and may diverge. So use a schedule in which senders mostly
+    receive too, such as a graph's. For `uniform_peers`, and for `pairing` with p < 1, use `gosgd`,
+    which does not divide by w.
+
+    With a peer schedule, a worker pushes to the peer that it selected. If every worker has d senders
+    and d receivers (rings, exponential graphs, matchings with all workers active), all weights stay 1,
+    and this equals `dpsgd("atc")` on a graph with uniform weights. The overlap SGP in the authors' code
+    equals `dpsgd("awc")`; `delayed(push_sum())` is one step staler.
 
     Args:
       axis_name: the worker axis.
-      wire_dtype: the type of floating point that parameters are sent in, "bfloat16" or "float16"; their
-        own type by default. Weights are sent as they are.
+      wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
+        Weights are not rounded.
 
     Returns:
-      A transformation whose state holds the weight, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`.
+      A protocol that goes after the optimizer and needs a communication schedule. Its state is a
+      `PushState`.
 
     Raises:
-      ValueError: `wire_dtype` is no type that replicas are sent in; in `update`, `params` or `round` is
-        missing, or the round is for another number of workers.
+      ValueError: `wire_dtype` is not supported. In `update`: `params` or `round` is missing, or the
+        round is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1, momentum=0.9), push_sum())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.round_robin(gj.graphs.exponential(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.push_sum(), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 4.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # the mean of -1 and 1
+      [0.0, 0.0]
 
     References:
       Assran, Loizou, Ballas, Rabbat, *Stochastic Gradient Push for Distributed Deep Learning*, 2019
@@ -63,12 +72,12 @@ def push_sum(
 SPEC = Spec(
     factory=push_sum,
     label="SGP",
-    summary="workers send weighted shares of their parameters, and need no answer",
-    when="When links work in one direction only, or some workers are away now and then.",
+    summary="workers push weighted shares of their parameters, and need no reply",
+    when="When links are one-way, or workers are sometimes inactive.",
     color="tab:olive",
     line="-",
     rounds="graph",
-    traffic=_pushing.counted,
+    traffic=_pushing.count_traffic,
     options=(WIRE_DTYPE,),
     can_be_late=True,
     conserved=(_pushing.PushState,),

@@ -1,4 +1,4 @@
-"""Quasi-global momentum (Lin et al., 2021, https://arxiv.org/abs/2102.04761): that of mixed moves.
+"""Quasi-global momentum (Lin et al., 2021, https://arxiv.org/abs/2102.04761) for non-IID data.
 
 v_i = β m_i + u_i,    θ'_i = Σ_k w_ik (θ_k + v_k),    m_i ← μ m_i + (1 - μ) (θ'_i - θ_i)
 """
@@ -15,13 +15,13 @@ from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _arguments, _outer
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
-from gossip_jax.traffic import counted_routes
+from gossip_jax.traffic import point_to_point
 
 
 class QuasiGlobalState(NamedTuple):
-    """A worker's momentum, of how its parameters moved with mixing."""
+    """State of `quasi_global_momentum`."""
 
-    momentum: Any  # as the parameters, in float32 or wider
+    momentum: Any  # m, in units of updates: the parameters' structure, in float32 or wider
 
 
 def quasi_global_momentum(
@@ -31,60 +31,71 @@ def quasi_global_momentum(
     axis_name: str = "workers",
     wire_dtype: Any = None,
     learning_rate: optax.ScalarOrSchedule | None = None,
-) -> optax.GradientTransformationExtraArgs:
-    """Quasi-global momentum: D-PSGD with a momentum that follows how the mixed parameters moved.
+) -> Protocol:
+    """Quasi-global momentum: D-PSGD with a momentum that follows the change of the mixed parameters.
 
-    Where workers have unequal data, the momentum of each one's own gradients pulls replicas apart. The
-    momentum m here follows the change `θ' - θ` after mixing, to which the others contribute:
-    `v = β m + u`, `θ' = Σ_k w_ik (θ_k + v_k)`, `m ← μ m + (1 - μ) (θ' - θ)`; with `nesterov` a worker
-    moves by `u + β v` instead of v. It sends as much as `dpsgd("atc")`, and is the same with β = 0.
+    On non-IID data, a momentum of each worker's own gradients drives replicas apart. Here the momentum
+    m follows the change `θ' - θ` after mixing, to which the other workers contribute: `v = β m + u`,
+    `θ' = Σ_k w_ik (θ_k + v_k)` and `m ← μ m + (1 - μ) (θ' - θ)`. With `nesterov`, a worker moves by `u
+    + β v` instead of v. This sends as much as `dpsgd("atc")`, and equals it for β = 0.
 
-    m is in units of updates, so nothing is divided by the learning rate. While that is constant, this
-    is the paper's method. Put it after an optimizer *without* a momentum: SGD, or Adam with `b1=0`.
-    Steps become 1 / (1 - β) times as long, as with SGD's own momentum; so lower the learning rate of
-    Adam.
+    The paper keeps m in units of gradients, so that steps follow a change of the learning rate at once.
+    Here m is in units of updates. That is the same while the learning rate is constant; if it is not,
+    pass its schedule as `learning_rate`, and m is rescaled with it.
 
-    Workers should talk at every update, or nearly so. The momentum takes what an exchange changes for
-    one update's move, and goes on with it while nobody talks: on a ring, training diverges with a
+    Use a local optimizer without momentum: SGD, or Adam with `b1=0`. Steps become 1 / (1 - β) times as
+    long, as with SGD's own momentum, so lower Adam's learning rate.
+
+    Workers should communicate at every step, or nearly so. The momentum treats the jump of an exchange
+    as one step's change, and extrapolates it during silent steps: on a ring, training diverges with a
     period of 16 or more.
 
     Args:
       beta: the momentum β, in [0, 1).
-      mu: what m keeps of itself at an update, μ, in [0, 1).
-      nesterov: whether a worker looks ahead.
+      mu: the decay μ of m, in [0, 1).
+      nesterov: whether to use Nesterov momentum.
       axis_name: the worker axis.
-      wire_dtype: the type of floating point that parameters are sent in, "bfloat16" or "float16"; their
-        own type by default.
-      learning_rate: the local optimizer's schedule, if its learning rate changes.
+      wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
+      learning_rate: the local optimizer's learning rate. A schedule is read at `round.step - 1`; a
+        number has no effect. A step with a rate of 0 resets m.
 
     Returns:
-      A transformation whose state is a `QuasiGlobalState`, to go *after* the optimizer in the chain.
-      Its `update` needs `params` and `round=`; mixing is by the weights of the round's graph.
+      A protocol that goes after the optimizer and needs a communication schedule; it mixes with the
+      weights of the round's graph. Its state is a `QuasiGlobalState`.
 
     Raises:
-      ValueError: an argument is out of range; in `update`, `params` or `round` is missing, or the round
+      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
         is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), quasi_global_momentum())
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> schedule = gj.schedules.static(gj.graphs.ring(2))
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.quasi_global_momentum(), schedule)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # m starts at 0
+      [-2.0, -2.0]
 
     References:
       Lin, Karimireddy, Stich, Jaggi, *Quasi-Global Momentum: Accelerating Decentralized Deep Learning
       on Heterogeneous Data*, 2021 (https://arxiv.org/abs/2102.04761)
     """
-    own = "quasi_global_momentum"
-    beta = checks.in_range(own, "beta", beta, "[0, 1)")
-    mu = checks.in_range(own, "mu", mu, "[0, 1)")
-    wire_dtype = checks.wire_dtype(own, wire_dtype)
+    name = "quasi_global_momentum"
+    beta = checks.in_range(name, "beta", beta, "[0, 1)")
+    mu = checks.in_range(name, "mu", mu, "[0, 1)")
+    wire_dtype = checks.wire_dtype(name, wire_dtype)
 
     def init(params: Any) -> QuasiGlobalState:
-        return QuasiGlobalState(jax.tree.map(jnp.zeros_like, _outer.wide(params)))
+        return QuasiGlobalState(jax.tree.map(jnp.zeros_like, _outer.at_least_float32(params)))
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round = _arguments.checked_round(own, params, round, axis_name)
+        round = _arguments.checked_round(name, params, round, axis_name)
 
-        def ahead(m: Array, u: Array) -> Array:
+        def accelerate(m: Array, u: Array) -> Array:
             u = u.astype(m.dtype)
             v = beta * m + u
             return u + beta * v if nesterov else v
@@ -92,11 +103,11 @@ def quasi_global_momentum(
         if callable(learning_rate):
             ratio = _rate_ratio(learning_rate, round.step)
             state = QuasiGlobalState(jax.tree.map(lambda m: ratio.astype(m.dtype) * m, state.momentum))
-        moves = jax.tree.map(ahead, state.momentum, updates)
+        moves = jax.tree.map(accelerate, state.momentum, updates)
         point = jax.tree.map(lambda p, move: p + move.astype(p.dtype), params, moves)
         moves = exchange.mix(moves, point, round, graph_weights(round), axis_name, wire_dtype)
         momentum = jax.tree.map(lambda m, move: mu * m + (1 - mu) * move, state.momentum, moves)
-        return optax.tree.cast_like(moves, updates), QuasiGlobalState(momentum)
+        return _outer.cast_like(moves, updates), QuasiGlobalState(momentum)
 
     return Protocol(init, update, "after", axis_name)
 
@@ -110,20 +121,20 @@ def _rate_ratio(schedule: optax.Schedule, step: Array) -> Array:
 SPEC = Spec(
     factory=quasi_global_momentum,
     label="QG-DSGDm",
-    summary="neighbours average, with a momentum that follows the averaged parameters",
+    summary="neighbours average their parameters, with a momentum that follows the average",
     when=(
-        "When workers see different data and the graph changes, which exact_diffusion does not allow. "
-        "It sends half as much as gradient_tracking, but is less accurate on very unequal data."
+        "For non-IID data on a changing graph, which exact_diffusion does not allow. It sends half as "
+        "much as gradient_tracking, but is less accurate on very heterogeneous data."
     ),
     color="darkorange",
     line="-",
     rounds="graph",
     is_of_every_update=True,
-    traffic=counted_routes,
+    traffic=point_to_point,
     options=(
-        Option("beta", float, "The momentum.", 0.9),
-        Option("mu", float, "What the momentum keeps of itself.", 0.9),
-        Option("nesterov", bool, "Whether workers look ahead.", False),
+        Option("beta", float, "Momentum β.", 0.9),
+        Option("mu", float, "Decay μ of the momentum buffer.", 0.9),
+        Option("nesterov", bool, "Use Nesterov momentum.", False),
         WIRE_DTYPE,
     ),
     defaults={"momentum": 0.0},

@@ -1,6 +1,6 @@
-"""SlowMo (Wang et al., 2020, https://arxiv.org/abs/1910.00643): a slow momentum over mean models.
+"""SlowMo (Wang et al., 2020, https://arxiv.org/abs/1910.00643): slow momentum on the averaged model.
 
-every τ updates:  v ← β v + (φ - θ̄) / γ,    φ ← φ - α γ v,    θ_i ← φ
+every τ steps:  v ← β v + (φ - θ̄) / γ,    φ ← φ - α γ v,    θ_i ← φ
 """
 
 from typing import Any, NamedTuple
@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import checks
+from gossip_jax import checks, exchange
 from gossip_jax.protocols import local_sgd
+from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
 
@@ -22,41 +23,50 @@ def slowmo(
     alpha: float = 1.0,
     learning_rate: optax.ScalarOrSchedule | None = None,
     axis_name: str = "workers",
-) -> optax.GradientTransformationExtraArgs:
-    """SlowMo: every τ updates all take the mean of their parameters, and a slow momentum carries it on.
+) -> Protocol:
+    """SlowMo: every τ steps, all workers average their parameters and apply a slow momentum.
 
-    With θ̄ the mean of the parameters after the local update, and φ where the last period ended:
-    `v ← β v + (φ - θ̄)`, `φ ← φ - α v`, and all workers go on from φ. This is `diloco` with the outer
-    optimizer `optax.sgd(α, momentum=β)`; with α = 1 and β = 0 it is `local_sgd`. The local optimizer
-    keeps its state, which is one of the paper's three ways.
+    Let θ̄ be the mean of the parameters after the local step, and φ the parameters at the end of the
+    previous period. Then `v ← β v + (φ - θ̄)`, `φ ← φ - α v`, and all workers continue from φ. This is
+    `diloco` with the outer optimizer `optax.sgd(α, momentum=β)`; with α = 1 and β = 0 it is
+    `local_sgd`. The local optimizer keeps its state, which is one of the paper's three strategies.
 
-    The paper divides v by the local learning rate γ, and multiplies by γ again. This only matters if γ
-    changes: then pass it as `learning_rate`.
+    The paper divides the change by the local learning rate γ, and multiplies v by γ again. This matters
+    only if γ changes; then pass its schedule as `learning_rate`. Each period uses the mean of γ over
+    the period, whereas fairscale uses the last value.
 
-    It can follow another protocol in the chain, such as `dpsgd`, which is then the paper's base. Even
-    with a single worker, training differs from that with the local optimizer alone.
+    SlowMo can follow another protocol in a chain, such as `dpsgd`, which is then the paper's base
+    algorithm. Even a single worker trains differently than with the local optimizer alone.
 
     Args:
-      period: the period τ, 1 or more.
+      period: the period τ, 1 or more. With `optax.MultiSteps(local, k)` it counts micro-steps, and
+        should be a multiple of k.
       beta: the slow momentum β, in [0, 1).
       alpha: the slow learning rate α, above 0.
-      learning_rate: the learning rate γ of the local optimizer, as an optax schedule by the number of
-        the update; each period uses its mean over the period. Leave it out if γ is constant, since that
-        changes nothing. Where the mean is 0, nothing is added to v, and φ moves by α times the mean
-        move.
+      learning_rate: the schedule of the local optimizer's learning rate γ, if that is not constant.
+        Under `gj.decentralise` it is read by optimizer step, also with `optax.MultiSteps`. If its mean
+        over a period is 0, nothing is added to v, and φ moves by α times the mean change.
       axis_name: the worker axis.
 
     Returns:
-      A transformation whose state is that of `diloco`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`, of which it uses the step. Start all replicas equal.
+      A protocol that goes after the optimizer and needs no communication schedule. Its state is an
+      `OuterState`. All replicas must start equal.
 
     Raises:
-      ValueError: an argument is out of range; in `update`, `params` or `round` is missing, or the round
+      ValueError: an argument is out of range. In `update`: `params` or `round` is missing, or the round
         is for another number of workers.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.sgd(0.1), slowmo(period=48))
+      >>> import jax.numpy as jnp
+      >>> import optax
+      >>> import gossip_jax as gj
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.slowmo(period=1, alpha=1.5))
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = jnp.array([0.0, 0.0]), jnp.array([2.0, 6.0])  # two workers
+      >>> gj.place(2, "vmap").map(step)(params, grads).tolist()  # 1.5 times the mean change
+      [-3.0, -3.0]
 
     References:
       Wang, Tantia, Ballas, Rabbat, *SlowMo: Improving Communication-Efficient Distributed SGD with
@@ -66,61 +76,70 @@ def slowmo(
     alpha = checks.in_range("slowmo", "alpha", alpha, "(0, inf)")
     period = checks.at_least_one("slowmo", "period", period)
     rate = 1.0 if learning_rate is None else learning_rate
-    return outer_mean("slowmo", _slow_momentum(beta, alpha, rate, period), period, axis_name)
+    outer = _slow_momentum(beta, alpha, rate, period, axis_name)
+    return outer_mean("slowmo", outer, period, axis_name, extra_args=("optimizer_step",))
 
 
 class _SlowState(NamedTuple):
     momentum: Any  # v
-    periods: Any  # int32 scalar: those that have ended
+    # int32 scalar: the number of completed periods. With a schedule and gradient accumulation, the
+    # number of optimizer steps in them, which need not be the same in each.
+    periods: Any
 
 
 def _slow_momentum(
-    beta: float, alpha: float, rate: optax.ScalarOrSchedule, period: int
-) -> optax.GradientTransformation:
+    beta: float, alpha: float, rate: optax.ScalarOrSchedule, period: int, axis_name: str
+) -> optax.GradientTransformationExtraArgs:
     def init(params: Any) -> _SlowState:
         return _SlowState(jax.tree.map(jnp.zeros_like, params), jnp.zeros((), jnp.int32))
 
-    def rate_of(periods: Array) -> Array:
-        """The mean over a period, whose moves it made: the last one may be next to 0."""
+    def mean_rate(periods: Array, optimizer_step: Array | None) -> tuple[Array, Array]:
+        """Returns γ and the new `periods`. The last rate of a period would not do: it may be near 0."""
         if not callable(rate):
-            return jnp.asarray(rate, float)
-        numbers = periods * period + jnp.arange(period)  # the first update has the number 0
-        return jnp.mean(jax.vmap(rate)(numbers), dtype=float)
+            return jnp.asarray(rate, float), optax.safe_increment(periods)
+        if optimizer_step is None:
+            steps = periods * period + jnp.arange(period)  # schedules count from 0
+            return jnp.mean(jax.vmap(rate)(steps), dtype=float), optax.safe_increment(periods)
+        # Workers that skipped gradients have made fewer steps, but φ must stay equal on all of them.
+        last = exchange.all_gather(optimizer_step, axis_name).max()
+        steps = last - jnp.arange(period, dtype=last.dtype)
+        rates = jax.vmap(rate)(jnp.maximum(steps, 0))
+        return jnp.mean(rates, dtype=float, where=steps >= jnp.minimum(periods, last)), last + 1
 
-    def update(updates: Any, state: Any, params: Any = None) -> tuple[Any, _SlowState]:
-        gamma = rate_of(state.periods)
-        # 1 / γ, by which a move enters v; where γ is 0, nothing does.
-        once = jnp.where(gamma == 0, 0, 1 / jnp.where(gamma == 0, 1, gamma))
+    def update(
+        updates: Any, state: Any, params: Any = None, *, optimizer_step: Any = None, **_: Any
+    ) -> tuple[Any, _SlowState]:
+        gamma, periods = mean_rate(state.periods, optimizer_step)
+        inverse = jnp.where(gamma == 0, 0, 1 / jnp.where(gamma == 0, 1, gamma))
 
-        def slower(v: Array, move: Array) -> Array:
-            return beta * v + once.astype(move.dtype) * move
+        def new_momentum(v: Array, change: Array) -> Array:
+            return beta * v + inverse.astype(change.dtype) * change
 
-        def step(v: Array, move: Array) -> Array:
-            """-α γ times the new v, which would lose the move where γ is 0."""
-            return -alpha * (beta * gamma.astype(v.dtype) * v + move)
+        def step(v: Array, change: Array) -> Array:
+            """-α γ times the new v, in a form that keeps the change if γ is 0."""
+            return -alpha * (beta * gamma.astype(v.dtype) * v + change)
 
-        momentum = jax.tree.map(slower, state.momentum, updates)
-        updates = jax.tree.map(step, state.momentum, updates)
-        return updates, _SlowState(momentum, optax.safe_increment(state.periods))
+        momentum = jax.tree.map(new_momentum, state.momentum, updates)
+        return jax.tree.map(step, state.momentum, updates), _SlowState(momentum, periods)
 
-    return optax.GradientTransformation(init, update)
+    return optax.GradientTransformationExtraArgs(init, update)
 
 
 SPEC = Spec(
     factory=slowmo,
     label="SlowMo",
-    summary="all workers average every τ updates, and a slow momentum carries the mean on",
+    summary="all workers average every τ steps, and apply a slow momentum to the mean",
     when=(
-        "When local_sgd lags behind All-reduce. Tune the slow momentum together with that of"
-        " the local optimizer."
+        "When local_sgd lags behind All-reduce. Tune the slow momentum together with the local "
+        "optimizer's momentum."
     ),
     color="darkcyan",
     line="--",
     rounds="none",
-    traffic=local_sgd.counted,
+    traffic=local_sgd.count_traffic,
     options=(
-        Option("slow_momentum", float, "The slow momentum β.", 0.5),
-        Option("slow_learning_rate", float, "The slow learning rate α.", 1.0),
+        Option("slow_momentum", float, "Slow momentum β.", 0.5),
+        Option("slow_learning_rate", float, "Slow learning rate α.", 1.0),
         communication_period(48),
     ),
     make=lambda slow_momentum, slow_learning_rate, period, learning_rate=None: slowmo(

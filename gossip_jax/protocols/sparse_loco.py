@@ -21,7 +21,7 @@ from gossip_jax.protocols._compressed import (
     make_compressor,
     shared_key,
 )
-from gossip_jax.protocols._outer import copied, periodic, wide_shapes
+from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
@@ -95,7 +95,7 @@ def sparse_loco(
     alpha = checks.in_range(owner, "alpha", alpha, "(0, inf)")
 
     def init(params: Any) -> SparseState:
-        start = copied(params)
+        start = float32_copy(params)
         return SparseState(start, jax.tree.map(jnp.zeros_like, start))
 
     def synchronise(delta: Any, state: SparseState, round: Round) -> tuple[Any, SparseState]:
@@ -148,7 +148,7 @@ def _traffic(
     pack_indices: bool = False,
 ) -> traffic.Traffic:
     made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
-    return traffic.all_gather(rounds, made.message(wide_shapes(params)), period)
+    return traffic.all_gather(rounds, made.message(float32_shapes(params)), period)
 
 
 SPEC = Spec(

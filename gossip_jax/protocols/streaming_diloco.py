@@ -1,9 +1,10 @@
-"""Streaming DiLoCo (Douillard et al., 2025, https://arxiv.org/abs/2501.18512): DiLoCo, part by part.
+"""Streaming DiLoCo (Douillard et al., 2025, https://arxiv.org/abs/2501.18512): DiLoCo by fragments.
 
-every τ/P updates, for one of P fragments f in turn:  Δ_f = (1/W) Σ_k (φ - θ_k - u_k)_f
-delay updates later:  φ_f ← outer(φ_f, Δ_f),    θ_f ← m θ_f + (1 - m) φ_f
+every τ/P steps, for one of P fragments f in turn:  Δ_f = (1/W) Σ_k (φ - θ_k - u_k)_f
+delay steps later:  φ_f ← outer(φ_f, Δ_f),    θ_f ← m θ_f + (1 - m) φ_f
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -13,23 +14,35 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array, lax
+from jaxtyping import Key
 
-from gossip_jax import checks, exchange, traffic
-from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._outer import copied, moved, since, stepped, towards, wide_shapes
+from gossip_jax import _finite, checks, exchange, traffic
+from gossip_jax._mesh import with_auto_axes
+from gossip_jax.compression import Compressor
+from gossip_jax.migration import upgrade_state
+from gossip_jax.protocols import _arguments, _fragment_optimizer, _in_place, _outer, _outer_mean
+from gossip_jax.protocols._fragments import Pattern, Piece, check_pattern, partition
+from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.protocols._protocol import Protocol
-from gossip_jax.protocols.diloco import OUTER, checked_outer, nesterov
+from gossip_jax.protocols.diloco import OUTER, check_outer, nesterov
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic
 
+_NAME = "streaming_diloco"
+
 
 class StreamingState(NamedTuple):
-    """Of the outer optimizers, one for each fragment; equal on every worker."""
+    """State of `streaming_diloco`. All fields but `error` are equal on all workers."""
 
-    params: Any  # φ: as the parameters, in float32 or wider
-    optimizers: Any  # the states of the outer optimizers, one for each fragment
-    flight: Any  # Δ, as φ: what was started and has not been taken yet; None where nothing is late
+    params: Any  # the outer parameters φ: the parameters' structure, in float32 or wider
+    # The outer optimizer's state for the whole of φ. Its arrays that do not mirror a parameter, such as
+    # step counts, have a last axis with one entry per fragment.
+    optimizers: Any
+    flight: (
+        Any  # the outer gradients Δ that were sent but not yet applied, like φ; None without a delay
+    )
+    error: Any = None  # this worker's error-feedback buffer, like φ; None without a compressor
 
 
 def streaming_diloco(
@@ -39,152 +52,290 @@ def streaming_diloco(
     delay: int = 0,
     merge: float = 0.0,
     axis_name: str = "workers",
-) -> optax.GradientTransformationExtraArgs:
-    """Streaming DiLoCo: as `diloco`, but a part of the parameters at a time, optionally with a delay.
+    pattern: Any = None,
+    wire_dtype: Any = None,
+    compressor: Compressor | None = None,
+    key: Key[Array, ""] | None = None,
+) -> Protocol:
+    """Streaming DiLoCo: `diloco` on one fragment of the parameters at a time, optionally delayed.
 
-    The leaves of the parameters, in their order, are cut into P fragments of about equal size. Every
-    `τ / P` updates one of them has its turn: its mean move over workers is started, and `delay` updates
-    later the outer optimizer takes it, and every worker goes on from `m θ + (1 - m) φ` in this
-    fragment, m = `merge`. In a period each fragment has one turn: as much is sent as by `diloco`, but
-    at most a part of it at once. Before update τ / P, nothing is sent. With one fragment, no delay and
-    m = 0 it is `diloco`.
+    The parameters are split into P fragments. Every `τ / P` steps, the outer gradient of the next
+    fragment is averaged over workers. `delay` steps later the outer optimizer applies it, and every
+    worker continues from `m θ + (1 - m) φ` in that fragment, where m is `merge`. This sends as many
+    bytes as `diloco`, but only one fragment at a time. With one fragment, no delay and m = 0 it is
+    `diloco`.
 
-    It keeps φ and the outer momentum, and with a delay one more copy of the parameters for what is in
-    flight. The delay saves no time here, since all runs in one program. It is there to study how a
-    delay affects training.
+    Fragment 1 is sent first, at step τ / P, and fragment 0 at step τ; each delay starts at a multiple
+    of τ / P. (torchft starts with fragment 0, and its delays end at such a multiple.) The delay saves
+    no time here, because everything runs in one program; it is there to study its effect on training.
+    The state holds φ and the outer momentum, and one more copy of the parameters if there is a delay.
 
     Args:
-      outer: any optax optimizer; where None, SGD with learning rate 0.7 and Nesterov momentum 0.9.
+      outer: any optax optimizer. It sees the parameters' own tree, and its schedules count the outer
+        steps of each fragment. Default: SGD with learning rate 0.7 and Nesterov momentum 0.9.
       period: the communication period τ, a multiple of `fragments`.
-      fragments: P, 1 or more. If there are fewer leaves than P, some fragments stay empty.
-      delay: the updates between start and use, 0 or more, and less than τ / P.
-      merge: m, in [0, 1): what a worker keeps of its own.
+      fragments: P, 1 or more.
+      delay: the steps between sending and applying a fragment: 0 or more, and less than τ / P.
+      merge: m, in [0, 1): the weight of a worker's own parameters.
       axis_name: the worker axis.
+      pattern: how the parameters are split. "contiguous": runs of whole leaves, of about equal size;
+        fragments may stay empty. "sliced": each leaf is cut into P blocks along its first axis, which
+        suits layers that are stacked for `lax.scan`. "strided": layer n goes to fragment n mod P, where
+        n is the first number in a leaf's path, or the row of a stacked model. A model counts as stacked
+        if most of it is in arrays of three or more axes whose first is a multiple of P. Default, or
+        "auto": "sliced" for a stacked model that would have empty fragments, otherwise "contiguous".
+        Or your own: a pytree of fragment numbers with the parameters' structure or a prefix of it, or a
+        function from the parameters to one. A NumPy array as a leaf gives a number for each row.
+      wire_dtype: "bfloat16" or "float16", as in `diloco`.
+      compressor: a compressor with error feedback, as in `diloco`.
+      key: the key of random compressors, equal on all workers. Default: `gj.keys.run_key(0)`.
 
     Returns:
-      A transformation whose state is a `StreamingState`, to go *after* the optimizer in the chain. Its
-      `update` needs `params` and `round=`, of which it uses the step. Start all replicas equal.
+      A protocol that goes after the optimizer and needs no communication schedule. Its state is a
+      `StreamingState`; `gj.upgrade_state` converts one that version 0.2.0 stored. All replicas must
+      start equal.
 
     Raises:
-      ValueError: an argument is out of range; in `update`, `params` or `round` is missing, or the round
-        is for another number of workers.
-      TypeError: `outer` is no optimizer; in `update`, a parameter is not floating point.
+      ValueError: an argument is out of range. In `update`: `pattern` does not fit the parameters,
+        `params` or `round` is missing, or the round is for another number of workers.
+      TypeError: `outer` is not an optimizer, or `compressor` not a `Compressor`. In `update`: a
+        parameter is not floating point.
 
     Examples:
-      >>> optimizer = optax.chain(optax.adamw(4e-4), streaming_diloco(period=100, delay=5, merge=0.5))
+      >>> import gossip_jax as gj
+      >>> protocol = gj.streaming_diloco(optax.sgd(1.0), period=2, fragments=2)
+      >>> optimizer = gj.decentralise(optax.sgd(0.5), protocol)
+      >>> def step(params, grads):
+      ...     return gj.apply_gradients(optimizer, grads, optimizer.init(params), params)[0]
+      >>> params, grads = [jnp.zeros(2)] * 2, [jnp.array([2.0, 6.0])] * 2  # two leaves, two workers
+      >>> [leaf.tolist() for leaf in gj.place(2, "vmap").map(step)(params, grads)]  # fragment 1's turn
+      [[-1.0, -3.0], [-2.0, -2.0]]
 
     References:
       Douillard et al., *Streaming DiLoCo with overlapping communication*, 2025
       (https://arxiv.org/abs/2501.18512)
     """
-    own = "streaming_diloco"
     outer = nesterov() if outer is None else outer
-    checked_outer(own, outer)
-    num_fragments = checks.at_least_one(own, "fragments", fragments)
-    period = checks.at_least_one(own, "period", period)
-    if period % num_fragments:
+    check_outer(_NAME, outer)
+    count = checks.at_least_one(_NAME, "fragments", fragments)
+    period = checks.at_least_one(_NAME, "period", period)
+    if period % count:
+        raise ValueError(f"{_NAME}: period must be a multiple of fragments, {count}; got {period}")
+    if not (isinstance(delay, int) and 0 <= delay < period // count):
         raise ValueError(
-            f"{own}: period must be a multiple of fragments, {num_fragments}; got {period}"
+            f"{_NAME}: delay must be a whole number in [0, {period // count}), less than period / "
+            f"fragments; got {delay!r}"
         )
-    turn = period // num_fragments  # updates from the turn of one fragment to that of the next
-    if not (isinstance(delay, int) and 0 <= delay < turn):
-        raise ValueError(
-            f"{own}: delay must be a whole number in [0, {turn}), less than period / fragments; got "
-            f"{delay!r}"
+    merge = checks.in_range(_NAME, "merge", merge, "[0, 1)")
+    check_pattern(_NAME, pattern)
+    mean = OuterMean(_NAME, axis_name, wire_dtype, compressor, key)
+    stream = _Stream(outer, mean, count, period // count, delay, merge, pattern, axis_name)
+    return Protocol(
+        stream.init,
+        stream.update,
+        "after",
+        axis_name,
+        goes_by_step=True,
+        make_apply=lambda local: _in_place.then(local, stream.synchronise),
+    )
+
+
+class _Replica(NamedTuple):
+    """A worker's flattened parameters after the local step: `base + values`, or `values` alone."""
+
+    values: list[Array]
+    base: list[Array] | None
+
+    def read(self, piece: Piece) -> Array:
+        """Returns a piece of the parameters, in float32 or wider."""
+        values = piece.select(self.values[piece.leaf])
+        if self.base is None:
+            return _outer.at_least_float32(values)
+        return _outer.updated_params(piece.select(self.base[piece.leaf]), values)
+
+    def write(self, piece: Piece, new: Array) -> "_Replica":
+        """Returns the replica with a piece of the parameters set to `new`."""
+        values, old = [*self.values], self.values[piece.leaf]
+        if self.base is None:
+            new = _outer.cast_like(new, old)
+        else:
+            new = _outer.updates_towards(new, piece.select(self.base[piece.leaf]), old)
+        values[piece.leaf] = piece.replace(old, new)
+        return _Replica(values, self.base)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class _Stream:
+    """The checked arguments of `streaming_diloco`, and its steps."""
+
+    outer: optax.GradientTransformation
+    mean: OuterMean
+    count: int
+    interval: int  # steps from one fragment's turn to the next's
+    delay: int
+    merge: Any
+    pattern: Any
+    axis_name: str
+
+    def init(self, params: Any) -> StreamingState:
+        start = _outer.float32_copy(params)
+        optimizers = _fragment_optimizer.init(self.outer, start, self.count)
+        flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
+        return StreamingState(start, optimizers, flight, self.mean.init_error(start))
+
+    def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
+        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
+        return self._advance(updates, jax.tree.leaves(params), state, round)
+
+    def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
+        round = _arguments.checked_round(_NAME, params, round, self.axis_name)
+        return self._advance(params, None, state, round)
+
+    def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:
+        """Sends and applies the fragments that are due. `tree` is the values of a `_Replica`."""
+        values, structure = jax.tree.flatten(tree)
+        if not values:
+            return tree, state
+        if isinstance(state.optimizers, list):  # unpickled from version 0.2.0
+            state = upgrade_state(state, jax.eval_shape(self.init, state.params))
+        fragments = partition(_NAME, state.params, self.count, self.pattern)
+
+        def send(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
+            gradients, state = self._average(fragments[fragment], replica, state, round)
+            return replica, state._replace(flight=_write(fragments[fragment], state.flight, gradients))
+
+        def receive(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
+            gradients = _read(fragments[fragment], state.flight)
+            return self._apply(fragment, fragments[fragment], gradients, replica, state)
+
+        def both(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
+            gradients, state = self._average(fragments[fragment], replica, state, round)
+            return self._apply(fragment, fragments[fragment], gradients, replica, state)
+
+        def in_turn(step: Array, action: Callable[..., Any], carry: Any) -> Any:
+            """Runs `action` for the fragment whose turn is at `step`, if there is one."""
+
+            def run(fragment: int, carry: Any, base: Any, round: Round) -> Any:
+                if not fragments[fragment]:
+                    return carry
+                replica, state = action(fragment, _Replica(carry[0], base), carry[1], round)
+                return exchange.varying((replica.values, state), self.axis_name)
+
+            def branch(fragment: int, carry: Any) -> Any:
+                return with_auto_axes(
+                    functools.partial(run, fragment), (carry, base, round), like=carry
+                )
+
+            branches = [functools.partial(branch, fragment) for fragment in range(self.count)]
+            switch = functools.partial(lax.switch, (step // self.interval) % self.count, branches)
+            return exchange.when(
+                (step > 0) & (step % self.interval == 0), switch, carry, self.axis_name
+            )
+
+        if self.delay:
+            carry = in_turn(
+                round.step, send, in_turn(round.step - self.delay, receive, (values, state))
+            )
+        else:
+            carry = in_turn(round.step, both, (values, state))
+        return structure.unflatten(carry[0]), carry[1]
+
+    def _average(
+        self, pieces: Sequence[Piece], replica: _Replica, state: StreamingState, round: Round
+    ) -> tuple[list[Array], StreamingState]:
+        """Returns each piece's mean outer gradient, and the state with the new compression error."""
+        like = [(replica.base or replica.values)[piece.leaf] for piece in pieces]
+        points = [replica.read(piece) for piece in pieces]
+        own = [-change for change in _outer.displacement(_read(pieces, state.params), points, like)]
+        if state.error is None:
+            return self.mean(own, None, round)[0], state
+        gradients, error = self.mean(own, _read(pieces, state.error), round)
+        return gradients, state._replace(error=_write(pieces, state.error, error))
+
+    def _apply(
+        self,
+        fragment: int,
+        pieces: Sequence[Piece],
+        gradients: Sequence[Array],
+        replica: _Replica,
+        state: StreamingState,
+    ) -> tuple[_Replica, StreamingState]:
+        """Runs the outer step of a fragment, and merges the result into the replica."""
+        new, optimizers = _fragment_optimizer.step(
+            self.outer, fragment, pieces, gradients, state.optimizers, state.params
         )
-    merge = checks.in_range(own, "merge", merge, "[0, 1)")
-
-    def init(params: Any) -> StreamingState:
-        start = copied(params)
-        leaves = jax.tree.leaves(start)
-        states = [outer.init([leaves[i] for i in of]) for of in _fragments(leaves, num_fragments)]
-        flight = jax.tree.map(jnp.zeros_like, start) if delay else None
-        return StreamingState(start, states, flight)
-
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
-        round = _arguments.checked_round(own, params, round, axis_name)
-        leaves, structure = jax.tree.flatten(state.params)
-        if not leaves:
-            return updates, state
-        of_fragment = _fragments(leaves, num_fragments)
-
-        def start(fragment: int, carry: Any) -> Any:
-            """Takes the mean move of a fragment over workers, which is in flight from now on."""
-            updates, state = carry
-            move = jax.tree.leaves(since(state.params, moved(params, updates), params))
-            flight, which = jax.tree.leaves(state.flight), of_fragment[fragment]
-            means = exchange.mean([-move[i] for i in which], axis_name) if which else []
-            means = exchange.varying(means, axis_name)  # as what it takes the place of
-            for i, mean in zip(which, means, strict=True):
-                flight[i] = mean
-            return updates, state._replace(flight=structure.unflatten(flight))
-
-        def take(fragment: int, carry: Any) -> Any:
-            """An outer step of a fragment, by what is in flight of it; workers go on from there."""
-            updates, state = carry
-            point = jax.tree.leaves(moved(params, updates))
-            slow, states = jax.tree.leaves(state.params), list(state.optimizers)
-            flight, which = jax.tree.leaves(state.flight), of_fragment[fragment]
-            gradient = [flight[i] for i in which]
-            new, states[fragment] = stepped(outer, gradient, states[fragment], [slow[i] for i in which])
-            given, own = jax.tree.leaves(updates), jax.tree.leaves(params)
-            for i, leaf in zip(which, new, strict=True):
-                slow[i] = leaf
-                (given[i],) = towards([merge * point[i] + (1 - merge) * leaf], [own[i]], [given[i]])
-            state = StreamingState(structure.unflatten(slow), states, state.flight)
-            return jax.tree.unflatten(jax.tree.structure(updates), given), state
-
-        def both(fragment: int, carry: Any) -> Any:
-            """The two at one update: the state then has no place for what is in flight."""
-            updates, state = carry
-            held = state._replace(flight=jax.tree.map(jnp.zeros_like, state.params))
-            updates, state = take(fragment, start(fragment, (updates, held)))
-            return updates, state._replace(flight=None)
-
-        def in_turn(step: Array, of: Callable[[int, Any], Any], carry: Any) -> Any:
-            """`of` the fragment whose turn is at this step; nothing, where none has one."""
-            branches = [functools.partial(of, fragment) for fragment in range(num_fragments)]
-
-            def branch(carry: Any) -> Any:
-                return lax.switch((step // turn) % num_fragments, branches, carry)
-
-            is_due = (step > 0) & (step % turn == 0)
-            return exchange.when(is_due, branch, carry, axis_name)
-
-        carry = updates, state
-        if not delay:
-            return in_turn(round.step, both, carry)
-        # What was started first is taken first: the two are of different updates.
-        return in_turn(round.step, start, in_turn(round.step - delay, take, carry))
-
-    return Protocol(init, update, "after", axis_name, goes_by_step=True)
+        for piece, outer in zip(pieces, new, strict=True):
+            if not isinstance(self.merge, float) or self.merge:
+                merge = jnp.asarray(self.merge, float)
+                outer = outer + _finite.scaled_difference(merge, replica.read(piece), outer)
+            replica = replica.write(piece, outer)
+        return replica, state._replace(params=_write(pieces, state.params, new), optimizers=optimizers)
 
 
-def _fragments(leaves: Sequence[Any], num_fragments: int) -> list[list[int]]:
-    """The numbers of the leaves in each fragment: consecutive ones, of about equal size."""
-    sizes = np.array([leaf.size for leaf in leaves], float)
-    middle = np.cumsum(sizes) - sizes / 2
-    of_leaf = np.minimum((middle * num_fragments // max(sizes.sum(), 1)).astype(int), num_fragments - 1)
-    return [np.flatnonzero(of_leaf == fragment).tolist() for fragment in range(num_fragments)]
+def _read(pieces: Sequence[Piece], tree: Any) -> list[Array]:
+    leaves = jax.tree.leaves(tree)
+    return [piece.select(leaves[piece.leaf]) for piece in pieces]
 
 
-def _traffic(rounds: Round, params: Any, period: int, fragments: int) -> Traffic:
-    leaves = jax.tree.leaves(wide_shapes(params))
-    turn, total = period // fragments, traffic.silence(rounds.num_workers)
-    is_due, steps = traffic.due(rounds, turn), np.asarray(rounds.step)
-    for fragment, which in enumerate(_fragments(leaves, fragments)):
-        of_fragment = is_due & (steps // turn % fragments == fragment)
-        if which:
-            part = [leaves[i] for i in which]
-            total += traffic.counted_collective(traffic.at(rounds, of_fragment), part)
+def _write(pieces: Sequence[Piece], tree: Any, values: Sequence[Array]) -> Any:
+    leaves, structure = jax.tree.flatten(tree)
+    for piece, value in zip(pieces, values, strict=True):
+        leaves[piece.leaf] = piece.replace(leaves[piece.leaf], value)
+    return structure.unflatten(leaves)
+
+
+def _make(
+    outer_learning_rate: float,
+    outer_momentum: float,
+    period: int,
+    fragments: int,
+    delay: int,
+    merge: float,
+    pattern: Any = None,
+    wire_dtype: Any = None,
+    compressor: str | Compressor | None = None,
+    key: Array | None = None,
+    **compression: Any,
+) -> Protocol:
+    outer = nesterov(outer_learning_rate, outer_momentum)
+    made = compressor_from_options(_NAME, compressor, **compression)
+    return streaming_diloco(
+        outer, period, fragments, delay, merge, "workers", pattern, wire_dtype, made, key
+    )
+
+
+def _traffic(
+    rounds: Round,
+    params: Any,
+    period: int,
+    fragments: int,
+    pattern: Any = None,
+    wire_dtype: Any = None,
+    compressor: str | Compressor | None = None,
+    **options: Any,
+) -> Traffic:
+    made = compressor_from_options(_NAME, compressor, **_outer_mean.compression_options(options))
+    mean = OuterMean(_NAME, wire_dtype=wire_dtype, compressor=made)
+    shapes, interval = _outer.float32_shapes(params), period // fragments
+    is_due, turns = (
+        traffic.is_sync_step(rounds, interval),
+        np.asarray(rounds.step) // interval % fragments,
+    )
+    total = traffic.Traffic.zero(rounds.num_workers)
+    for fragment, pieces in enumerate(partition(_NAME, shapes, fragments, pattern)):
+        if pieces:
+            sent = jax.eval_shape(functools.partial(_read, pieces), shapes)
+            total += mean.count_traffic(
+                traffic.select_rounds(rounds, is_due & (turns == fragment)), sent
+            )
     return total
 
 
 SPEC = Spec(
     factory=streaming_diloco,
     label="streaming DiLoCo",
-    summary="as DiLoCo, but a part of the parameters at a time, optionally with a delay",
-    when=("Like diloco, when the network should carry only a part of the parameters at a time."),
+    summary="DiLoCo on one fragment of the parameters at a time, optionally with a delay",
+    when="Like diloco, when the peak bandwidth must be lower.",
     color="mediumseagreen",
     line="--",
     rounds="none",
@@ -192,18 +343,13 @@ SPEC = Spec(
     options=(
         *OUTER,
         communication_period(100),
-        Option(
-            "fragments",
-            int,
-            "The parts in which the parameters are sent, of which --period is a multiple.",
-            4,
-        ),
-        Option("delay", int, "The updates between sending and using a part.", 0),
-        Option("merge", float, "What a worker keeps of its own where a part is used.", 0.0),
+        Option("fragments", int, "Number of fragments; --period must be a multiple of it.", 4),
+        Option("delay", int, "Steps between sending and applying a fragment.", 0),
+        Option("merge", float, "Weight of a worker's own parameters when a fragment is applied.", 0.0),
+        Option("pattern", Pattern, "How the parameters are split into fragments.", shown="auto"),
+        *_outer_mean.OPTIONS,
     ),
-    make=lambda outer_learning_rate, outer_momentum, period, fragments, delay, merge: streaming_diloco(
-        nesterov(outer_learning_rate, outer_momentum), period, fragments, delay, merge
-    ),
+    make=_make,
     needs_all=True,
     can_resize=True,
 )

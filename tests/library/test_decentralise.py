@@ -296,7 +296,7 @@ TAKES_BACK = {
 @pytest.mark.parametrize("name", KEEPS_A_COPY | TAKES_BACK)
 def test_an_optimizer_with_parameters_of_its_own_is_refused_wherever_it_is(name):
     local = (KEEPS_A_COPY | TAKES_BACK)[name]()
-    message = rf"{name}\(decentralise\(optimizer" if name in KEEPS_A_COPY else "takes back what was"
+    message = rf"{name}\(decentralise\(optimizer" if name in KEEPS_A_COPY else "undoes each exchange"
     for optimizer in (local, optax.chain(optax.clip(1.0), local)):
         with pytest.raises(ValueError, match=message):
             gj.decentralise(optimizer, gj.elastic_gossip(0.5), DRAW).init(jnp.zeros(3))
@@ -307,7 +307,7 @@ def test_an_optimizer_with_parameters_of_its_own_is_refused_wherever_it_is(name)
 def test_an_optimizer_that_searches_along_a_line_is_refused(protocol):
     backtracking = optax.chain(optax.sgd(1.0), optax.scale_by_backtracking_linesearch(10))
     for local in (optax.lbfgs(), backtracking):
-        with pytest.raises(ValueError, match="each worker would go by its own loss"):
+        with pytest.raises(ValueError, match="line search"):
             gj.decentralise(local, protocol, DRAW).init(jnp.zeros(3))
 
 
@@ -317,7 +317,7 @@ def test_an_optimizer_that_searches_along_a_line_is_refused(protocol):
 def test_gradients_are_not_accumulated_inside_what_adds_to_each_update(protocol):
     params, local = jnp.ones(3), optax.sgd(0.1)
     for accumulating in (optax.MultiSteps(local, 2), optax.chain(local, optax.apply_every(2))):
-        with pytest.raises(ValueError, match="Do that around it"):
+        with pytest.raises(ValueError, match="Accumulate around it"):
             gj.decentralise(accumulating, protocol).init(params)
     optax.MultiSteps(gj.decentralise(local, protocol), 2).init(params)
     gj.decentralise(optax.MultiSteps(local, 2), gj.gradient_tracking("gradients")).init(params)

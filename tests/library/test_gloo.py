@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import exchange
+from gossip_jax import _transport
 from gossip_jax.runner.elastic import gloo
 from tests.support.cases import AXES, PAIRWISE, possible_exchanges, telling_peers
 from tests.support.hlo import collectives, computations
@@ -20,7 +20,7 @@ from tests.support.hlo import collectives, computations
 
 @pytest.fixture
 def over_gloo(monkeypatch):
-    monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
+    monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
 
 
 def moved(case, num_workers, params, updates, peers):

@@ -7,7 +7,7 @@ import pytest
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from gossip_jax import axis, exchange
+from gossip_jax import _mesh, axis
 from gossip_jax.stacked import _mesh_of
 
 
@@ -57,7 +57,7 @@ def test_a_mesh_with_further_axes_is_told_from_one_without():
     one = jax.make_mesh((2, 1), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
 
     def probe(own, shared):
-        return exchange._has_further_axes()
+        return bool(_mesh.inner_axes())
 
     for mesh, want in ((two, True), (one, False)):
         assert seen_in_shard_map(mesh, probe, axis_names={"workers"}, check_vma=False) is want

@@ -262,7 +262,7 @@ def test_a_single_row_of_a_mesh_can_hold_all_workers(num_workers, width):
     place, theta = gj.place(num_workers, mesh=mesh), np.arange(3.0 * num_workers).reshape(-1, 3)
 
     def of_all(x: Any) -> Any:
-        return exchange.mean(x, "workers"), exchange.gathered(x, "workers")
+        return exchange.mean(x, "workers"), exchange.all_gather(x, "workers")
 
     mean, gathered = place.map(of_all)(place.scatter(theta))
     np.testing.assert_array_equal(mean, [theta.mean(axis=0)] * num_workers)

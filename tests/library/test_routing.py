@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import exchange
+from gossip_jax import _transport, exchange
 from gossip_jax.graphs.routing import ways
 from gossip_jax.rounds import all_routes
 from tests.support.cases import PLACEMENTS, placement
@@ -64,7 +64,7 @@ def test_workers_that_share_devices_receive_from_the_one_before(num_workers, num
 
 def test_three_workers_receive_from_the_one_before_over_gloo(rng, monkeypatch):
     """The path of several processes, forced in one: test_backends_agree.py has real ones."""
-    monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
+    monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
     check_shift(3, 1, gj.place(3, "pmap"), rng)
     check_shift(6, 1, gj.place(6, devices=jax.devices()[:3]), rng)
 

@@ -17,6 +17,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import protocols
 from gossip_jax.protocols import SPECS
+from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.spec import Spec
 from tests.support import decentral_cases
 from tests.support.cases import CASES
@@ -60,6 +61,8 @@ def test_a_protocol_has_a_spec_by_which_it_is_found(protocol):
     given = {"axis_name", *(["learning_rate"] if spec.follows_learning_rate else [])}
     given |= {"key"} if spec.draws else set()
     arguments = set(inspect.signature(spec.make or spec.factory).parameters) - given
+    if "compression" in arguments:  # the options of compressors, as **compression
+        arguments = arguments - {"compression"} | {option.name for option in COMPRESSION}
     assert {option.name for option in spec.options} - {"delayed"} == arguments
 
 
@@ -185,9 +188,15 @@ SIZES = {
     "ui32": 4,
 }  # bytes, by their names in a program
 SENDS = re.compile(
-    r'stablehlo\.(collective_permute|all_reduce|all_gather)"\(.*?: \(tensor<([^>]*)>\) -> ', re.DOTALL
+    r'stablehlo\.(collective_permute|all_reduce|all_gather|all_to_all)"\(.*?: \(tensor<([^>]*)>\) -> ',
+    re.DOTALL,
 )
-REPLICAS = {"collective_permute": 1, "all_reduce": 2 * 3 / 4, "all_gather": 3}  # among four workers
+REPLICAS = {
+    "collective_permute": 1,
+    "all_reduce": 2 * 3 / 4,
+    "all_gather": 3,
+    "all_to_all": 3 / 4,
+}  # among four workers
 AT_EACH = {"period": 1, "global_period": 1, "fragments": 1, "start": 1, "variant": "push", "alpha": 0.3}
 
 
@@ -239,7 +248,8 @@ def test_a_protocol_has_an_oracle_for_each_of_its_variants(protocol):
     choices = [
         option.kind.__args__
         for option in gj.protocols.SPECS[protocol].options
-        if hasattr(option.kind, "__args__") and option.name not in ("wire_dtype", "compressor")
+        if hasattr(option.kind, "__args__")
+        and option.name not in ("wire_dtype", "compressor", "pattern")
     ]
     variants = len(choices[0]) if choices else 1
     assert len(rows) + len(later) >= variants

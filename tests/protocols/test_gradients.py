@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import exchange, rounds
+from gossip_jax import _transport, rounds
 from tests.support.cases import PLACEMENTS, communicate, placement
 
 ALPHA = 0.25
@@ -64,7 +64,7 @@ def moving(move: Any, round: gj.Round) -> Any:
 @pytest.mark.slow_but_one
 def test_derivatives_of_elastic_gossip_are_those_of_its_matrix(where, wire_dtype, rng, monkeypatch):
     if where.endswith("over gloo"):
-        monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
+        monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
         where = "two a device" if where.startswith("two") else "pmap"
     move = communicate(gj.elastic_gossip(ALPHA, wire_dtype=wire_dtype), placement(where, 4))
     for peer in PEERS.values():
@@ -86,7 +86,7 @@ def test_the_gradient_of_the_sum_after_a_pairs_exchange_is_three_quarters_and_a_
 def test_derivatives_over_one_way_routes_go_back_the_other_way(where, rng, monkeypatch):
     """D-PSGD with weights ½ and ¼, on routes that are known to be in use, and on a chosen one."""
     if where == "over gloo":
-        monkeypatch.setattr(exchange, "_has_several_processes", lambda: True)
+        monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
     workers = np.arange(4)
     sources = [(workers + 1) % 4, (workers + 2) % 4]
     graph = gj.Graph("quarters", sources, np.full((2, 4), 0.25))

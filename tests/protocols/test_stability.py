@@ -60,7 +60,7 @@ def test_of_unequal_groups_of_workers_the_largest_decides():
     options = {"period": 2, "phase": "staggered"}
     round = gj.every(graphs.ring(5))(gj.keys.run_key(0), 1)
     SPECS["elastic_averaging"].check(round, alpha=0.49, **options)
-    with pytest.raises(ValueError, match=r"less than 0.5 where 3 workers meet the centre at once"):
+    with pytest.raises(ValueError, match=r"less than 0.5 where 3 workers"):
         SPECS["elastic_averaging"].check(round, alpha=0.65, **options)
 
 

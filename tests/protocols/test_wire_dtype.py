@@ -45,10 +45,10 @@ def test_what_is_sent_is_what_the_type_holds(wire_dtype, rng):
     """Down to the smallest numbers, which are subnormal in float16."""
     dtype = jnp.dtype(wire_dtype)
     numbers = np.float32(rng.normal(size=5000) * 10.0 ** rng.uniform(-9, 4, 5000))
-    sent = np.asarray(wire.as_sent(jnp.asarray(numbers), dtype))
+    sent = np.asarray(wire.round_to(jnp.asarray(numbers), dtype))
     np.testing.assert_array_equal(sent, numbers.astype(dtype).astype(np.float32))
     assert (
-        np.asarray(wire.encoded(jnp.asarray(sent), dtype, False)).view(dtype).tolist() == sent.tolist()
+        np.asarray(wire.encode(jnp.asarray(sent), dtype, False)).view(dtype).tolist() == sent.tolist()
     )
 
 
@@ -158,7 +158,7 @@ def test_no_finite_replica_becomes_infinite_or_nan_by_being_sent(backend, wire_d
 @pytest.mark.parametrize("other", ["float16", "bfloat16", "float32"])
 def test_the_largest_number_of_each_type_is_sent_in_every_other_as_a_finite_one(own, other):
     largest = jnp.full(1, jnp.finfo(own).max, own)
-    sent = wire.as_sent(largest, jnp.dtype(other))
+    sent = wire.round_to(largest, jnp.dtype(other))
     assert 0.99 * min(float(jnp.finfo(kind).max) for kind in (own, other)) < sent[0] < jnp.inf
 
 

@@ -202,3 +202,54 @@ def telling_peers(rng: np.random.Generator, num_workers: int) -> list[np.ndarray
         ring = (np.arange(num_workers, dtype=np.int32) + 1) % num_workers
         rounds += [to_last, mutual, ring]
     return rounds + [random_peers(rng, num_workers) for _ in range(4)]
+
+
+_FREQUENT = {"period": 2, "global_period": 2, "fragments": 2, "start": 1, "fraction": 0.5}
+_VARIANTS: dict[str, dict[str, Any]] = {
+    **{name: {} for name in gj.protocols.SPECS},
+    **{f"{name}, delayed": {"delayed": True} for name in ("elastic_gossip", "push_sum")},
+    "elastic_gossip, float16 wire": {"wire_dtype": "float16"},
+    "elastic_averaging, staggered": {"phase": "staggered"},
+    "gradient_tracking, of gradients": {"track": "gradients"},
+    "local_sgd, bfloat16 wire": {"wire_dtype": "bfloat16"},
+    "diloco, float16 wire": {"wire_dtype": "float16"},
+    "diloco, compressed": {"compressor": "quantise_std"},
+    "streaming_diloco, sliced": {"pattern": "sliced", "period": 4, "delay": 1, "merge": 0.5},
+    "streaming_diloco, compressed": {"compressor": "sign"},
+}
+
+
+def variants(*quick: str) -> list[Any]:
+    """The names of all protocols and their main variants, as parameters; slow, except for `quick`."""
+    return [pytest.param(name, marks=[] if name in quick else pytest.mark.slow) for name in _VARIANTS]
+
+
+def optimizer_of(variant: str, local: Any, num_workers: int, **options: Any) -> Any:
+    """One of `variants`, with its schedule. It communicates about every other step."""
+    spec = gj.protocols.SPECS[variant.split(",")[0]]
+    defaults = {option.name: option.default_for(num_workers) for option in spec.options}
+    frequent = {name: value for name, value in _FREQUENT.items() if defaults.get(name) is not None}
+    protocol = spec.build(**defaults | frequent | _VARIANTS[variant] | options)
+    ring, period = gj.graphs.ring(num_workers), 1 if spec.name == "exact_diffusion" else 2
+    schedules = {
+        "none": None,
+        "peers": gj.uniform_peers(num_workers, p=1.0, period=2),
+        "pairs": gj.pairing(num_workers, p=1.0, period=2),
+    }
+    return gj.decentralise(local, protocol, schedules.get(spec.rounds, gj.every(ring, period)))
+
+
+def train(optimizer: Any, place: gj.Placement, params: Any, grads: Any, apply: bool = True) -> Any:
+    """Runs a step for each of `grads` [W, T, ...] from `params` [W, ...]; returns params and state."""
+
+    def step(carry: Any, grads: Any) -> Any:
+        params, state = carry
+        if apply:
+            return gj.apply_gradients(optimizer, grads, state, params), None
+        updates, state = optimizer.update(grads, state, params)
+        return (optax.apply_updates(params, updates), state), None
+
+    def run(params: Any, grads: Any) -> Any:
+        return jax.lax.scan(step, (params, optimizer.init(params)), grads)[0]
+
+    return jax.device_get(place.map(run)(params, grads))

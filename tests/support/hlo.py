@@ -57,7 +57,7 @@ def computations(program: str) -> tuple[dict[str, list[Instruction]], str]:
 def unconditional(program: str) -> list[Instruction]:
     """Every instruction that runs whatever the values: reached without passing a conditional."""
     found, entry = computations(program)
-    return _reached(found, entry, "conditional")
+    return reached(found, entry, "conditional")
 
 
 def turns(program: str) -> list[list[Instruction]]:
@@ -65,22 +65,22 @@ def turns(program: str) -> list[list[Instruction]]:
     found, entry = computations(program)
     loops = [i.line for part in found.values() for i in part if i.opcode == "while"]
     bodies = {name for line in loops for name in re.findall(r"body=%?([\w.\-]+)", line)}
-    return [_reached(found, name, "while") for name in sorted(bodies | {entry})]
+    return [reached(found, name, "while") for name in sorted(bodies | {entry})]
 
 
-def _reached(found: dict[str, list[Instruction]], start: str, but_for: str) -> list[Instruction]:
+def reached(found: dict[str, list[Instruction]], start: str, stop_at: str) -> list[Instruction]:
     """All instructions from a computation on, and from those it calls, but for one opcode."""
-    reached, pending = {start}, [start]
+    seen, pending = {start}, [start]
     while pending:
         for instruction in found[pending.pop()]:
-            if instruction.opcode != but_for:
-                called = _called(found, instruction) - reached
-                reached |= called
-                pending += called
-    return [instruction for name in sorted(reached) for instruction in found[name]]
+            if instruction.opcode != stop_at:
+                callees = called(found, instruction) - seen
+                seen |= callees
+                pending += callees
+    return [instruction for name in sorted(seen) for instruction in found[name]]
 
 
-def _called(found: dict[str, list[Instruction]], instruction: Instruction) -> set[str]:
+def called(found: dict[str, list[Instruction]], instruction: Instruction) -> set[str]:
     """The computations that an instruction names."""
     return set(re.findall(r"%?([\w.\-]+)", instruction.line)) & found.keys()
 
@@ -91,7 +91,7 @@ def holders(program: str) -> list[list[Instruction]]:
 
     def holds(instruction: Instruction) -> bool:
         return instruction.opcode in ("conditional", "while") and any(
-            collectives(_reached(found, name, but_for="")) for name in _called(found, instruction)
+            collectives(reached(found, name, stop_at="")) for name in called(found, instruction)
         )
 
     return [holding for part in found.values() if (holding := [i for i in part if holds(i)])]

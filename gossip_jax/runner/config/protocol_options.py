@@ -19,7 +19,7 @@ def _help(name: str) -> Any:
     first = next(iter(options.values()))
     by_default: dict[str, list[str]] = {}
     for protocol, option in options.items():
-        is_shown = option.default is not None and option.kind is not bool
+        is_shown = (option.default is not None or option.shown) and option.kind is not bool
         default = f" (default: {option.shown or option.default})" if is_shown else ""
         by_default.setdefault(default, []).append(protocol)
     users = [", ".join(protocols) + default for default, protocols in by_default.items()]
@@ -66,6 +66,9 @@ class ProtocolOptions:
     fragments: Annotated[int | None, _help("fragments")] = field(default=None, metadata=_ADDED_OPTION)
     delay: Annotated[int | None, _help("delay")] = field(default=None, metadata=_ADDED_OPTION)
     merge: Annotated[float | None, _help("merge")] = field(default=None, metadata=_ADDED_OPTION)
+    pattern: Annotated[Literal["auto", "contiguous", "strided", "sliced"] | None, _help("pattern")] = (
+        field(default=None, metadata=_ADDED_OPTION)
+    )
     pair_momentum: Annotated[float | None, _help("pair_momentum")] = field(
         default=None, metadata=_ADDED_OPTION
     )

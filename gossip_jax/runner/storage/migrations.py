@@ -4,8 +4,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+import jax
 import numpy as np
 
+from gossip_jax.migration import upgrade_state
 from gossip_jax.runner.storage import leaves
 
 # The local optimizer is the first or the second transformation of the chain with its protocol.
@@ -26,4 +28,8 @@ def from_format_1(stored: Mapping[str, np.ndarray], settings: Mapping[str, Any],
     if settings.get("momentum") == 0 and "optimizer" not in settings:
         # Release 0.1.0, which had only SGD, kept a momentum buffer that it multiplied by 0.
         stored = {name: leaf for name, leaf in stored.items() if not _SGD_MOMENTUM.match(name)}
+    if settings.get("protocol") == "streaming_diloco":
+        # It had a list of outer optimizer states, one per fragment.
+        upgraded = jax.tree.leaves_with_path(upgrade_state(dict(stored), like))
+        stored = {jax.tree_util.keystr(path): leaf for path, leaf in upgraded}
     return leaves.to_tree(stored, like)

@@ -1,0 +1,115 @@
+"""Collectives over all workers."""
+
+import functools
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from gossip_jax import _finite, axis, wire
+from gossip_jax._conditional import varying
+from gossip_jax._mesh import inner_axes
+from gossip_jax.axis import Axis, AxisName
+
+_MAX_UNROLLED_ROWS = 16
+
+
+def all_gather(tree: Any, axis_name: AxisName) -> Any:
+    """Returns the values of all workers on every worker, as leaves [W, ...]."""
+    workers = axis.bound(axis_name)
+
+    def gather(leaf: Array) -> Array:
+        stack = leaf[None] if workers.replicas is None else lax.all_gather(leaf, workers.replicas)
+        return lax.all_gather(stack, workers.devices, tiled=True) if workers.num_devices > 1 else stack
+
+    return jax.tree.map(gather, varying(tree, axis_name))
+
+
+def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> Any:
+    """Returns the mean of every leaf over workers, on every worker, with the bytes of one all-reduce.
+
+    The mean of finite values is finite, even if their sum would overflow.
+
+    Args:
+      tree: this worker's values.
+      axis_name: the worker axis.
+      wire_dtype: the dtype in which floating-point leaves are sent. Both the values and their mean are
+        rounded to it. Default: each leaf's own dtype.
+
+    Raises:
+      ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
+    """
+    workers = axis.bound(axis_name)
+    for leaf in jax.tree.leaves(tree):
+        # With check_vma=True, JAX has already summed the gradient of parameters that all workers share,
+        # and a mean over workers would leave it W times too large.
+        if axis.varying_over(workers.worker()) - axis.varying_over(leaf):
+            raise ValueError(
+                f"the values to average over {axis_name!r} are the same on every worker already: pass "
+                f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
+            )
+
+    def mean_of_leaf(leaf: Array) -> Array:
+        leaf = wire.round_to(jnp.asarray(leaf), wire_dtype)
+        if workers.replicas is not None:
+            rows = lax.all_gather(leaf, workers.replicas)
+            leaf = wire.round_to(_mean_of_rows(rows), wire_dtype)
+        # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
+        if workers.num_devices == 1 and (workers.devices is None or inner_axes()):
+            return leaf
+        return _mean_over_devices(leaf, workers, wire_dtype)
+
+    return jax.tree.map(mean_of_leaf, tree)
+
+
+def _mean_over_devices(leaf: Array, workers: Axis, wire_dtype: np.dtype | None) -> Array:
+    if not jnp.issubdtype(leaf.dtype, jnp.floating):
+        return lax.pmean(leaf, workers.devices)
+    dtype, count = np.dtype(wire_dtype or leaf.dtype), workers.num_devices
+    is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
+    # Splitting a leaf that is sharded within a worker would gather it first.
+    if is_narrow and count > 1 and leaf.size and not inner_axes():
+        return _scattered_mean(leaf, workers, dtype)
+    total = lax.psum((leaf * _finite.summand_scale(count)).astype(dtype), workers.devices)
+    return _finite.cast(_finite.mean_from_scaled_sum(total, count), leaf.dtype)
+
+
+def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype) -> Array:
+    """A mean that is sent in a narrow dtype but summed in float32: each device reduces one slice.
+
+    An all-reduce would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32.
+    """
+    count = workers.num_devices
+
+    @jax.custom_jvp
+    def scattered(leaf: Array) -> Array:
+        slices = jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
+        received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
+        own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype))
+        means = lax.all_gather(wire.encode(own, dtype, True), workers.devices, tiled=True)
+        return wire.decode(means, dtype, leaf.dtype)[: leaf.size].reshape(leaf.shape)
+
+    @scattered.defjvp
+    def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
+        return scattered(*primals), varying(lax.pmean(tangents[0], workers.devices), workers.devices)
+
+    return scattered(leaf)
+
+
+def _mean_of_rows(rows: Array) -> Array:
+    """The mean over the first axis. On CPU, XLA adds rows many times faster than it reduces an axis."""
+    dtype, count = rows.dtype, len(rows)
+    # In float32 at least, because a bfloat16 sum of many equal values stops growing.
+    rows = wire.at_least_float32(rows)
+    is_floating = jnp.issubdtype(rows.dtype, jnp.floating)
+    if is_floating:
+        rows = rows * _finite.summand_scale(count)
+    # Many rows are added pairwise first, which is more accurate and compiles faster.
+    while len(rows) > _MAX_UNROLLED_ROWS:
+        half, odd = len(rows) // 2, rows[len(rows) // 2 * 2 :]
+        rows = rows[:half] + rows[half : 2 * half]
+        rows = jnp.concatenate([rows, odd]) if len(odd) else rows
+    total = functools.reduce(jnp.add, [rows[i] for i in range(len(rows))])
+    return (_finite.mean_from_scaled_sum(total, count) if is_floating else total / count).astype(dtype)

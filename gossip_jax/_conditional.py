@@ -1,0 +1,87 @@
+"""Conditionals around communication."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+from jaxtyping import Bool
+
+from gossip_jax import axis
+from gossip_jax.axis import AxisName
+
+
+def when(
+    predicate: Bool[Array, ""], change: Callable[[Any], Any], tree: Any, axis_name: AxisName
+) -> Any:
+    """Returns `change(tree)` if `predicate` holds and `tree` otherwise, without copying it.
+
+    Args:
+      predicate: must be equal on all workers if `change` communicates; otherwise they deadlock.
+      change: returns a pytree with the structure, shapes and dtypes of `tree`.
+      tree: a pytree of arrays.
+      axis_name: the worker axis.
+    """
+    leaves, structure = jax.tree.flatten(varying(tree, axis_name))
+
+    def change_leaves(*leaves: Array) -> list[Array]:
+        changed = change(structure.unflatten(leaves))
+        return varying(structure.flatten_up_to(changed), axis_name)
+
+    traced = jax.make_jaxpr(change_leaves)(*leaves)
+    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), traced, leaves))
+
+
+def _in_place(predicate: Array, traced: Any, leaves: list[Array]) -> list[Array]:
+    """Evaluates a traced function on `leaves` in a `cond` around a loop of one iteration.
+
+    XLA often copies the operands of a conditional, also in the branch that returns them unchanged, but
+    it updates the carry of a loop in place. The conditional keeps it from hoisting work out of the
+    loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
+    """
+    # A custom derivative may not close over traced values, so the constants become arguments.
+    change = functools.partial(jax.core.eval_jaxpr, traced.jaxpr)
+    names = [effect.name for effect in traced.effects if type(effect).__name__ == "NamedAxisEffect"]
+    axes = [(name, lax.axis_size(name)) for name in names]
+
+    @jax.custom_jvp
+    def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
+        def body(carry: Any) -> Any:
+            return jnp.zeros_like(predicate), change(constants, *carry[1])
+
+        def once(leaves: Any) -> Any:
+            return lax.while_loop(lambda carry: carry[0], body, (predicate, leaves))[1]
+
+        return cond(predicate, once, leaves)
+
+    def derivative(primals: Any, tangents: Any) -> Any:
+        def plain(constants: Any, leaves: Any) -> Any:
+            return cond(primals[0], lambda leaves: change(constants, *leaves), leaves)
+
+        return jax.jvp(plain, primals[1:], tangents[1:])
+
+    @looped.defjvp
+    def _(*arguments: Any) -> Any:
+        # JAX may call this after leaving the `vmap` that bound the worker axis.
+        rule, shapes = jax.make_jaxpr(derivative, axis_env=axes, return_shape=True)(*arguments)
+        results = jax.core.eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
+        return jax.tree.unflatten(jax.tree.structure(shapes), results)
+
+    return looped(predicate, list(traced.consts), leaves)
+
+
+def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:
+    """`lax.cond` whose other branch is the identity."""
+    return lax.cond(predicate, change, lambda tree: tree, tree)
+
+
+def varying(tree: Any, axis_name: AxisName) -> Any:
+    """Returns the same values, typed as varying between workers.
+
+    With `check_vma=True`, `jax.shard_map` requires both branches of a conditional to have equal types,
+    and the result of an exchange varies between workers. XLA removes the select.
+    """
+    always = axis.worker_index(axis_name) >= 0
+    return jax.tree.map(lambda leaf: jnp.where(always, leaf, leaf), tree)

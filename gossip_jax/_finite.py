@@ -1,0 +1,59 @@
+"""Arithmetic for exchanges that creates no non-finite values.
+
+Parameters may hold a frozen mask of `-inf` or `finfo.min`, and float16 overflows at 65,504. In plain
+arithmetic, `-inf - -inf` is NaN and the sum of two `finfo.min` is infinite. These functions give the
+same bits as plain arithmetic for ordinary values, and pass on NaN from a diverged worker.
+"""
+
+from typing import Any
+
+import jax.numpy as jnp
+from jax import Array
+
+_MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
+
+
+def difference(a: Array, b: Array) -> Array:
+    """Returns `a - b`, which is 0 for equal infinities and saturates instead of overflowing."""
+    largest, plain = float(jnp.finfo(a.dtype).max), jnp.where(_same_infinity(a, b), 0, a - b)
+    return jnp.where(jnp.isfinite(a) & jnp.isfinite(b), jnp.clip(plain, -largest, largest), plain)
+
+
+def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
+    """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
+    return (2 * weight.astype(a.dtype)) * jnp.where(_same_infinity(a, b), 0, 0.5 * a - 0.5 * b)
+
+
+def cast(array: Array, dtype: Any) -> Array:
+    """Converts to a floating-point dtype; finite values beyond its range become its largest value."""
+    largest = float(jnp.finfo(dtype).max)
+    if largest < float(jnp.finfo(array.dtype).max):
+        array = jnp.where(jnp.isfinite(array), jnp.clip(array, -largest, largest), array)
+    return array.astype(dtype)
+
+
+def without_masks(array: Array) -> Array:
+    """Replaces masks such as `-inf` and `finfo.min` by 0, so that weighted sums cannot overflow."""
+    return jnp.where(jnp.abs(array) > _MASK_RATIO * float(jnp.finfo(array.dtype).max), 0, array)
+
+
+def summand_scale(count: int) -> float:
+    """Returns a power of two by which `count` values can be scaled exactly, so that their sum fits."""
+    return 2.0 ** -(count - 1).bit_length()
+
+
+def mean_from_scaled_sum(total: Array, count: int) -> Array:
+    """Returns the mean of `count` values, given their sum after scaling by `summand_scale(count)`."""
+    divisor = count * summand_scale(count)
+    if divisor == 1:
+        return total
+    # Rounding can take the mean of several `finfo.min` just past that value, or just short of it.
+    info, mean = jnp.finfo(total.dtype), total / divisor
+    error = float(info.eps) * (min(count, 16) if info.bits >= 32 else 1)
+    is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
+    return jnp.where(is_extreme, jnp.sign(total) * float(info.max), mean)
+
+
+def _same_infinity(a: Array, b: Array) -> Array:
+    # Not for all equal values: the derivative of their difference is not zero.
+    return jnp.isinf(a) & (a == b)

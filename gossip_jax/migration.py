@@ -1,0 +1,101 @@
+"""Converts optimizer states that earlier versions stored."""
+
+import re
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+Path = tuple[str, ...]
+"""The names and indices on the way to a leaf, whatever containers they belong to."""
+
+
+def upgrade_state(stored: Any, like: Any) -> Any:
+    """Returns a stored state in the structure of the current version.
+
+    Only the state of `streaming_diloco` has changed since version 0.2.0: it had a list of outer states,
+    one per fragment, and now has one for the parameters' tree. All other leaves are matched by path and
+    returned as they are, so it is safe to pass any state, old or current, through this function.
+
+    Args:
+      stored: a pytree that contains the state, with any containers. For example the result of orbax's
+        `restore` without a target, or a flat dictionary keyed by `jax.tree_util.keystr`.
+      like: the same pytree in the current version, such as `optimizer.init(params)`, or its shapes. It
+        must be stacked over workers if `stored` is.
+
+    Raises:
+      ValueError: the two have different leaves or shapes; the message names the first.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> params = {"bias": jnp.zeros(1), "kernel": jnp.zeros(1)}
+      >>> per_fragment = [[{"trace": [jnp.ones(1)]}], [{"trace": [jnp.full(1, 2.0)]}]]
+      >>> stored = {"params": params, "optimizers": per_fragment}
+      >>> state = upgrade_state(stored, gj.streaming_diloco(fragments=2).init(params))
+      >>> state.optimizers[0].trace["kernel"].tolist()
+      [2.0]
+    """
+    found, expected = dict(_by_path(stored)), _by_path(like)
+    for path, node in jax.tree.leaves_with_path(like, is_leaf=_is_streaming):
+        if _is_streaming(node):
+            found = _merge_fragments(found, (*_path(path), "optimizers"), node)
+    for path, leaf in expected:
+        if path not in found:
+            raise ValueError(f"upgrade_state: the stored state has no leaf {'/'.join(path)}")
+        if np.shape(found[path]) != np.shape(leaf):
+            raise ValueError(
+                f"upgrade_state: {'/'.join(path)} is stored with shape {np.shape(found[path])}, but "
+                f"must have shape {np.shape(leaf)}"
+            )
+    if extra := found.keys() - dict(expected).keys():
+        raise ValueError(f"upgrade_state: the stored leaf {'/'.join(min(extra))} is not expected")
+    return jax.tree.unflatten(jax.tree.structure(like), [found[path] for path, _ in expected])
+
+
+def _is_streaming(node: Any) -> bool:
+    return type(node).__name__ == "StreamingState"  # by name, because that module imports this one
+
+
+def _path(keys: Any) -> Path:
+    return tuple(re.findall(r"""[^\[\].'"\\]+""", jax.tree_util.keystr(keys)))
+
+
+def _by_path(tree: Any) -> list[tuple[Path, Any]]:
+    return [(_path(keys), leaf) for keys, leaf in jax.tree.leaves_with_path(tree)]
+
+
+def _merge_fragments(found: dict[Path, Any], prefix: Path, like: Any) -> dict[Path, Any]:
+    """Replaces the per-fragment outer states under `prefix` by the leaves of `like.optimizers`."""
+    below = {path[len(prefix) :]: leaf for path, leaf in found.items() if path[: len(prefix)] == prefix}
+    expected = dict(_by_path(like.optimizers))
+    if below.keys() == expected.keys() or not all(path and path[0].isdigit() for path in below):
+        return found
+    params = [path for path, _ in _by_path(like.params)]
+    fragments = sorted({path[0] for path in below}, key=int)
+
+    # An old path is (fragment, *field, position in the fragment), a new one (*field, *parameter).
+    def stored_field(field: Path) -> list[Any]:
+        paths = [path for path in below if path[1:-1] == field and len(path) > 1 and path[-1].isdigit()]
+        return [below[path] for path in sorted(paths, key=lambda path: (int(path[0]), int(path[-1])))]
+
+    merged: dict[Path, Any] = {}
+    fields = {path[1:-1] for path in below if len(path) > 1 and path[-1].isdigit()}
+    for field in fields:
+        leaves, paths = stored_field(field), [field + param for param in params]
+        if len(leaves) != len(paths):  # a masked optimizer has state for only some parameters
+            paths = [path for path in paths if path in expected]
+        if len(leaves) == len(paths):
+            merged |= {path: leaf for path, leaf in zip(paths, leaves, strict=True) if path in expected}
+    for path, target in expected.items():
+        copies = [below[fragment, *path] for fragment in fragments if (fragment, *path) in below]
+        if path in merged and np.shape(merged[path]) == np.shape(target)[:-1] != np.shape(target):
+            merged[path] = _stack([merged[path]] * np.shape(target)[-1])  # such as Adafactor's factors
+        elif path not in merged and copies:
+            merged[path] = _stack(copies)
+    others = {path: leaf for path, leaf in found.items() if path[: len(prefix)] != prefix}
+    return others | {prefix + path: leaf for path, leaf in merged.items()}
+
+
+def _stack(copies: list[Any]) -> Any:
+    return (jnp if isinstance(copies[0], jax.Array) else np).stack(copies, axis=-1)

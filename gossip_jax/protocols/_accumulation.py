@@ -1,0 +1,56 @@
+"""Support for gradient accumulation with `optax.MultiSteps` inside a protocol."""
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+from jax import Array
+
+_INTERNALS = ("_opt", "_every_k_schedule", "_should_skip_update_fn")
+
+
+def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps an `update` or `apply`, to pass on `optimizer_step=` if the state accumulates gradients.
+
+    It is the index of the optimizer step in progress, by which the local optimizer reads its schedules.
+    Rounds count micro-steps instead.
+    """
+
+    def wrapped(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        nodes = jax.tree.leaves(state, is_leaf=_is_accumulator)
+        if found := next(filter(_is_accumulator, nodes), None):
+            extra_args["optimizer_step"] = found.gradient_step
+        return step(updates, state, params, **extra_args)
+
+    return wrapped
+
+
+def _is_accumulator(node: Any) -> bool:
+    return isinstance(node, optax.MultiStepsState)
+
+
+def as_multi_steps(optimizer: Any) -> Any:
+    """Returns the `optax.MultiSteps` behind an optimizer, if all workers emit at the same micro-steps.
+
+    A `should_skip_update_fn` rules that out, unless it sees gradients that are already averaged. optax
+    has no public access to these parts, so a version without them also gives None.
+    """
+    steps: Any = getattr(optimizer.update, "__self__", None)
+    if type(steps) is not optax.MultiSteps or not all(hasattr(steps, name) for name in _INTERNALS):
+        return None
+    skip_name = getattr(steps._should_skip_update_fn, "__qualname__", "")
+    return steps if skip_name.startswith("MultiSteps.__init__") else None
+
+
+def is_last_micro_step(steps: Any, state: optax.MultiStepsState) -> Array:
+    """Whether the next micro-step of `steps` emits an update."""
+    return state.mini_step == steps._every_k_schedule(state.gradient_step) - 1
+
+
+def with_inner_update(steps: Any, update: Callable[..., Any]) -> optax.MultiSteps:
+    """Returns a copy of `steps` that passes the accumulated gradient to another `update`."""
+    changed = copy.copy(steps)
+    changed._opt = optax.GradientTransformationExtraArgs(steps.inner_opt.init, update)
+    return changed

@@ -1,0 +1,136 @@
+"""Partitions of the parameters into the fragments of streaming DiLoCo."""
+
+import re
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple, get_args
+
+import jax
+import numpy as np
+
+Pattern = Literal["auto", "contiguous", "strided", "sliced"]
+
+
+class Piece(NamedTuple):
+    """A leaf of the parameters, or some of its rows along the first axis."""
+
+    leaf: int  # the position among the flattened leaves
+    rows: slice | np.ndarray | None = None  # None for the whole leaf
+
+    def select(self, array: Any) -> Any:
+        """Returns this piece of an array with the shape of its leaf."""
+        return array if self.rows is None else array[self.rows]
+
+    def replace(self, array: Any, values: Any) -> Any:
+        """Returns an array with the shape of its leaf, with this piece set to `values`."""
+        return values if self.rows is None else array.at[self.rows].set(values)
+
+
+def check_pattern(owner: str, pattern: Any) -> None:
+    """Raises ValueError for an unknown name. Labels are checked once the parameters are known."""
+    if isinstance(pattern, str) and pattern not in get_args(Pattern):
+        raise ValueError(
+            f"{owner}: pattern must be one of {', '.join(get_args(Pattern))}, a pytree of fragment "
+            f"numbers, or a function that returns one; got {pattern!r}"
+        )
+
+
+def partition(owner: str, params: Any, count: int, pattern: Any) -> list[list[Piece]]:
+    """Returns the pieces in each of `count` fragments.
+
+    Raises:
+      ValueError: the labels in `pattern` do not fit the parameters or the number of fragments.
+    """
+    leaves, pattern = jax.tree.leaves(params), "auto" if pattern is None else pattern
+    if not isinstance(pattern, str):
+        labels = _given_labels(owner, params, count, pattern)
+    elif pattern == "strided":
+        is_scanned = _is_scanned(leaves, count)
+        labels = _by_rows(leaves, count, strided=True) if is_scanned else _strided(params, count)
+    else:
+        labels = _contiguous(leaves, count)
+        has_empty = len(set(labels)) < count
+        if pattern == "sliced" or (pattern == "auto" and has_empty and _is_scanned(leaves, count)):
+            labels = _by_rows(leaves, count, strided=False)
+    fragments: list[list[Piece]] = [[] for _ in range(count)]
+    for index, label in enumerate(labels):
+        numbers = np.unique(label)
+        for number in numbers:
+            rows = None if len(numbers) == 1 else _as_slice(np.flatnonzero(label == number))
+            fragments[number].append(Piece(index, rows))
+    return fragments
+
+
+def _is_scanned(leaves: Sequence[Any], count: int) -> bool:
+    """Whether most parameters are in stacks of matrices whose layers divide evenly among fragments."""
+    stacked = sum(leaf.size for leaf in leaves if leaf.ndim >= 3 and leaf.shape[0] % count == 0)
+    return 2 * stacked > sum(leaf.size for leaf in leaves)
+
+
+def _contiguous(leaves: Sequence[Any], count: int) -> list[Any]:
+    """Labels runs of consecutive leaves of about equal total size."""
+    sizes = np.array([leaf.size for leaf in leaves], float)
+    middle = np.cumsum(sizes) - sizes / 2
+    return np.minimum((middle * count // max(sizes.sum(), 1)).astype(int), count - 1).tolist()
+
+
+def _by_rows(leaves: Sequence[Any], count: int, strided: bool) -> list[Any]:
+    """Splits every leaf that has enough rows among all fragments."""
+
+    def label(leaf: Any) -> Any:
+        if not leaf.ndim or leaf.shape[0] < count:
+            return None
+        rows = np.arange(leaf.shape[0])
+        return rows % count if strided else rows * count // len(rows)
+
+    return _balanced([label(leaf) for leaf in leaves], leaves, count)
+
+
+def _strided(params: Any, count: int) -> list[Any]:
+    """Puts layer n into fragment n mod `count`; n is the first number in a leaf's path."""
+
+    def label(path: Any) -> int | None:
+        number = re.search(r"\d+", jax.tree_util.keystr(path))
+        return None if number is None else int(number[0]) % count
+
+    labels = [label(path) for path, _ in jax.tree.leaves_with_path(params)]
+    return _balanced(labels, jax.tree.leaves(params), count)
+
+
+def _balanced(labels: list[Any], leaves: Sequence[Any], count: int) -> list[Any]:
+    """Assigns the unlabelled leaves, largest first, each to the smallest fragment so far."""
+    loads = np.zeros(count)
+    for label, leaf in zip(labels, leaves, strict=True):
+        if label is not None:
+            np.add.at(loads, label, leaf.size / np.size(label))
+    for index in sorted(range(len(leaves)), key=lambda index: -leaves[index].size):
+        if labels[index] is None:
+            labels[index] = int(loads.argmin())
+            loads[labels[index]] += leaves[index].size
+    return labels
+
+
+def _given_labels(owner: str, params: Any, count: int, pattern: Any) -> list[Any]:
+    labels = pattern(params) if callable(pattern) else pattern
+    try:
+        expanded = jax.tree.map(lambda one, part: jax.tree.map(lambda _: one, part), labels, params)
+        flat = [np.asarray(label) for label in jax.tree.structure(params).flatten_up_to(expanded)]
+    except (ValueError, TypeError) as error:
+        raise ValueError(
+            f"{owner}: pattern must have the structure of the parameters, or be a prefix of it, with "
+            f"integers or NumPy arrays as leaves: {str(error).splitlines()[0]}"
+        ) from error
+    for label, (path, leaf) in zip(flat, jax.tree.leaves_with_path(params), strict=True):
+        is_valid = label.dtype.kind in "iu" and ((label >= 0) & (label < count)).all()
+        if not is_valid or label.shape not in ((), leaf.shape[:1]):
+            raise ValueError(
+                f"{owner}: the pattern of {jax.tree_util.keystr(path) or 'the parameters'} must be a "
+                f"fragment number from 0 to {count - 1}, or an array with one for each row of shape "
+                f"{leaf.shape}; got {np.array2string(label, threshold=16)}"
+            )
+    return flat
+
+
+def _as_slice(rows: np.ndarray) -> slice | np.ndarray:
+    """Returns evenly spaced rows as a slice, which XLA handles faster than a gather."""
+    strides = set(np.diff(rows).tolist()) or {1}
+    return slice(int(rows[0]), int(rows[-1]) + 1, strides.pop()) if len(strides) == 1 else rows
