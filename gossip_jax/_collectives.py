@@ -11,6 +11,7 @@ from jax import Array, lax
 from gossip_jax import _finite, axis, wire
 from gossip_jax._conditional import varying
 from gossip_jax._mesh import inner_axes
+from gossip_jax._transport import stack_replicas
 from gossip_jax.axis import Axis, AxisName
 
 _MAX_UNROLLED_ROWS = 16
@@ -21,7 +22,7 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
     workers = axis.bound(axis_name)
 
     def gather(leaf: Array) -> Array:
-        stack = leaf[None] if workers.replicas is None else lax.all_gather(leaf, workers.replicas)
+        stack = stack_replicas(leaf, workers)
         return lax.all_gather(stack, workers.devices, tiled=True) if workers.num_devices > 1 else stack
 
     return jax.tree.map(gather, varying(tree, axis_name))
@@ -54,7 +55,7 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
     def mean_of_leaf(leaf: Array) -> Array:
         leaf = wire.round_to(jnp.asarray(leaf), wire_dtype)
         if workers.replicas is not None:
-            rows = lax.all_gather(leaf, workers.replicas)
+            rows = stack_replicas(leaf, workers)
             leaf = wire.round_to(_mean_of_rows(rows), wire_dtype)
         # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
         if workers.num_devices == 1 and (workers.devices is None or inner_axes()):

@@ -40,7 +40,7 @@ class Transport:
         """Sends `messages` along a route, and returns those of this worker's source."""
         worker = self._workers.worker()
         # Transfers are between devices, so they work on all replicas of a device, [R, ...].
-        stacks = [self._stack_of_device(message) for message in messages]
+        stacks = [stack_replicas(message, self._workers) for message in messages]
         if not self.crosses_devices:
             source = jnp.asarray(self._graph.sources)[route, worker]
             return [stack[source] for stack in stacks]
@@ -70,12 +70,6 @@ class Transport:
     @property
     def _plan(self) -> routing.HopPlan:
         return routing.plan_hops(self._graph, self._workers.num_devices)
-
-    def _stack_of_device(self, message: Array) -> Array:
-        """Returns the messages of all workers on this device, [R, ...]."""
-        if self._workers.replicas is None:
-            return message[None]
-        return lax.all_gather(message, self._workers.replicas)
 
     def _send(self, messages: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
         """Runs one hop. Each permutation of devices is compiled once."""
@@ -117,6 +111,14 @@ class Transport:
         unpaired = set(range(self._workers.num_devices)) - partner.keys()
         groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
         return lax.psum(message, self._workers.devices, axis_index_groups=groups) - message
+
+
+def stack_replicas(array: Array, workers: Axis) -> Array:
+    """Returns the arrays of all workers on this device, [R, ...]."""
+    if workers.replicas is None:
+        return array[None]
+    # Untiled, `all_gather` would put an Explicit sharding on the wrong dimension.
+    return lax.all_gather(array[None], workers.replicas, tiled=True)
 
 
 def _has_several_processes() -> bool:
