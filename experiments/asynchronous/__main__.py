@@ -45,6 +45,8 @@ class Study:
     """accuracy: the number of seeds."""
     width: int = 1024
     """accuracy: the width of the MLP, which trains on MNIST ($TFDS_DATA_DIR) for five epochs."""
+    target: float = 0.95
+    """accuracy: the validation accuracy to which the time is measured."""
     shards: Shards = "iid"
     """accuracy: the partition of the training set."""
 
@@ -64,7 +66,7 @@ def main() -> int:
         "memory": lambda: memory.measure(study.megabytes, study.wire_dtype),
         "faults": lambda: faults.inject(os.environ[_HOSTS].split(), study.faults),
         "head": head.lose_and_resume,
-        "accuracy": lambda: accuracy.measure(mnist, study.methods, study.seeds),
+        "accuracy": lambda: accuracy.measure(mnist, study.methods, study.seeds, study.target),
     }
     for result in results[study.name]():
         print(json.dumps(result | {"load_average": round(os.getloadavg()[0], 1)}), flush=True)

@@ -13,7 +13,7 @@ from gossip_jax.runner import Config, FinishedRun
 from gossip_jax.runner.asynchronous.driver import COUNTERS
 from gossip_jax.runner.trainer.program import make_learner
 
-_SLOWDOWN, _TARGET = 5, 0.95
+_SLOWDOWN = 5
 Method = Literal["synchronous", "asynchronous", "asynchronous-slow", "all-reduce"]
 METHODS: dict[Method, dict[str, Any]] = {
     "synchronous": {},
@@ -23,22 +23,25 @@ METHODS: dict[Method, dict[str, Any]] = {
 }
 
 
-def measure(base: Config, methods: Sequence[Method], seeds: int) -> Iterator[dict[str, Any]]:
+def measure(
+    base: Config, methods: Sequence[Method], seeds: int, target: float
+) -> Iterator[dict[str, Any]]:
     """Yields a result for each seed and method.
 
-    A few cores cannot give four workers their own speed, so the time to 95% validation accuracy with a
-    slow worker is counted in step times of a fast one. For an asynchronous run, those are the fast
-    workers' own steps. A synchronous run takes the slow worker's time for each step, whatever that is.
+    A few cores cannot give four workers their own speed, so the time to the target validation accuracy
+    with a slow worker is counted in step times of a fast one. For an asynchronous run, those are the
+    fast workers' own steps. A synchronous run takes the slow worker's time for each step, whatever that
+    is.
     """
     for seed in range(seeds):
         for method in methods:
             with tempfile.TemporaryDirectory() as folder:
                 config = base.replace(seed=seed, out=Path(folder), **METHODS[method])
                 run = runner.train(config=config, quiet=True)
-                yield {"method": method, "seed": seed} | _summary(config.checked(), run)
+                yield {"method": method, "seed": seed} | _summary(config.checked(), run, target)
 
 
-def _summary(config: Config, run: FinishedRun) -> dict[str, Any]:
+def _summary(config: Config, run: FinishedRun, target: float) -> dict[str, Any]:
     result, provenance = run.record.result, run.record.provenance[-1]
     summary = {name: run.scores[name] for name in ("aggregate_accuracy", "rank0_accuracy")}
     summary["exchanges"] = result.exchanges
@@ -46,10 +49,10 @@ def _summary(config: Config, run: FinishedRun) -> dict[str, Any]:
     if config.asynchrony.asynchronous:
         summary["steps_by_worker"] = steps = [counters["steps"] for counters in provenance[COUNTERS]]
         time_per_step = float(np.mean(steps[:-1])) / result.updates
-    reached = [m.updates for m in run.record.metrics if m.scores["validation_accuracy_mean"] >= _TARGET]
-    summary["steps_to_95"] = min(reached, default=None)
+    reached = [m.updates for m in run.record.metrics if m.scores["validation_accuracy_mean"] >= target]
+    summary["steps_to_target"] = min(reached, default=None)
     if reached and config.asynchrony.asynchronous == (config.asynchrony.straggler > 1):
-        summary["fast_step_times_to_95"] = min(reached) * time_per_step
+        summary["fast_step_times_to_target"] = min(reached) * time_per_step
     if config.data.shards != "iid":
         counts = np.array(provenance["label_counts"])
         by_class = _accuracy_by_class(config, run, counts.shape[1])

@@ -186,7 +186,7 @@ class _RayEndpoint:
     def close(self) -> None:
         atexit.unregister(self._closed.set)
         self._outbox.put(None)
-        self._poster.join(2 * _FLUSH_SECONDS)
+        self._poster.join(_FLUSH_SECONDS + _CONNECT_SECONDS)
         self._closed.set()
 
     @contextlib.contextmanager
@@ -229,3 +229,5 @@ class _RayEndpoint:
             if last:
                 ray.wait(list(last.values()), num_returns=len(last), timeout=_FLUSH_SECONDS)
             ray.kill(self._mailbox)
+            while self.name in self._list_members() and not self._closed.wait(0.05):
+                pass  # the name is free when `close` returns

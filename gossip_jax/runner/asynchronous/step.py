@@ -9,6 +9,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax import keys, training
+from gossip_jax._typing import Jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
@@ -30,7 +31,7 @@ class LocalTraining(NamedTuple):
     """The task as a worker sees it."""
 
     config: Config
-    step: Callable[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
+    step: Jitted[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
     """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, loss)"""
     frozen: Any
     stream: Stream

@@ -66,7 +66,9 @@ def timeline(events: Iterable[Event]) -> "Figure":
     ]
     label = "step" if steps_per_tick == 1 else f"{steps_per_tick:,} steps"
     axes.scatter(*np.reshape(ticks, (-1, 2)).T, marker="|", color="0.3", linewidths=0.6, label=label)
-    sent = {(e.exchange, e.peer): point(e) for e in events if e.kind in ("snapshot", "serve")}
+    sent: dict[tuple[str | None, str | None], tuple[float, int]] = {
+        (e.exchange, e.peer): point(e) for e in events if e.kind in ("snapshot", "serve")
+    }
     for kind, label, color in (("apply", "exchange", "tab:blue"), ("fetch", "fetch", "tab:green")):
         ends = [e for e in events if e.kind == kind and (e.exchange, e.partner) in sent]
         if lines := [(sent[end.exchange, end.partner], point(end)) for end in ends]:

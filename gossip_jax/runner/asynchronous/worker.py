@@ -15,12 +15,14 @@ import numpy as np
 
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.asynchronous.step import LocalTraining
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.util.files import brief
 from gossip_jax.training import WorkerState
 
 _POLL_SECONDS = 0.05
+_Step = Callable[[WorkerState], tuple[WorkerState, float]]
 
 
 class Report(NamedTuple):
@@ -78,7 +80,7 @@ class Worker:
         self._epoch_ends, self._device = epoch_ends, device
         self._changed = threading.Condition()
         self._thread: threading.Thread | None = None
-        self._order: Order | None = None
+        self._order = Order([], 0, 0.0, False, 0)  # wait
         self._steps, self._is_ready, self._is_stopped = 0, False, False
         self._reports: list[Report] = []
         self._events = collections.deque[Event]()
@@ -117,66 +119,69 @@ class Worker:
     def _run(self, checkpoint: list[Report]) -> None:
         try:
             local, device = self._load(), self._device or jax.local_devices()[0]
-            epoch, counters = checkpoint[0].epoch, checkpoint[0].counters
+            epoch, counters = checkpoint[0].epoch, checkpoint[0].counters | {"steps": self._steps}
             # Popped, so that the thread's arguments do not keep the host copy.
             state, frozen = jax.device_put((checkpoint.pop().state, local.frozen), device)
-            local = local._replace(frozen=frozen)
-            self._train(local, state, epoch, counters | {"steps": self._steps})
+            step = self._compile(local._replace(frozen=frozen), state)
+            with self._join(local.config, state.params) as peer:
+                self._is_ready = True
+                self._wait_for_permission(epoch)
+                if not self._is_stopped:
+                    self._train(step, peer, state, range(epoch, local.config.training.epochs), counters)
         except Exception as error:
             with self._changed:
                 self._error = _for_driver(error, self._index)
                 self._changed.notify_all()
 
     def _train(
-        self, local: LocalTraining, state: WorkerState, epoch: int, before: dict[str, int]
+        self, step: _Step, peer: Peer, state: WorkerState, epochs: range, before: dict[str, int]
     ) -> None:
-        config, index = local.config, self._index
-        workers, last_epoch = config.training.workers, config.training.epochs
+        """Trains from the end of epoch `epochs.start` to that of `epochs.stop`."""
+        epoch, losses, clock = epochs.start, list[float](), time.monotonic() - self._order.seconds
+        if self._order.must_fetch:
+            state = state._replace(params=peer.fetch(state.params))
+        while True:
+            reached = epoch
+            while reached < epochs.stop and self._total() >= self._epoch_ends(reached + 1):
+                reached += 1
+            if reached == epochs.stop:
+                state = state._replace(params=peer.leave(state.params))
+            if reached > epoch:
+                sums = _added(before, peer), sum(losses), len(losses), time.monotonic() - clock
+                self._send(Report(reached, _on_host(state), *sums))
+                epoch, losses = reached, []
+            if epoch == epochs.stop:
+                return
+            clock += self._wait_for_permission(epoch)
+            if self._is_stopped:
+                return
+            state, loss = step(state)
+            losses.append(loss)
+            state = state._replace(params=peer.exchange(state.params))
+
+    def _compile(self, local: LocalTraining, like: WorkerState) -> _Step:
+        """Returns the function that makes and counts this worker's next step."""
+        config, index, workers = local.config, self._index, local.config.training.workers
         slowdown = config.asynchrony.straggler if index == workers - 1 else 1
         batches = local.batches(index, self._steps)
-        first_batch = next(batches)
-        step = local.step.lower(state, local.frozen, first_batch, index, 1, 1).compile()  # type: ignore
-        with self._join(config, state.params) as peer:
-            self._is_ready = True
-            self._wait_for_permission(epoch)
-            if self._order is None or self._is_stopped:
-                return
-            clock, losses = time.monotonic() - self._order.seconds, list[float]()
-            if self._order.must_fetch:
-                state = state._replace(params=peer.fetch(state.params))
-            for batch in itertools.chain([first_batch], batches):
-                total, reached = self._total(), epoch
-                while reached < last_epoch and total >= self._epoch_ends(reached + 1):
-                    reached += 1
-                if reached == last_epoch:
-                    state = state._replace(params=peer.leave(state.params))
-                if reached > epoch:
-                    seconds, counters = time.monotonic() - clock, _added(before, peer)
-                    self._send(
-                        Report(reached, _on_host(state), counters, sum(losses), len(losses), seconds)
-                    )
-                    epoch, losses = reached, []
-                if epoch == last_epoch:
-                    return
-                clock += self._wait_for_permission(epoch)
-                if self._is_stopped:
-                    return
-                began = time.monotonic()
-                state, loss = step(
-                    state, local.frozen, batch, index, self._steps + 1, total // workers + 1
-                )
-                losses.append(float(loss))
-                self._order.steps[index] = self._steps + 1
-                self._steps += 1
-                if config.faults.on_nan == "stop" and not math.isfinite(losses[-1]):
-                    raise Diverged(
-                        f"worker {index} diverged: its loss is {loss} at its step {self._steps}"
-                    )
-                if slowdown > 1:
-                    time.sleep((slowdown - 1) * (time.monotonic() - began))
-                state = state._replace(params=peer.exchange(state.params))
+        first = next(batches)
+        compiled = local.step.lower(like, local.frozen, first, index, 1, 1).compile()
+        batches = itertools.chain([first], batches)
 
-    def _join(self, config: Any, params: Any) -> Peer:
+        def step(state: WorkerState) -> tuple[WorkerState, float]:
+            began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
+            state, loss = compiled(state, local.frozen, next(batches), index, own, shared)
+            if not math.isfinite(loss := float(loss)) and config.faults.on_nan == "stop":
+                raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
+            if slowdown > 1:
+                time.sleep((slowdown - 1) * (time.monotonic() - began))
+            self._order.steps[index] = own  # first, so that a status is never ahead of the shared list
+            self._steps = own
+            return state, loss
+
+        return step
+
+    def _join(self, config: Config, params: Any) -> Peer:
         return self._group.join(
             params,
             config["p"],
@@ -190,16 +195,13 @@ class Worker:
 
     def _total(self) -> int:
         """Returns the steps of all workers, as far as they are known here."""
-        assert self._order is not None
         return self._steps + sum(n for i, n in enumerate(self._order.steps) if i != self._index)
 
     def _wait_for_permission(self, epoch: int) -> float:
         """Waits until the driver allows the epoch after this one; returns the seconds that took."""
         began = time.monotonic()
         with self._changed:
-            self._changed.wait_for(
-                lambda: self._is_stopped or (self._order and epoch < self._order.last_epoch)
-            )
+            self._changed.wait_for(lambda: self._is_stopped or epoch < self._order.last_epoch)
         return time.monotonic() - began
 
     def _send(self, report: Report) -> None:
