@@ -5,7 +5,6 @@ strict: true
 exclude_docs: |
   site/*
   !site/style.css
-  notebooks/README.md
 extra_css: [site/style.css]
 theme:
   name: material
@@ -13,21 +12,18 @@ theme:
   features: [navigation.tabs, navigation.indexes, navigation.top, search.highlight, content.code.copy]
   palette:
     - media: "(prefers-color-scheme)"
-      toggle: {icon: material/brightness-auto, name: To the light}
+      toggle: {icon: material/brightness-auto, name: Switch to light mode}
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: indigo
-      toggle: {icon: material/weather-night, name: To the dark}
+      toggle: {icon: material/weather-night, name: Switch to dark mode}
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: indigo
-      toggle: {icon: material/weather-sunny, name: As the system is}
+      toggle: {icon: material/weather-sunny, name: Follow the system}
 extra:
   generator: false
-  repository: https://github.com/gossip-jax/gossip_jax # as repo_url, every page would ask GitHub for it
-  social:
-    - {icon: fontawesome/brands/github, link: https://github.com/gossip-jax/gossip_jax, name: The repository}
-hooks: [docs/site/hooks.py] # which also adds the pages that are made of the library
+hooks: [docs/site/hooks.py] # adds the generated pages
 plugins:
   - search:
       # A name such as elastic_gossip is one word, and so is each of its parts.
@@ -60,25 +56,43 @@ validation:
   links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}
 nav:
   - Home: index.md
-  - Guide:
-      - Start in five minutes: start.md
-      - Adopting it: adopting.md
-      - How rounds, graphs and protocols fit together: rounds.md
-      - Choosing a protocol: choosing.md
-      - Unequal data, other tasks: tasks.md
-      - Comparing protocols: comparing.md
-      - Several machines: machines.md
-      - Reliability: reliability.md
-      - Speed: speed.md
-      - Error messages: errors.md
-      - Pictures: pictures.md
-  - Protocols:
-      - protocols.md # and a page for each
+  - Command:
+      - start.md
+      - own-task.md
+      - data.md
+      - finetune.md
+      - export.md
+      - reliability.md
+      - machines.md
+      - asynchronous.md
+      - comparing.md
+  - Library:
+      - tutorial.md
+      - rounds.md
+      - optax.md
+      - meshes.md
+      - compression.md
+      - extending.md
+  - Protocols: # followed by a page for each
+      - protocols.md
+      - choosing.md
   - Graphs:
-      - graphs.md # and a page for each
-  - Notebooks: [] # a page for each
-  - Thesis:
-      - Reproduce the thesis: thesis.md
+      - graphs.md
+  - Notebooks:
+      - notebooks/README.md
   - Results:
-      - All results: report.md # and a page for each table
-  - API reference: reference.md
+      - Report: report.md
+      - thesis.md
+      - speed.md
+      - slow-networks.md
+  - Reference:
+      - commands.md
+      - reference.md
+      - docstrings.md
+      - glossary.md
+      - troubleshooting.md
+      - architecture.md
+      - related.md
+      - contributing.md
+      - security.md
+      - changelog.md

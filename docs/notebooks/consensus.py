@@ -29,8 +29,8 @@ for graph in graphs:
     print(f"{graph.name:16} gap {gap:.3f}   1% left after {rounds:3} rounds of {sent:2.0f} messages")
 
 # %% [markdown]
-# The function below trains with any protocol, and with any rule for who talks to whom. It returns how
-# far apart the replicas are after each update: the root mean square of their distances from their mean.
+# The function below trains with any protocol, and with any communication schedule. It returns how
+# far apart the replicas are after each step: the root mean square of their distances from their mean.
 
 
 # %%
@@ -57,7 +57,7 @@ def show(curves, title):
     figure, axes = plt.subplots(figsize=(7, 3.2))
     for name, curve in curves.items():
         axes.semilogy(np.maximum(curve, 1e-6), label=name)
-    axes.set_xlabel("update")
+    axes.set_xlabel("step")
     axes.set_ylabel("distance")
     axes.set_title(title)
     axes.legend(fontsize=8)
@@ -68,7 +68,10 @@ def show(curves, title):
 # Without learning, the replicas come together, and the larger the gap of the graph, the faster.
 
 # %%
-show({graph.name: distances(gj.dpsgd(), gj.every(graph), 0.0) for graph in graphs}, "mixing alone")
+show(
+    {graph.name: distances(gj.dpsgd(), gj.schedules.static(graph), 0.0) for graph in graphs},
+    "mixing alone",
+)
 
 # %% [markdown]
 # With a learning rate, each worker is also pulled towards an optimum of its own. The distance settles
@@ -76,13 +79,13 @@ show({graph.name: distances(gj.dpsgd(), gj.every(graph), 0.0) for graph in graph
 
 # %%
 show(
-    {graph.name: distances(gj.dpsgd(), gj.every(graph), 0.02) for graph in graphs},
+    {graph.name: distances(gj.dpsgd(), gj.schedules.static(graph), 0.02) for graph in graphs},
     "training, each on a loss of its own",
 )
 
 # %% [markdown]
 # Now several protocols on the same problem. With random peers, the replicas stay further apart the
-# less often they talk. Gradient tracking brings them together completely, though their losses differ.
+# less often they communicate. Gradient tracking brings them together completely, though their losses differ.
 
 # %%
 exponential = gj.graphs.exponential(W)
@@ -93,9 +96,11 @@ show(
             gj.elastic_gossip(0.5), gj.uniform_peers(W, 1 / 32), 0.02
         ),
         "elastic_gossip, p = 1/4": distances(gj.elastic_gossip(0.5), gj.uniform_peers(W, 1 / 4), 0.02),
-        "dpsgd, one-peer exponential": distances(gj.dpsgd(), gj.in_turn(exponential), 0.02),
+        "dpsgd, one-peer exponential": distances(
+            gj.dpsgd(), gj.schedules.round_robin(exponential), 0.02
+        ),
         "gradient_tracking, exponential": distances(
-            gj.gradient_tracking(), gj.every(exponential), 0.02
+            gj.gradient_tracking(), gj.schedules.static(exponential), 0.02
         ),
     },
     "protocols",

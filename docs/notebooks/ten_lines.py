@@ -81,18 +81,18 @@ print(f"mean replica: {accuracy(gj.metrics.mean_replica(params)):.3f}")
 
 # %%
 one = jax.tree.map(lambda leaf: leaf[0], params)
-gossip = gj.traffic.expected_routes(draw, one, num_updates=400).busiest
-all_reduce = gj.traffic.expected_collective(4, one, num_updates=400).busiest
+gossip = gj.traffic.expected_point_to_point(draw, one, num_updates=400).busiest
+all_reduce = gj.traffic.expected_all_reduce(4, one, num_updates=400).busiest
 print(f"{gossip / 1e6:.1f} MB instead of {all_reduce / 1e6:.1f} MB: {gossip / all_reduce:.1%}")
 
 # %% [markdown]
-# The replicas start out equal, drift apart as they learn, and are pulled together whenever they talk:
+# The replicas start out equal, drift apart as they learn, and are pulled together at each exchange:
 
 # %%
 import matplotlib.pyplot as plt
 
 figure, axes = plt.subplots(figsize=(7, 3))
 axes.plot(distances)
-axes.set_xlabel("update")
+axes.set_xlabel("step")
 axes.set_ylabel("consensus distance")
 figure.tight_layout()

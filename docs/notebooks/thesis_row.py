@@ -10,10 +10,10 @@
 # Elastic Gossip on four workers with p = 1/32. To run that row takes a quarter of an hour or more on
 # two cores, and needs MNIST in a directory `DIR`:
 #
-#     python -m experiments.table mnist_protocols --rows EG-4-0.031 --data-dir DIR --out runs/mine
+#     gossip-jax table experiments/tables/mnist_protocols.toml --rows EG-4-0.031 --data-dir DIR
 #
 # This notebook runs a small version of it, on the digits that come with scikit-learn, with a narrower
-# model and fewer updates. It needs a checkout of the repository, because it uses `experiments`.
+# model and fewer steps. It needs a checkout of the repository, because it uses `experiments`.
 
 # %%
 from experiments import tables
@@ -25,7 +25,7 @@ for name in ("dataset", "protocol", "workers", "p", "alpha", "learning_rate", "m
 
 # %% [markdown]
 # The small version trains for 20 epochs, with 64 hidden units. For comparison, we also run All-reduce,
-# and workers that never talk. Each run is a command that you could type yourself.
+# and workers that never communicate. Each run is a command that you could type yourself.
 
 # %%
 import json, subprocess, sys, tempfile
@@ -41,7 +41,7 @@ runs = {
 }
 results = {}
 for name, settings in runs.items():
-    command = ["-m", "experiments.train", *small.split(), *settings.split(), "--out", str(out / name)]
+    command = ["-m", "gossip_jax", "train", *small.split(), *settings.split(), "--out", str(out / name)]
     subprocess.run([sys.executable, *command], check=True, stdout=subprocess.DEVNULL)
     results[name] = json.loads((out / name / "result.json").read_text())["result"]
 
@@ -57,7 +57,7 @@ for name, result in results.items():
 
 # %% [markdown]
 # As in the thesis, gossip comes close to All-reduce with a few percent of its bytes, and the mean of
-# replicas that never talked is worth little. The curves show the accuracy on the validation set:
+# replicas that never communicated is worth little. The curves show the accuracy on the validation set:
 
 # %%
 import matplotlib.pyplot as plt
@@ -70,7 +70,7 @@ for name in runs:
         [epoch["validation_accuracy_mean"] for epoch in epochs],
         label=name,
     )
-axes.set_xlabel("update")
+axes.set_xlabel("step")
 axes.set_ylabel("validation accuracy")
 axes.legend()
 figure.tight_layout()

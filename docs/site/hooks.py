@@ -1,6 +1,5 @@
-"""What mkdocs calls: adds pages that are made of the library, pictures, and links to the code."""
+"""mkdocs hooks: add the generated pages and the linked files of the repository, and adjust links."""
 
-import os
 import posixpath
 import re
 import sys
@@ -16,83 +15,87 @@ sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
 import notebooks  # noqa: E402
 import pages  # noqa: E402
 
-# Pages that are files of the repository elsewhere than in docs/.
 RESULTS = sorted(path for path in (ROOT / "results").glob("*.md") if path.name != "REPORT.md")
-MOVED = {"README.md": "index.md", "results/REPORT.md": "report.md"}
-MOVED |= {f"results/{path.name}": f"results/{path.name}" for path in RESULTS}
-PROTOCOLS = {f"gossip_jax/protocols/{name}.py": f"protocols/{name}.md" for name in pages.PROTOCOLS}
+MOVED = {
+    "README.md": "index.md",
+    "results/REPORT.md": "report.md",
+    **{name: name.lower() for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")},
+    **{f"results/{path.name}": f"results/{path.name}" for path in RESULTS},
+}
+"""Pages from outside docs/, by their path in the repository."""
+SOURCES = [
+    *(f"examples/{path.name}" for path in (ROOT / "examples").glob("*.py")),
+    *(f"gossip_jax/protocols/{name}.py" for name in pages.PROTOCOLS),
+    "CITATION.cff",
+    "Dockerfile",
+]
+"""Files that pages may link to. The site serves them as text."""
 LINK = re.compile(r"(\]\()([^)#\s]+)((?:#[^)\s]*)?\))")
-MADE = re.compile(r"<!-- made: (\w+)(?: (\S+))? -->")
-CHECKOUT = re.compile(r"<!-- checkout -->.*?<!-- /checkout -->\n*", re.DOTALL)  # what the site has
-CODE = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+CODE = re.compile(r"(^```.*?^```)", re.MULTILINE | re.DOTALL)
 
 
 def on_config(config: Any) -> Any:
-    """Lists the made pages in the navigation."""
+    """Adds the generated pages to the navigation."""
+    generated = {
+        "Protocols": pages.PROTOCOLS,
+        "Graphs": pages.GRAPHS,
+        "Notebooks": notebooks.TITLES,
+        "Results": {path.stem: _title(path) for path in RESULTS},
+    }
     for section in config.nav:
         for title, entries in section.items():
-            made = {
-                "Protocols": pages.PROTOCOLS,
-                "Graphs": pages.GRAPHS,
-                "Notebooks": notebooks.TITLES,
-                "Results": {path.stem: _title(path) for path in RESULTS},
-            }
-            if title in made:
-                folder = title.lower()
-                entries += [{name: f"{folder}/{file}.md"} for file, name in made[title].items()]
+            if title in generated:
+                entries += [
+                    {name: f"{title.lower()}/{file}.md"} for file, name in generated[title].items()
+                ]
     return config
 
 
 def _title(path: Path) -> str:
-    """The first heading of a page."""
     return path.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Adds the made pages, and those that are files elsewhere."""
-    made = {f"protocols/{name}.md": pages.protocol(name) for name in pages.PROTOCOLS}
-    made |= {f"graphs/{name}.md": pages.graph(name) for name in pages.GRAPHS}
-    made |= {f"notebooks/{name}.md": notebooks.page(name) for name in notebooks.TITLES}
-    made |= {to: (ROOT / origin).read_text(encoding="utf-8") for origin, to in MOVED.items()}
-    for path, content in made.items():
+    """Adds the generated pages, and the files from outside docs/."""
+    texts = {f"protocols/{name}.md": pages.protocol(name) for name in pages.PROTOCOLS}
+    texts |= {f"graphs/{name}.md": pages.graph(name) for name in pages.GRAPHS}
+    texts |= {f"notebooks/{name}.md": notebooks.page(name) for name in notebooks.TITLES}
+    texts |= {"docstrings.md": pages.docstrings()}
+    texts |= {to: (ROOT / origin).read_text(encoding="utf-8") for origin, to in MOVED.items()}
+    for path, content in texts.items():
         files.append(File.generated(config, path, content=content))
-    for path in sorted((ROOT / "results" / "figures").glob("*.png")):
-        files.append(File.generated(config, f"figures/{path.name}", abs_src_path=str(path)))
+    copies = {f"figures/{path.name}": path for path in (ROOT / "results" / "figures").glob("*.png")}
+    copies |= {f"source/{name}.txt": ROOT / name for name in SOURCES}
+    for path, origin in copies.items():
+        files.append(File.generated(config, path, abs_src_path=str(origin)))
     return files
 
 
 def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str:
-    """Puts pictures in their places, and has links lead to pages, or else to the repository."""
+    """Turns links within the repository into links within the site."""
     path = page.file.src_uri
-    if path in ("index.md", "reference.md"):  # each is the only page of its section
+    if path == "index.md":  # the only page of its section
         page.meta["hide"] = ["navigation"]
     origin = {to: origin for origin, to in MOVED.items()}.get(path, f"docs/{path}")
 
-    def lead(link: re.Match[str]) -> str:
+    def resolve(link: re.Match[str]) -> str:
         before, target, after = link.groups()
-        return before + _resolved(target, origin, path, config.extra["repository"]) + after
+        return before + _resolved(target, origin, path) + after
 
-    if path == "errors.md":  # brackets of a message are no link
-        markdown = markdown.replace("] [", "] \\[")
-    markdown = CHECKOUT.sub("", markdown)
-    kept = []
-    markdown = CODE.sub(lambda code: kept.append(code[0]) or f"\0{len(kept) - 1}\0", markdown)
-    markdown = LINK.sub(lead, MADE.sub(lambda found: pages.made(*found.groups()), markdown))
-    return re.sub("\0(\\d+)\0", lambda number: kept[int(number[1])], markdown)
+    parts = CODE.split(markdown)  # the odd ones are code blocks
+    return "".join(part if index % 2 else LINK.sub(resolve, part) for index, part in enumerate(parts))
 
 
-def _resolved(target: str, origin: str, path: str, repository: str) -> str:
-    """Where a link of a file in the repository leads to from its page."""
+def _resolved(target: str, origin: str, path: str) -> str:
     if ":" in target:
         return target
     found = posixpath.normpath(posixpath.join(posixpath.dirname(origin), target))
-    page = MOVED.get(found)
-    if found in PROTOCOLS and path != PROTOCOLS[found]:
-        page = PROTOCOLS[found]
-    if not (ROOT / found).is_dir() and found.startswith(("docs/", "results/figures/")):
+    if found in MOVED:
+        page = MOVED[found]
+    elif found in SOURCES:
+        page = f"source/{found}.txt"
+    elif found.startswith(("docs/", "results/figures/")):
         page = found.removeprefix("docs/").removeprefix("results/")
-    if page is not None:
-        return posixpath.relpath(page, posixpath.dirname(path) or ".")
-    if not os.path.exists(ROOT / found):
-        raise PluginError(f"{origin} links to {target}, and there is no {found}")
-    return f"{repository}/blob/main/{found}"
+    else:
+        raise PluginError(f"{origin} links to {target}, which the site does not have")
+    return posixpath.relpath(page, posixpath.dirname(path) or ".")

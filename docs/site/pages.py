@@ -1,4 +1,4 @@
-"""A page for each protocol and graph, made of docstrings, `Spec`s and what the library computes."""
+"""The generated pages: one for each protocol and graph, and one of docstrings."""
 
 import importlib
 import inspect
@@ -23,19 +23,18 @@ PROTOCOLS = {name: spec.label[0].upper() + spec.label[1:] for name, spec in SPEC
 GRAPHS = {name: name for name in typing.get_args(GraphName)}
 
 _ROUNDS = {
-    "none": "does not matter: all workers communicate together, or none. Any `draw` will do.",
-    "peers": "is decided by `gj.uniform_peers` or `gj.pairing`, or on a graph by `gj.in_turn` or "
-    "`gj.at_random`.",
-    "pairs": "is decided by `gj.pairing(W, p=1, period=τ)`, with the τ of the protocol.",
-    "graph": "is decided by `gj.every`, `gj.in_turn` or `gj.at_random` on a graph, or by `gj.pairing`.",
-    "fixed graph": "is decided on a graph that never changes, by `gj.every`.",
+    "none": "none is needed.",
+    "peers": "`uniform_peers` or `pairing`; on a graph, `round_robin` or `random_turn`.",
+    "pairs": "`pairing(W, p=1, period=τ)`, with the protocol's τ.",
+    "graph": "`static`, `round_robin` or `random_turn` on a graph, or `pairing`.",
+    "fixed graph": "`static`, on a graph that never changes.",
 }
 _REPLICA = jax.ShapeDtypeStruct((1024, 1024), jnp.float32)
 _UPDATES = 2048
 
 
 def protocol(name: str) -> str:
-    """The page of a protocol."""
+    """Returns the page of a protocol."""
     spec = SPECS[name]
     module = importlib.import_module(spec.factory.__module__)
     first, _, equation = (inspect.getdoc(module) or "").partition("\n\n")
@@ -59,8 +58,8 @@ optimum of their mean loss. {_often(spec)}
 
 {spec.when} [Choosing a protocol](../choosing.md) compares all of them.
 
-- **Who talks to whom** {_ROUNDS[spec.rounds]}
-- **If a worker is away**, the others {"go on" if spec.may_miss_workers else "cannot go on"} without it.
+- **Communication schedule:** {_ROUNDS[spec.rounds]}
+- **If a process is lost**, the run {"continues" if spec.survives_process_loss else "stops"}.
 - **Memory:** {_state(spec)}
 
 ## Traffic
@@ -68,12 +67,12 @@ optimum of their mean loss. {_often(spec)}
 {_traffic(spec)}
 
 This is what the busiest of eight workers sends, counted by `gj.traffic` for a matrix of 1024 x 1024
-and averaged over {_UPDATES:,} updates, with the default options{_on_ring(spec)}.
+and averaged over {_UPDATES:,} steps, with the default options{_on_ring(spec)}.
 
 ## In Python
 
-`gj.decentralise(optimizer, gj.{name}(...){"" if spec.rounds == "none" else ", draw=draw"})`
-adds it to your optimizer, as [Adopting it](../adopting.md) shows. In an `optax.chain` of your own,
+`gj.decentralise(optimizer, gj.{name}(...){"" if spec.rounds == "none" else ", schedule"})`
+adds it to your optimizer, as [the tutorial](../tutorial.md) shows. In an `optax.chain` of your own,
 `update` also takes `round=`.
 
 ::: {spec.factory.__module__}.{name}
@@ -82,17 +81,17 @@ The code is in [gossip_jax/protocols/{name}.py](../../gossip_jax/protocols/{name
 
 ## On the command line
 
-`python -m experiments.train --protocol {name}` {_options(spec.options)}
+`gossip-jax train --protocol {name}` {_options(spec.options)}
 """
 
 
 def _often(spec: Spec) -> str:
-    """How often workers talk in the picture."""
+    """Says how often workers communicate in the picture."""
     if spec.name == "no_communication":
-        return "Other pages show workers that communicate at about every eighth update."
+        return "Other pages show workers that communicate at about every eighth step."
     if at_frequency(spec.name, 1 / 8) == {"protocol": spec.name}:
-        return "They communicate at every update."
-    return "They communicate at about every eighth update."
+        return "They communicate at every step."
+    return "They communicate at about every eighth step."
 
 
 def _source(first: str) -> str:
@@ -124,7 +123,7 @@ def _state(spec: Spec) -> str:
 
 
 def _on_ring(spec: Spec) -> str:
-    return ": all workers talk to both neighbours on a ring" if "graph" in spec.rounds else ""
+    return ": all workers exchange with both neighbours on a ring" if "graph" in spec.rounds else ""
 
 
 def _traffic(spec: Spec) -> str:
@@ -140,12 +139,12 @@ def _traffic(spec: Spec) -> str:
     all_reduce = 2 * (runs.WORKERS - 1) / runs.WORKERS
     rows = [
         f"| {called} | {found[p]:.3g} | {found[p] / all_reduce:.1%} |"
-        for called, p in (("every update", 1.0), ("1 update in 8", 1 / 8), ("1 in 32", 1 / 32))
+        for called, p in (("every step", 1.0), ("1 step in 8", 1 / 8), ("1 in 32", 1 / 32))
     ]
     if len(set(found.values())) == 1:
         rows = [f"| any rate | {found[1.0]:.3g} | {found[1.0] / all_reduce:.1%} |"]
     header = (
-        "| workers communicate at | replicas sent per update | compared with All-reduce |\n"
+        "| workers communicate at | replicas sent a step | compared with All-reduce |\n"
         "| --- | ---: | ---: |\n"
     )
     return header + "\n".join(rows)
@@ -165,7 +164,7 @@ def _options(options: tuple[Option, ...]) -> str:
 
 
 def graph(name: str) -> str:
-    """The page of a family of graphs."""
+    """Returns the page of a family of graphs."""
     function: Callable[..., gj.Graph] = getattr(gj.graphs, name)
     made = make_graph(name, runs.WORKERS)
     mixing = measures.mixing_matrices(made)
@@ -194,12 +193,12 @@ all of them.
 
 {_scrolled(pictures.of_graph(name))}
 
-The picture shows eight workers that use D-PSGD on this graph at every update, each with a loss of its
+The picture shows eight workers that use D-PSGD on this graph at every step, each with a loss of its
 own and noisy gradients. The cross marks the optimum of their mean loss.
 
 ## In Python
 
-::: {function.__module__}.{name}
+::: {function.__module__}.{function.__name__}
 """
 
 
@@ -215,25 +214,28 @@ def _measures(name: str) -> str:
     return header + "\n".join(rows)
 
 
-def made(kind: str, of: str | None) -> str:
-    """What stands in the place of `<!-- made: KIND OF -->`."""
-    made: dict[str, Callable[[], str]] = {
-        "when": _when,
-        "update": pictures.update_drawing,
-        "consensus": pictures.consensus_of_graphs,
-        "protocol": lambda: pictures.of_protocol(of or ""),
-        "on_graph": lambda: pictures.of_graph(of or ""),
-        "talked": lambda: pictures.who_talked_by(of or ""),
-        "matrix": lambda: pictures.matrix_of(of or ""),
-    }
-    return _scrolled(made[kind]())
+_DOCUMENTED = {
+    "Optimizers": "decentralise.decentralise optimizer.apply_gradients decentralise.DecentralisedState "
+    "delayed.delayed stacked.stacked Protocol upgrade_state",
+    "Workers": "workers.place workers.Placement Mapped workers.IdleDevicesWarning axis.worker_index",
+    "Rounds": "rounds.Round rounds.initiated rounds.in_contact mixing.mixing_matrix schedules",
+    "Graphs": "graphs.Graph graphs.from_edges graphs.matcha graphs.spectral_gap "
+    "graphs.rounds_to_consensus graphs.messages_per_worker",
+    "Modules": "metrics traffic training compression absence health keys limits spec asynchronous",
+    "Your own protocol": "exchange.mix mixing.graph_weights",
+    "The trainer": "runner.tasks.task.Task runner.tasks.task.Stream runner.tasks.data.Dataset "
+    "runner.tasks.metric.Metric runner.config.Config runner.api.train runner.load_model",
+}
+
+
+def docstrings() -> str:
+    """Returns the page of docstrings. Protocols and graphs have their own."""
+    parts = ["# Docstrings"]
+    for title, names in _DOCUMENTED.items():
+        parts += [f"## {title}", *(f"::: gossip_jax.{name}" for name in names.split())]
+    return "\n\n".join(parts)
 
 
 def _scrolled(drawn: str) -> str:
-    """In a box that is scrolled where the screen is narrower."""
+    """Puts a picture in a box that scrolls on narrow screens."""
     return f'<div style="overflow-x:auto">{drawn}</div>' if drawn.startswith("<svg") else drawn
-
-
-def _when() -> str:
-    rows = [f"| [{name}](protocols/{name}.md) | {spec.when} |" for name, spec in SPECS.items()]
-    return "| protocol | when to use it |\n| --- | --- |\n" + "\n".join(rows)

@@ -93,8 +93,8 @@ def matrix(weights: np.ndarray, name: str, size: float = 260) -> str:
     return svg(name, size, size, drawn)
 
 
-def who_talked(received: np.ndarray, name: str, width: float = 680) -> str:
-    """Who talked to whom over a run: a line for each worker, and one between two for an exchange.
+def exchanges(received: np.ndarray, name: str, width: float = 680) -> str:
+    """Draws a line for each worker over the steps, and one between two workers for each exchange.
 
     Args:
       received: bool [T, W, W], by receiver and sender.
@@ -119,12 +119,12 @@ def who_talked(received: np.ndarray, name: str, width: float = 680) -> str:
     bottom = 14 + gap * num_workers + 6
     for t in range(0, updates + 1, max(1, updates // 6)):
         drawn.append(text(left + t * step, bottom, str(t)))
-    drawn.append(text(width - 10, bottom + 14, "update", "end"))
+    drawn.append(text(width - 10, bottom + 14, "step", "end"))
     return svg(name, width, bottom + 20, drawn)
 
 
 def _lanes(pairs: np.ndarray) -> list[tuple[tuple[int, int], int]]:
-    """Exchanges of one update, each with a lane in which its line meets no other one."""
+    """Assigns the exchanges of a step to lanes, so that their lines do not overlap."""
     ends: list[int] = []
     placed = []
     for i, k in pairs.tolist():
@@ -135,7 +135,7 @@ def _lanes(pairs: np.ndarray) -> list[tuple[tuple[int, int], int]]:
 
 
 def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 60, 240)) -> str:
-    """A strip: where the replicas are after some updates, and how they came there since the last frame.
+    """Draws frames with the replicas after some steps, and their paths since the previous frame.
 
     Args:
       replicas: float [T + 1, W, 2].
@@ -168,92 +168,8 @@ def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 
             drawn.append(line(way, f'stroke="{color}" stroke-opacity=".5"'))
             drawn.append(dot(at[update, worker, 0], at[update, worker, 1], 3.5, f'fill="{color}"'))
         drawn.append("</svg>")
-        drawn.append(text(left + size / 2, size + 15, f"update {update}"))
+        drawn.append(text(left + size / 2, size + 15, f"step {update}"))
     return svg(name, len(frames) * (size + 8) - 8, size + 20, drawn)
-
-
-def distances(curves: dict[str, np.ndarray], name: str, width: float = 680) -> str:
-    """How far apart replicas that only mix are over rounds, on a logarithmic scale.
-
-    Args:
-      curves: float [T + 1, W, 2] each, by what it is called.
-      name: what is read out.
-      width: in pixels.
-    """
-    height, left, right = 240, 46, width - 190
-    low, high = -3.0, 0.5
-    drawn = []
-    for power in range(int(low), int(high) + 1):
-        y = 10 + (high - power) / (high - low) * height
-        drawn.append(line([(left, y), (right, y)], 'stroke="currentColor" stroke-opacity=".2"'))
-        drawn.append(text(left - 6, y + 4, f"{10.0**power:g}", "end"))
-    for number, (called, replicas) in enumerate(curves.items()):
-        away = replicas - replicas.mean(axis=1, keepdims=True)
-        distance = np.sqrt((away**2).sum(axis=(1, 2)) / replicas.shape[1])
-        height_of = np.clip(np.log10(np.maximum(distance, 1e-12)), low, high)
-        x = np.linspace(left, right, len(distance))
-        y = 10 + (high - height_of) / (high - low) * height
-        color = COLORS[number % 8]
-        below = np.flatnonzero(distance < 10**low)  # from there on, it would run along the edge
-        points = np.stack([x, y], axis=1)[: below[0] + 1 if len(below) else None]
-        drawn.append(line(points, f'stroke="{color}" stroke-width="1.5"'))
-        drawn.append(
-            line(
-                [(right + 8, 18 + 17 * number), (right + 24, 18 + 17 * number)],
-                f'stroke="{color}" stroke-width="3"',
-            )
-        )
-        drawn.append(text(right + 28, 22 + 17 * number, called, "start"))
-    rounds = len(next(iter(curves.values()))) - 1
-    for t in range(0, rounds + 1, max(1, rounds // 4)):
-        drawn.append(text(left + (right - left) * t / rounds, height + 24, str(t)))
-    drawn.append(text((left + right) / 2, height + 40, "round"))
-    return svg(name, width, height + 46, drawn)
-
-
-def update_drawing() -> str:
-    """What happens at one update: from graph and key to a round, and from it to new parameters."""
-    boxes = (
-        (10, "a graph", "who can talk to whom"),
-        (185, "a draw", "a law, p, a shared key"),
-        (360, "a Round", "who talks at update t"),
-        (535, "a protocol", "what they then do"),
-    )
-    drawn = []
-    for x, title, words in boxes:
-        drawn.append(
-            f'<rect x="{x}" y="12" width="140" height="48" rx="6" fill="#1f77b4" '
-            f'fill-opacity=".14" stroke="#1f77b4"/>'
-        )
-        drawn.append(f'<g font-weight="bold" font-size="13">{text(x + 70, 32, title)}</g>')
-        drawn.append(text(x + 70, 50, words))
-    for x in (150, 325, 500):
-        drawn.append(_arrow([(x, 36), (x + 33, 36)]))
-    for worker, y in enumerate((110, 150, 190)):
-        color = COLORS[worker]
-        drawn.append(dot(26, y, 11, f'fill="{color}"'))
-        drawn.append(f'<g fill="white">{text(26, y + 4, str(worker))}</g>')
-        drawn.append(text(46, y + 4, "θ  and its own batch", "start"))
-        drawn.append(_arrow([(165, y), (240, y)]))
-        drawn.append(text(248, y + 4, "gradient → optimizer → u", "start"))
-        drawn.append(_arrow([(400, y), (590, y)]))
-        drawn.append(text(598, y + 4, "new θ", "start"))
-    drawn.append(line([(500, 110), (500, 150)], 'stroke="currentColor" stroke-width="2"'))
-    drawn += [dot(500, 110, 4), dot(500, 150, 4)]
-    drawn.append(text(508, 134, "exchange of 0 and 1", "start"))
-    drawn.append(
-        line(
-            [(605, 60), (605, 84), (500, 84), (500, 104)],
-            'stroke="currentColor" stroke-dasharray="3 3"',
-        )
-    )
-    return svg("From a graph to a round, and from a round to an exchange", 690, 212, drawn)
-
-
-def _arrow(ends: Sequence[tuple[float, float]]) -> str:
-    (x, y) = ends[-1]
-    head = f'<polygon points="{x},{y} {x - 7},{y - 4} {x - 7},{y + 4}"/>'
-    return line(ends, 'stroke="currentColor"') + head
 
 
 def of_protocol(name: str) -> str:
@@ -273,26 +189,7 @@ def of_graph(name: str) -> str:
 
 def _draw(made: gj.Graph) -> gj.Draw:
     at_once = measures.is_mixed_at_once(made)
-    return gj.every(made) if at_once else gj.in_turn(made)
-
-
-def consensus_of_graphs() -> str:
-    """Replicas without gradients on several graphs: how soon they agree."""
-    names = ("chain", "ring", "star", "torus", "exponential", "base", "complete")
-    curves = {}
-    for name in names:
-        made = make_graph(name, 16)
-        curves[made.name] = mixed(made, 40)
-    return distances(curves, "Distance of sixteen replicas over rounds, on several graphs")
-
-
-def mixed(made: gj.Graph, rounds: int) -> np.ndarray:
-    """Float [rounds + 1, W, 2]: values that are only mixed."""
-    matrices = measures.mixing_matrices(made)
-    values = [np.random.default_rng(0).normal(size=(made.num_workers, 2))]
-    for number in range(rounds):
-        values.append(matrices[number % len(matrices)] @ values[-1])
-    return np.array(values)
+    return gj.schedules.static(made) if at_once else gj.schedules.round_robin(made)
 
 
 def matrix_of(name: str) -> str:
@@ -303,30 +200,17 @@ def matrix_of(name: str) -> str:
     return matrix(product, f"The mixing matrix of {made.name}")
 
 
-def who_talked_by(name: str) -> str:
-    """Who talked to whom in sixty updates, by a law of rounds."""
-    laws = {
-        "uniform_peers": gj.uniform_peers(runs.WORKERS, 1 / 8),
-        "pairing": gj.pairing(runs.WORKERS, 1 / 8),
-        "in_turn": gj.in_turn(gj.graphs.exponential(runs.WORKERS), period=8),
-        "every": gj.every(gj.graphs.ring(runs.WORKERS), period=8),
-    }
-    return who_talked(runs.rounds_of(laws[name], 60), f"Who talked to whom by {name}")
-
-
-def of_readme() -> dict[str, str]:
-    """The pictures that README.md shows, by file name."""
-    alone = runs.replicas(gj.no_communication(), gj.uniform_peers(runs.WORKERS, 0))
-    gossip = runs.replicas(gj.elastic_gossip(0.5), gj.uniform_peers(runs.WORKERS, 1 / 8))
-    draw = gj.uniform_peers(runs.WORKERS, 1 / 8)
+def committed() -> dict[str, str]:
+    """Returns the pictures of docs/figures, by file name."""
+    schedule = gj.uniform_peers(runs.WORKERS, 1 / 8)
+    gossip = runs.replicas(gj.elastic_gossip(0.5), schedule)
     return {
-        "alone.svg": converging(alone, "Eight workers that never talk stay apart"),
         "elastic-gossip.svg": converging(gossip, "Eight workers with Elastic Gossip come together"),
-        "who-talked.svg": who_talked(runs.rounds_of(draw, 60), "Who talked to whom, p = 1/8"),
+        "exchanges.svg": exchanges(runs.rounds_of(schedule, 60), "Exchanges of eight workers, p = 1/8"),
     }
 
 
 if __name__ == "__main__":
-    for file, picture in of_readme().items():
+    for file, picture in committed().items():
         alone = picture.replace(">", f">{_ALONE}", 1)
         (FIGURES / file).write_text(alone + "\n", encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Small runs on a problem of two parameters, to be drawn: what replicas do under a protocol."""
+"""Small runs on a problem with two parameters, for the pictures."""
 
 import functools
 from typing import Any
@@ -17,13 +17,13 @@ UPDATES = 240
 CURVATURE = np.array([1.0, 4.0], np.float32)
 """Every worker's loss is ½ Σ_d h_d (θ_d - a_d)², with these h, and an a of its own."""
 
-_COMMUNICATES = 1 / 8  # of the updates, in the pages of protocols
+_COMMUNICATES = 1 / 8  # share of the steps, on the pages of protocols
 # With the defaults, the phase in which all gradients are averaged would be all that one sees.
 _CHANGED: dict[str, dict[str, Any]] = {"post_local_sgd": {"start": 20}, "choco": {"fraction": 0.5}}
 
 
 def settings_of(protocol: str) -> Config:
-    """The settings of `experiments.train` that a protocol is shown with: W = 8, p or 1/τ of 1/8."""
+    """Returns the settings with which a protocol is shown: W = 8, p or 1/τ of 1/8."""
     changed = _CHANGED.get(protocol, {})
     return Config(workers=WORKERS, **at_frequency(protocol, _COMMUNICATES), **changed).checked()
 
@@ -44,7 +44,7 @@ def replicas(protocol: Any, draw: gj.Draw, spread: float = 1.0, updates: int = U
 
     Args:
       protocol: as `gj.decentralise` takes it.
-      draw: the law of rounds.
+      draw: the communication schedule.
       spread: how far apart the replicas start; 0 has them start at one point.
       updates: T.
 

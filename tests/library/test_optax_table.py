@@ -1,4 +1,4 @@
-"""The table of docs/adopting.md: optax's wrappers around and beside a protocol, each cell run."""
+"""The table of docs/optax.md: optax's wrappers around and beside a protocol, each cell run."""
 
 from pathlib import Path
 
@@ -70,5 +70,5 @@ def test_a_wrapper_and_a_protocol_do_what_the_table_says(row, without):
 
 
 def test_the_page_shows_the_rows_that_are_tested():
-    page = (Path(__file__).parents[2] / "docs" / "adopting.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "optax.md").read_text(encoding="utf-8")
     assert optax_table.markdown() in page

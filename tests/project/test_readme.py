@@ -1,4 +1,4 @@
-"""What README.md shows, done: the example runs, under vmap and under pmap."""
+"""The README's example runs, under vmap and under pmap."""
 
 import functools
 import os
@@ -34,13 +34,13 @@ def run_example(num_devices: int, *others: str) -> list[str]:
 @pytest.mark.slow
 def test_example_learns_the_same_on_one_device_and_on_four():
     on_one, on_four = (run_example(num_devices)[0] for num_devices in (1, 4))
-    (shown,) = re.findall(r"```\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
+    (shown,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
     first, second, printed = (
         np.array(re.findall(r"[\d.]+", text), float) for text in (on_one, on_four, shown)
     )
     assert first.size == 4 * 3
-    np.testing.assert_allclose(first, printed, atol=1.5e-3)  # rounded to 3 digits
-    np.testing.assert_allclose(second, printed, atol=1.5e-3)
+    np.testing.assert_allclose(first, printed, atol=0.011)  # rounded to 2 digits
+    np.testing.assert_allclose(second, printed, atol=0.011)
     np.testing.assert_allclose(first, 1, atol=0.05)  # what the example's workers are to learn
 
 
@@ -48,9 +48,3 @@ def test_example_runs_under_bare_jax_too():
     assert BARE.format("jax.vmap") in README
     shown, *bare = run_example(4, BARE.format("jax.vmap"), BARE.format("jax.pmap"))
     assert bare == [shown] * 2
-
-
-@pytest.mark.parametrize("target", ["demo", "test"])
-def test_commands_of_the_readme_are_targets_of_the_makefile(target):
-    assert f"make {target}" in README
-    assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)

@@ -27,9 +27,8 @@ PAGES = [
     "",
     "start/",
     "rounds/",
-    "pictures/",
-    "reference/",
-    "errors/",
+    "commands/",
+    "docstrings/",
     "report/",
     "notebooks/consensus/",
 ]
@@ -95,14 +94,15 @@ def test_every_protocol_and_graph_has_a_page_with_a_picture_and_its_docstring(si
         for name in names:
             text = (site / kind / name / "index.html").read_text(encoding="utf-8")
             assert "<svg" in text.split("<h1")[1]
-            assert f'.{name}"' in text
+            assert f'.{getattr(getattr(gj, kind), name).__name__.rpartition(".")[2]}"' in text
 
 
 def test_everything_public_is_in_the_reference(site):
     pages = "".join(path.read_text(encoding="utf-8") for path in site.rglob("index.html"))
-    modules = {"absence", "compression", "graphs", "health", "keys", "metrics", "protocols", "spec"}
-    for name in {*gj.__all__} - modules - {"traffic", "training", "ElasticAveragingState"}:
-        assert f'.{name}"' in pages, name
+    for name in gj.__all__:
+        value = getattr(gj, name)
+        if callable(value) and not name.endswith("State"):
+            assert f'.{value.__name__}"' in pages, name
 
 
 PRINTED = {  # as their cells do not say it themselves
@@ -159,7 +159,7 @@ def test_a_reader_can_switch_to_the_dark(tab, address):
     assert tab.page.wait_for_selector("body[data-md-color-scheme=slate]")
 
 
-def test_the_pictures_of_the_readme_are_those_that_the_script_draws(tmp_path):
+def test_the_committed_pictures_are_those_that_the_script_draws(tmp_path):
     folder = tmp_path / "docs" / "site"
     shutil.copytree(ROOT / "docs" / "site", folder, ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "docs" / "figures").mkdir()
@@ -167,7 +167,7 @@ def test_the_pictures_of_the_readme_are_those_that_the_script_draws(tmp_path):
     environment |= {"PYTHONPATH": str(ROOT)}
     subprocess.run([sys.executable, str(folder / "pictures.py")], env=environment, check=True)
     drawn = list((tmp_path / "docs" / "figures").iterdir())
-    assert len(drawn) == 3
+    assert len(drawn) == 2
     for path in drawn:
         kept = (ROOT / "docs" / "figures" / path.name).read_text(encoding="utf-8")
         assert path.read_text(encoding="utf-8") == kept

@@ -1,4 +1,4 @@
-"""Optax's wrappers and a protocol: what works, and which way round. docs/adopting.md shows these rows.
+"""Optax's wrappers and a protocol: what works, and which way round. docs/optax.md shows these rows.
 
 In each, `sgd` is the local optimizer, `gossip` a protocol, and `draw` its law of rounds.
 """
@@ -148,7 +148,7 @@ _SHOWN = {
 
 
 def markdown() -> str:
-    """The table as docs/adopting.md has it."""
+    """The table as docs/optax.md has it."""
     lines = ["| wrapper | written as | | |", "| --- | --- | --- | --- |"]
     for row in ROWS:
         lines.append(f"| {row.wrapper} | `{row.expression}` | {_SHOWN[row.outcome]} | {row.remark} |")
