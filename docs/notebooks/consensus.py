@@ -85,7 +85,7 @@ show(
 
 # %% [markdown]
 # Now several protocols on the same problem. With random peers, the replicas stay further apart the
-# less often they communicate. Gradient tracking brings them together completely, though their losses differ.
+# less often they communicate. Gradient tracking brings them together although their losses differ.
 
 # %%
 exponential = gj.graphs.exponential(W)

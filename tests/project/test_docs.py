@@ -1,4 +1,4 @@
-"""The manual's code runs and prints what it shows, its links resolve, and its figures are the results'."""
+"""The code of the manual runs and prints what it shows, and its links, flags and figures are right."""
 
 import re
 import shlex
