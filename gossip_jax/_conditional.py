@@ -1,7 +1,7 @@
 """Conditionals around communication."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -24,41 +24,65 @@ def when(
       tree: a pytree of arrays.
       axis_name: the worker axis.
     """
+    return when_in_stages(predicate, [change], tree, axis_name)
+
+
+def when_in_stages(
+    predicate: Bool[Array, ""], changes: Sequence[Callable[[Any], Any]], tree: Any, axis_name: AxisName
+) -> Any:
+    """Like `when`, for several changes in sequence. Each frees its temporary memory before the next."""
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
 
-    def change_leaves(*leaves: Array) -> list[Array]:
-        changed = change(structure.unflatten(leaves))
-        return varying(structure.flatten_up_to(changed), axis_name)
+    def trace(change: Callable[[Any], Any]) -> Any:
+        def change_leaves(*leaves: Array) -> list[Array]:
+            changed = change(structure.unflatten(leaves))
+            return varying(structure.flatten_up_to(changed), axis_name)
 
-    traced = jax.make_jaxpr(change_leaves)(*leaves)
-    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), traced, leaves))
+        return jax.make_jaxpr(change_leaves)(*leaves)
+
+    stages = [trace(change) for change in changes]
+    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), stages, leaves))
 
 
-def _in_place(predicate: Array, traced: Any, leaves: list[Array]) -> list[Array]:
-    """Evaluates a traced function on `leaves` in a `cond` around a loop of one iteration.
+def _in_place(predicate: Array, stages: list[Any], leaves: list[Array]) -> list[Array]:
+    """Evaluates traced functions on `leaves` inside a `cond`, each as a loop of one iteration.
 
     XLA often copies the operands of a conditional, also in the branch that returns them unchanged, but
     it updates the carry of a loop in place. The conditional keeps it from hoisting work out of the
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
     """
     # A custom derivative may not close over traced values, so the constants become arguments.
-    change = functools.partial(jax.core.eval_jaxpr, traced.jaxpr)
-    names = [effect.name for effect in traced.effects if type(effect).__name__ == "NamedAxisEffect"]
+    changes = [functools.partial(jax.core.eval_jaxpr, stage.jaxpr) for stage in stages]
+    effects = [effect for stage in stages for effect in stage.effects]
+    names = dict.fromkeys(one.name for one in effects if type(one).__name__ == "NamedAxisEffect")
     axes = [(name, lax.axis_size(name)) for name in names]
 
     @jax.custom_jvp
     def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def body(carry: Any) -> Any:
-            return jnp.zeros_like(predicate), change(constants, *carry[1])
+        def body(change: Any, own: Any, carry: Any) -> Any:
+            return jnp.zeros_like(predicate), change(own, *carry[1])
 
-        def once(leaves: Any) -> Any:
-            return lax.while_loop(lambda carry: carry[0], body, (predicate, leaves))[1]
+        def run(leaves: Any) -> Any:
+            is_running = jnp.zeros_like(predicate)
+            for change, own in zip(changes, constants, strict=True):
+                # Depending on the previous loop's flag keeps XLA from overlapping the two.
+                is_running, leaves = lax.while_loop(
+                    lambda carry: carry[0],
+                    functools.partial(body, change, own),
+                    (predicate & ~is_running, leaves),
+                )
+            return leaves
 
-        return cond(predicate, once, leaves)
+        return cond(predicate, run, leaves)
 
     def derivative(primals: Any, tangents: Any) -> Any:
         def plain(constants: Any, leaves: Any) -> Any:
-            return cond(primals[0], lambda leaves: change(constants, *leaves), leaves)
+            def run(leaves: Any) -> Any:
+                for change, own in zip(changes, constants, strict=True):
+                    leaves = change(own, *leaves)
+                return leaves
+
+            return cond(primals[0], run, leaves)
 
         return jax.jvp(plain, primals[1:], tangents[1:])
 
@@ -69,7 +93,7 @@ def _in_place(predicate: Array, traced: Any, leaves: list[Array]) -> list[Array]
         results = jax.core.eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
-    return looped(predicate, list(traced.consts), leaves)
+    return looped(predicate, [list(stage.consts) for stage in stages], leaves)
 
 
 def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:

@@ -17,13 +17,14 @@ SMALL = 128 * 1024
 _MAX_CHUNKS = 8
 
 
-def chunks(leaves: Sequence[Array], small: int) -> list[list[int]]:
+def chunks(leaves: Sequence[Array], small: int, min_bytes: int | None = None) -> list[list[int]]:
     """Groups the indices of leaves into parts of an eighth of all bytes, or of one larger leaf.
 
-    Leaves of up to `small` bytes come first, so that they can share messages.
+    Leaves of up to `small` bytes come first, so that they can share messages. All parts but the last
+    have at least `min_bytes`; by default `SMALL`.
     """
     sizes = [leaf.size * leaf.dtype.itemsize for leaf in leaves]
-    target = max(sum(sizes) / _MAX_CHUNKS, SMALL)
+    target = max(sum(sizes) / _MAX_CHUNKS, min_bytes or SMALL)
     groups: list[list[int]] = []
     filled = target
     for index in sorted(range(len(leaves)), key=lambda index: sizes[index] > small):

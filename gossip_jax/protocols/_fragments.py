@@ -25,6 +25,20 @@ class Piece(NamedTuple):
         return values if self.rows is None else array.at[self.rows].set(values)
 
 
+def read_pieces(pieces: Sequence[Piece], tree: Any) -> list[Any]:
+    """Returns some pieces of a tree with the parameters' structure."""
+    leaves = jax.tree.leaves(tree)
+    return [piece.select(leaves[piece.leaf]) for piece in pieces]
+
+
+def write_pieces(pieces: Sequence[Piece], tree: Any, values: Sequence[Any]) -> Any:
+    """Returns the tree with some pieces set to `values`."""
+    leaves, structure = jax.tree.flatten(tree)
+    for piece, value in zip(pieces, values, strict=True):
+        leaves[piece.leaf] = piece.replace(leaves[piece.leaf], value)
+    return structure.unflatten(leaves)
+
+
 def check_pattern(owner: str, pattern: Any) -> None:
     """Raises ValueError for an unknown name. Labels are checked once the parameters are known."""
     if isinstance(pattern, str) and pattern not in get_args(Pattern):

@@ -1,19 +1,24 @@
 """Code shared by the protocols that synchronise the parameters every τ steps."""
 
+import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import _finite, checks, exchange, traffic, wire
+from gossip_jax import _finite, checks, traffic, wire
+from gossip_jax._conditional import when_in_stages
 from gossip_jax.protocols import _arguments, _in_place
+from gossip_jax.protocols._fragments import Piece, write_pieces
 from gossip_jax.protocols._protocol import Protocol
 
 OuterStep = Callable[..., tuple[Any, Any]]
-"""(point, state, round) -> (new point, new state). A point is the parameters after the local step."""
+"""(values, state, round) -> (new values, new state), with values in float32 or wider."""
+
+_MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its own collective
 
 
 def periodic(
@@ -21,24 +26,29 @@ def periodic(
     period: int,
     axis_name: str,
     init: Callable[[Any], Any],
-    outer_step: OuterStep,
+    communicate: OuterStep,
     has_outer: bool = False,
     is_collective: bool = True,
-    extra_args: tuple[str, ...] = (),
+    finish: OuterStep | None = None,
     start: int | None = None,
 ) -> Protocol:
     """Creates a protocol that replaces each worker's parameters at every τ-th step.
+
+    A large model is synchronised in parts and in place, so that only one part needs temporary memory.
 
     Args:
       owner: the protocol's public name, for error messages.
       period: τ.
       axis_name: the worker axis.
-      init: maps the parameters to the state.
-      outer_step: runs at every τ-th step, on the point in float32 or wider.
-      has_outer: whether the state has outer parameters, `params`. Then `outer_step` gets the point's
-        `displacement` from them instead of the point.
+      init: maps the parameters to the state, a named tuple. All its fields but `optimizer` have the
+        parameters' structure.
+      communicate: maps the parameters after the local step to the new ones. It must treat leaves
+        independently: it gets a list of some of them, and the same leaves of the state.
+      has_outer: whether the state has outer parameters, `params`. Then `communicate` gets the
+        `displacement` from them.
       is_collective: whether all workers take part, whatever the round says.
-      extra_args: the extra arguments of `update` that `outer_step` takes, if they are given.
+      finish: if given, maps all results of `communicate`, as one tree, to the new parameters. It also
+        gets the extra arguments of `update`.
       start: if given, only steps after this one synchronise.
 
     Raises:
@@ -46,33 +56,66 @@ def periodic(
     """
     period = checks.at_least_one(owner, "period", period)
 
-    def is_due(round: Any) -> Array:
-        on_period = round.step % period == 0
-        return on_period if start is None else on_period & (round.step > start)
+    def advance(tree: Any, base: Any, state: Any, round: Any, extra_args: Any) -> tuple[Any, Any]:
+        """Synchronises if due. The parameters are `base + tree`, or `tree` if `base` is None."""
+        leaves, structure = jax.tree.flatten(tree)
+        base = None if base is None else jax.tree.leaves(base)
 
-    def advance(point: Any, state: Any, params: Any, round: Any, given: dict[str, Any]) -> Any:
-        point = displacement(state.params, point, params) if has_outer else point
-        return outer_step(point, state, round, **{n: given[n] for n in extra_args if n in given})
+        def exchanged(part: list[int], replica: Replica, state: Any) -> tuple[list[Array], Any]:
+            own, values = _select(state, part), [replica.read(Piece(i)) for i in part]
+            if has_outer:
+                values = displacement(own.params, values, [replica.like(i) for i in part])
+            values, own = communicate(values, own, round)
+            return values, _merge(state, part, own)
 
-    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **given: Any):
+        def finished(values: list[Array], state: Any) -> tuple[list[Array], Any]:
+            assert finish is not None
+            new, state = finish(structure.unflatten(values), state, round, **extra_args)
+            return jax.tree.leaves(new), state
+
+        def written(part: list[int], new: list[Array], leaves: list[Array]) -> list[Array]:
+            replica = Replica(leaves, base)
+            for i, leaf in zip(part, new, strict=True):
+                replica = replica.write(Piece(i), leaf)
+            return replica.values
+
+        def whole_step(part: list[int], carry: Any) -> Any:
+            new, state = exchanged(part, Replica(carry[0], base), carry[1])
+            if finish is not None:
+                new, state = finished(new, state)
+            return written(part, new, carry[0]), state
+
+        def first_half(part: list[int], carry: Any) -> Any:
+            """Parks the results in the carry, whose old values are not needed any more."""
+            values, state = exchanged(part, Replica(carry[0], base), carry[1])
+            parked = dict(zip(part, values, strict=True))
+            return [parked.get(i, leaf) for i, leaf in enumerate(carry[0])], state
+
+        def second_half(carry: Any) -> Any:
+            new, state = finished(*carry)
+            return written(everything, new, carry[0]), state
+
+        everything, parts = list(range(len(leaves))), wire.chunks(leaves, wire.SMALL, _MIN_PART_BYTES)
+        if len(parts) > 1 and finish is None:
+            stages = [functools.partial(whole_step, part) for part in parts]
+        elif len(parts) > 1 and _can_park(leaves, base):
+            stages = [*(functools.partial(first_half, part) for part in parts), second_half]
+        else:
+            stages = [functools.partial(whole_step, everything)]
+        is_due = round.step % period == 0
+        is_due = is_due if start is None else is_due & (round.step > start)
+        leaves, state = when_in_stages(is_due, stages, (leaves, state), axis_name)
+        return structure.unflatten(leaves), state
+
+    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
         round = _arguments.checked_round(owner, params, round, axis_name)
+        return advance(updates, params, state, round, extra_args)
 
-        def change(carry: tuple[Any, Any]) -> tuple[Any, Any]:
-            updates, state = carry
-            new, state = advance(updated_params(params, updates), state, params, round, given)
-            return updates_towards(new, params, updates), state
-
-        return exchange.when(is_due(round), change, (updates, state), axis_name)
-
-    def synchronise(params: Any, state: Any, *, round: Any = None, **given: Any) -> tuple[Any, Any]:
+    def synchronise(
+        params: Any, state: Any, *, round: Any = None, **extra_args: Any
+    ) -> tuple[Any, Any]:
         round = _arguments.checked_round(owner, params, round, axis_name)
-
-        def change(carry: tuple[Any, Any]) -> tuple[Any, Any]:
-            params, state = carry
-            new, state = advance(at_least_float32(params), state, params, round, given)
-            return cast_like(new, params), state
-
-        return exchange.when(is_due(round), change, (params, state), axis_name)
+        return advance(params, None, state, round, extra_args)
 
     return Protocol(
         init,
@@ -82,6 +125,65 @@ def periodic(
         goes_by_step=is_collective,
         make_apply=lambda local: _in_place.then(local, synchronise),
     )
+
+
+class Replica(NamedTuple):
+    """A worker's flattened parameters after the local step.
+
+    In `update` they are `base + values`, the old parameters plus the updates. In `apply_gradients`,
+    `base` is None.
+    """
+
+    values: list[Array]
+    base: list[Array] | None
+
+    def like(self, leaf: int) -> Array:
+        """Returns an array with the dtype of a parameter."""
+        return (self.base or self.values)[leaf]
+
+    def read(self, piece: Piece) -> Array:
+        """Returns a piece of the parameters, in float32 or wider."""
+        values = piece.select(self.values[piece.leaf])
+        if self.base is None:
+            return at_least_float32(values)
+        return updated_params(piece.select(self.base[piece.leaf]), values)
+
+    def write(self, piece: Piece, new: Array) -> "Replica":
+        """Returns the replica with a piece of the parameters set to `new`."""
+        values, old = [*self.values], self.values[piece.leaf]
+        if self.base is None:
+            new = cast_like(new, old)
+        else:
+            new = updates_towards(new, piece.select(self.base[piece.leaf]), old)
+        values[piece.leaf] = piece.replace(old, new)
+        return Replica(values, self.base)
+
+
+def _can_park(leaves: list[Array], base: list[Array] | None) -> bool:
+    """Whether the leaves have the dtypes of outer gradients, and so can hold them."""
+    pairs = zip(leaves, base or leaves, strict=True)
+    return all(leaf.dtype == param.dtype and leaf.dtype.itemsize >= 4 for leaf, param in pairs)
+
+
+def _leafwise_fields(state: Any) -> dict[str, Any]:
+    fields = getattr(state, "_fields", ())  # an empty state may be restored as None
+    return {name: getattr(state, name) for name in fields if name != "optimizer"}
+
+
+def _select(state: Any, part: list[int]) -> Any:
+    """Returns the state with lists of some leaves in place of its trees."""
+    fields = {name: jax.tree.leaves(tree) for name, tree in _leafwise_fields(state).items()}
+    selected = {name: [leaves[i] for i in part] for name, leaves in fields.items()}
+    return state._replace(**selected) if fields else state
+
+
+def _merge(state: Any, part: list[int], selected: Any) -> Any:
+    """Writes the leaves that `_select` took back into the state."""
+    pieces, fields = [Piece(i) for i in part], _leafwise_fields(state)
+    merged = {
+        name: write_pieces(pieces, tree, getattr(selected, name)) for name, tree in fields.items()
+    }
+    return state._replace(**merged) if fields else state
 
 
 def at_least_float32(tree: Any) -> Any:

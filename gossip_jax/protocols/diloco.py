@@ -124,22 +124,22 @@ def outer_mean(
     check_outer(owner, outer)
     average = OuterMean(owner, axis_name) if mean is None else mean
 
-    def make_state(params: Any, optimizer: Any, error: Any) -> Any:
-        if error is None:
-            return OuterState(params, optimizer)
-        return CompressedOuterState(params, optimizer, error)
-
-    def init(params: Any) -> Any:
+    def init(params: Any) -> OuterState | CompressedOuterState:
         start = float32_copy(params)
-        return make_state(start, outer.init(start), average.init_error(start))
+        state, error = OuterState(start, outer.init(start)), average.init_error(start)
+        return state if error is None else CompressedOuterState(*state, error)
 
-    def outer_step(change: Any, state: Any, round: Round, **given: Any) -> tuple[Any, Any]:
+    def mean_gradient(change: Any, state: Any, round: Round) -> tuple[Any, Any]:
         own = jax.tree.map(jnp.negative, change)
         gradient, error = average(own, getattr(state, "error", None), round)
-        params, optimizer = outer_update(outer, gradient, state.optimizer, state.params, **given)
-        return params, make_state(params, optimizer, error)
+        return gradient, state if error is None else state._replace(error=error)
 
-    return periodic(owner, period, axis_name, init, outer_step, has_outer=True, extra_args=extra_args)
+    def outer_step(gradient: Any, state: Any, round: Round, **given: Any) -> tuple[Any, Any]:
+        passed = {name: given[name] for name in extra_args if name in given}
+        params, optimizer = outer_update(outer, gradient, state.optimizer, state.params, **passed)
+        return params, state._replace(params=params, optimizer=optimizer)
+
+    return periodic(owner, period, axis_name, init, mean_gradient, has_outer=True, finish=outer_step)
 
 
 def check_outer(owner: str, outer: Any) -> None:

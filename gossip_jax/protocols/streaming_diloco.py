@@ -21,7 +21,15 @@ from gossip_jax._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.migration import upgrade_state
 from gossip_jax.protocols import _arguments, _fragment_optimizer, _in_place, _outer, _outer_mean
-from gossip_jax.protocols._fragments import Pattern, Piece, check_pattern, partition
+from gossip_jax.protocols._fragments import (
+    Pattern,
+    Piece,
+    check_pattern,
+    partition,
+    read_pieces,
+    write_pieces,
+)
+from gossip_jax.protocols._outer import Replica
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.diloco import OUTER, check_outer, nesterov
@@ -140,30 +148,6 @@ def streaming_diloco(
     )
 
 
-class _Replica(NamedTuple):
-    """A worker's flattened parameters after the local step: `base + values`, or `values` alone."""
-
-    values: list[Array]
-    base: list[Array] | None
-
-    def read(self, piece: Piece) -> Array:
-        """Returns a piece of the parameters, in float32 or wider."""
-        values = piece.select(self.values[piece.leaf])
-        if self.base is None:
-            return _outer.at_least_float32(values)
-        return _outer.updated_params(piece.select(self.base[piece.leaf]), values)
-
-    def write(self, piece: Piece, new: Array) -> "_Replica":
-        """Returns the replica with a piece of the parameters set to `new`."""
-        values, old = [*self.values], self.values[piece.leaf]
-        if self.base is None:
-            new = _outer.cast_like(new, old)
-        else:
-            new = _outer.updates_towards(new, piece.select(self.base[piece.leaf]), old)
-        values[piece.leaf] = piece.replace(old, new)
-        return _Replica(values, self.base)
-
-
 @dataclasses.dataclass(frozen=True, eq=False)
 class _Stream:
     """The checked arguments of `streaming_diloco`, and its steps."""
@@ -192,7 +176,7 @@ class _Stream:
         return self._advance(params, None, state, round)
 
     def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:
-        """Sends and applies the fragments that are due. `tree` is the values of a `_Replica`."""
+        """Sends and applies the fragments that are due. `tree` is the values of a `Replica`."""
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state
@@ -200,15 +184,17 @@ class _Stream:
             state = upgrade_state(state, jax.eval_shape(self.init, state.params))
         fragments = partition(_NAME, state.params, self.count, self.pattern)
 
-        def send(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
+        def send(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
             gradients, state = self._average(fragments[fragment], replica, state, round)
-            return replica, state._replace(flight=_write(fragments[fragment], state.flight, gradients))
+            return replica, state._replace(
+                flight=write_pieces(fragments[fragment], state.flight, gradients)
+            )
 
-        def receive(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
-            gradients = _read(fragments[fragment], state.flight)
+        def receive(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
+            gradients = read_pieces(fragments[fragment], state.flight)
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
-        def both(fragment: int, replica: _Replica, state: Any, round: Round) -> Any:
+        def both(fragment: int, replica: Replica, state: Any, round: Round) -> Any:
             gradients, state = self._average(fragments[fragment], replica, state, round)
             return self._apply(fragment, fragments[fragment], gradients, replica, state)
 
@@ -218,7 +204,7 @@ class _Stream:
             def run(fragment: int, carry: Any, base: Any, round: Round) -> Any:
                 if not fragments[fragment]:
                     return carry
-                replica, state = action(fragment, _Replica(carry[0], base), carry[1], round)
+                replica, state = action(fragment, Replica(carry[0], base), carry[1], round)
                 return exchange.varying((replica.values, state), self.axis_name)
 
             def branch(fragment: int, carry: Any) -> Any:
@@ -241,25 +227,27 @@ class _Stream:
         return structure.unflatten(carry[0]), carry[1]
 
     def _average(
-        self, pieces: Sequence[Piece], replica: _Replica, state: StreamingState, round: Round
+        self, pieces: Sequence[Piece], replica: Replica, state: StreamingState, round: Round
     ) -> tuple[list[Array], StreamingState]:
         """Returns each piece's mean outer gradient, and the state with the new compression error."""
-        like = [(replica.base or replica.values)[piece.leaf] for piece in pieces]
+        like = [replica.like(piece.leaf) for piece in pieces]
         points = [replica.read(piece) for piece in pieces]
-        own = [-change for change in _outer.displacement(_read(pieces, state.params), points, like)]
+        own = [
+            -change for change in _outer.displacement(read_pieces(pieces, state.params), points, like)
+        ]
         if state.error is None:
             return self.mean(own, None, round)[0], state
-        gradients, error = self.mean(own, _read(pieces, state.error), round)
-        return gradients, state._replace(error=_write(pieces, state.error, error))
+        gradients, error = self.mean(own, read_pieces(pieces, state.error), round)
+        return gradients, state._replace(error=write_pieces(pieces, state.error, error))
 
     def _apply(
         self,
         fragment: int,
         pieces: Sequence[Piece],
         gradients: Sequence[Array],
-        replica: _Replica,
+        replica: Replica,
         state: StreamingState,
-    ) -> tuple[_Replica, StreamingState]:
+    ) -> tuple[Replica, StreamingState]:
         """Runs the outer step of a fragment, and merges the result into the replica."""
         new, optimizers = _fragment_optimizer.step(
             self.outer, fragment, pieces, gradients, state.optimizers, state.params
@@ -269,19 +257,9 @@ class _Stream:
                 merge = jnp.asarray(self.merge, float)
                 outer = outer + _finite.scaled_difference(merge, replica.read(piece), outer)
             replica = replica.write(piece, outer)
-        return replica, state._replace(params=_write(pieces, state.params, new), optimizers=optimizers)
-
-
-def _read(pieces: Sequence[Piece], tree: Any) -> list[Array]:
-    leaves = jax.tree.leaves(tree)
-    return [piece.select(leaves[piece.leaf]) for piece in pieces]
-
-
-def _write(pieces: Sequence[Piece], tree: Any, values: Sequence[Array]) -> Any:
-    leaves, structure = jax.tree.flatten(tree)
-    for piece, value in zip(pieces, values, strict=True):
-        leaves[piece.leaf] = piece.replace(leaves[piece.leaf], value)
-    return structure.unflatten(leaves)
+        return replica, state._replace(
+            params=write_pieces(pieces, state.params, new), optimizers=optimizers
+        )
 
 
 def _make(
@@ -324,7 +302,7 @@ def _traffic(
     total = traffic.Traffic.zero(rounds.num_workers)
     for fragment, pieces in enumerate(partition(_NAME, shapes, fragments, pattern)):
         if pieces:
-            sent = jax.eval_shape(functools.partial(_read, pieces), shapes)
+            sent = jax.eval_shape(functools.partial(read_pieces, pieces), shapes)
             total += mean.count_traffic(
                 traffic.select_rounds(rounds, is_due & (turns == fragment)), sent
             )

@@ -70,9 +70,9 @@ PERMUTES = {
     "gradient_tracking": 2 * 4 * 2,
 }
 COLLECTIVES = {
-    **dict.fromkeys(("all_reduce", "elastic_averaging", "local_sgd", "slowmo", "diloco"), 1),
-    "gossip_pga": 1,
-    "post_local_sgd": 2,
+    **dict.fromkeys(("all_reduce", "elastic_averaging"), 1),
+    **dict.fromkeys(("local_sgd", "slowmo", "diloco", "gossip_pga"), 4),  # one for each 4 MiB leaf
+    "post_local_sgd": 1 + 4,
     "streaming_diloco": 4,
 }
 

@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.protocols import _in_place
+from gossip_jax.protocols import _in_place, _outer
 from tests.support import cases, hlo
 
 W = 4
@@ -27,6 +27,36 @@ def test_apply_gradients_equals_update(variant, rng, monkeypatch):
     run = functools.partial(cases.train, optimizer, gj.place(W, "vmap"), params, grads)
     tolerance = 0.01 if "wire" in variant else 1e-5
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=tolerance), run(), run(apply=False))
+
+
+@pytest.mark.parametrize(
+    "variant", ["diloco", "local_sgd", "diloco, compressed", "noloco", "sparse_loco"]
+)
+@pytest.mark.parametrize("apply", [True, False])
+@pytest.mark.slow_but_one
+def test_synchronising_in_parts_gives_the_same_result(variant, apply, rng, monkeypatch):
+    params = {"a": np.ones((W, 3), "f"), "b": np.ones((W, 2, 3), "f")}
+    grads = {name: rng.normal(size=(W, 4, *p.shape[1:])).astype("f") for name, p in params.items()}
+    optimizer = cases.optimizer_of(variant, optax.sgd(0.1), W)
+    run = functools.partial(cases.train, optimizer, gj.place(W, "pmap"), params, grads, apply)
+    at_once = run()
+    monkeypatch.setattr(_outer, "_MIN_PART_BYTES", 1)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), run(), at_once)
+
+
+@pytest.mark.parametrize("name", ["diloco", "local_sgd"])
+@pytest.mark.slow_but_one
+def test_synchronising_needs_less_than_half_a_replica_of_temporary_memory(name):
+    optimizer, place = cases.optimizer_of(name, optax.set_to_zero(), W), gj.place(W, "pmap")
+    params = [jax.ShapeDtypeStruct((1024, 1024), jnp.float32)] * 6
+    sharding = jax.NamedSharding(place.mesh, jax.P("workers"))
+    stacked = jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct((W, *leaf.shape), leaf.dtype, sharding=sharding),
+        (params, jax.eval_shape(optimizer.init, params)),
+    )
+    step = place.map(lambda p, state: gj.apply_gradients(optimizer, p, state, p), donate_argnums=(0, 1))
+    memory = step.lower(*stacked).compile().memory_analysis()
+    assert memory.temp_size_in_bytes < 0.5 * gj.traffic.num_bytes(params)
 
 
 def test_any_optax_optimizer_can_be_applied():
