@@ -72,7 +72,7 @@ class ShardedPlacement(gj.Placement):
         mesh = Mesh(row, (AXIS,), axis_types=(AxisType.Auto,))
 
         def view(leaf: Array) -> Array:
-            shards = {shard.device: shard.data for shard in leaf.addressable_shards}
+            shards: Any = {shard.device: shard.data for shard in leaf.addressable_shards}
             sharding = NamedSharding(mesh, self._spec(leaf.shape))
             return jax.make_array_from_single_device_arrays(
                 leaf.shape, sharding, [*map(shards.get, row)]

@@ -61,7 +61,7 @@ class Llama(nn.Module):
             nn.remat(Layer, prevent_cse=False) if self.remat else Layer,
             variable_axes={"params": 0, "lora": 0},
             split_rngs={"params": True},
-            in_axes=(0, nn.broadcast),
+            in_axes=(0, nn.broadcast),  # pyright: ignore[reportArgumentType]
             length=shape.num_hidden_layers,
             check_constancy_invariants=False,  # the check would trace the layer twice
         )(shape, self.lora_scale, name="layers")

@@ -52,7 +52,8 @@ class Lora:
         A is uniform within ±1 / √fan_in and B is zero, so training starts at the pretrained model.
         """
         adapters = {}
-        for path, weight in traverse_util.flatten_dict(llama.weight_shapes(architecture)).items():
+        shapes: Any = traverse_util.flatten_dict(llama.weight_shapes(architecture))
+        for path, weight in shapes.items():
             *module, name = path
             if name == "weight" and module[-1] in self.targets:
                 layers, fan_out, fan_in = weight.shape

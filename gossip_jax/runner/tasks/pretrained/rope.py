@@ -28,7 +28,7 @@ class Rope:
 
     def angles(self, positions: Array, head_dim: int) -> tuple[Array, Array]:
         """Returns cosines and sines for positions int [T], each float32 [1, T, 1, head_dim / 2]."""
-        frequencies = self._frequencies(head_dim).astype(np.float32)
+        frequencies = jnp.asarray(self._frequencies(head_dim), jnp.float32)
         angles = jnp.outer(positions.astype(jnp.float32), frequencies)[None, :, None, :]
         return self._amplitude * jnp.cos(angles), self._amplitude * jnp.sin(angles)
 

@@ -120,8 +120,9 @@ class Checkpoint:
 
 def unstack(tree: Any) -> dict[str, np.ndarray]:
     """The leaves of a collection of `llama.Llama` by their Hugging Face names, layer by layer."""
+    flat: Any = traverse_util.flatten_dict(tree)
     tensors = {}
-    for path, leaf in traverse_util.flatten_dict(tree).items():
+    for path, leaf in flat.items():
         tensors.update(zip(_names(path, leaf.shape), _layers(path, leaf), strict=True))
     return tensors
 
