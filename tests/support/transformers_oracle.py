@@ -18,9 +18,7 @@ tokens = torch.from_numpy(np.load(exchange / "tokens.npy")).long()
 for number, folder in enumerate(folders):
     assert transformers.AutoTokenizer.from_pretrained(folder)("the model").input_ids
     if (folder / "adapter_config.json").exists():
-        base = peft.PeftConfig.from_pretrained(folder).base_model_name_or_path
-        model = transformers.AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
-        model = peft.PeftModel.from_pretrained(model, folder)
+        model = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
     else:
         model, report = transformers.AutoModelForCausalLM.from_pretrained(
             folder, dtype=torch.float32, output_loading_info=True
