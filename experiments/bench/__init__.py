@@ -1,1 +1,1 @@
-"""How long an update takes, and why: `python -m experiments.bench`."""
+"""Benchmarks of training steps, exchanges and commands."""

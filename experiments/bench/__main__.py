@@ -1,4 +1,4 @@
-"""Measures what an update costs: `python -m experiments.bench --help`."""
+"""Benchmarks of a training step: `python -m experiments.bench --help`."""
 
 import dataclasses
 import itertools
@@ -11,9 +11,10 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import commands, compiling, exchanges, limits, steps, tables, tpu
+from experiments.bench import commands, compiling, exchanges, limits, loop, steps, tables, tpu
 from experiments.bench.limits import Rates
 from gossip_jax import checks, traffic
+from gossip_jax.limits import checked_workers
 from gossip_jax.runner.config import ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.storage.provenance import describe_environment
@@ -29,68 +30,75 @@ from gossip_jax.runner.util.cli import (
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 
-Section = Literal["steps", "compile", "exchanges", "commands", "tpu"]
+Section = Literal["steps", "overhead", "scaling", "compile", "exchanges", "commands", "tpu"]
 BackendName = Literal["pmap", "shard_map", "vmap"]
 _EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
 
 
 @dataclasses.dataclass(frozen=True)
 class Bench:
-    """Measure the cost of an update and of an exchange, on this machine.
+    """Measure the cost of a training step and of an exchange on this machine.
 
-    Times are medians of several turns, in each of which every case runs once. Their ratios to the floor
-    (the same update, written by hand in plain JAX) say more than the times. docs/speed.md says how to
-    read it.
+    Times are medians over several repeats, in each of which every case runs once. Ratios to a baseline
+    are more reliable than the times themselves. docs/speed.md explains the tables.
     """
 
     sections: tuple[Section, ...] = ("steps", "exchanges")
-    """What to measure. commands runs experiments.train as a user does, on an empty cache and again, and
-    tensorflow-datasets must find MNIST for it; tpu compiles for TPUs, of which none need be here, and
-    wants the extra of this name: pip install '.[tpu]'."""
+    """What to measure. steps: the trainer's step against a hand-written one. overhead: a protocol's
+    silent step against the bare optimizer, in the README's loop. scaling: that loop with more and more
+    workers. compile: the trainer's compile time for 16 workers. exchanges: communication alone.
+    commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
+    tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
-    protocols: tuple[ProtocolName, ...] = DEFAULT_PROTOCOLS
-    """Whose steps to measure, and to compile for eight TPUs."""
+    protocols: tuple[ProtocolName, ...] | None = None
+    """Protocols to measure. Default: all for overhead, and a few common ones for the other sections."""
 
     workers: tuple[int, ...] = (4, 8)
-    """Numbers of workers to measure the steps with."""
+    """Numbers of workers for steps and overhead."""
+
+    scaling_workers: tuple[int, ...] = (4, 16, 64, 256)
+    """Numbers of workers for scaling, which uses a quarter of --width so that they fit in memory."""
 
     backends: tuple[BackendName, ...] = ("pmap", "vmap")
-    """pmap and shard_map are skipped if there are fewer devices than workers. They cost the same."""
+    """Backends to measure. pmap and shard_map cost the same. They are skipped if there are fewer
+    devices than workers, except in scaling, which then puts several workers on each device.
+    """
 
     width: int = 1024
     """Units in each of the three hidden layers."""
 
     updates: int = 16
-    """In one dispatch."""
+    """Steps in one timing."""
 
     repeats: int = 3
-    """Turns that count."""
+    """Timings of each case, after one warm-up."""
 
     out: Path | None = None
-    """A new file for the figures, as JSON; runs/bench-TIME-PROCESS.json where not given."""
+    """New JSON file for the results. Default: runs/bench-TIME-PROCESS.json."""
 
     def check(self) -> None:
-        """Raises ValueError where a setting is out of range."""
+        """Raises ValueError if a setting is out of range."""
         for name in ("width", "updates", "repeats"):
             checks.at_least_one("bench", flag(name), getattr(self, name))
-        for number in self.workers:
-            checks.at_least_one("bench", flag("workers"), number)
+        for name in ("workers", "scaling_workers"):
+            for number in getattr(self, name):
+                checked_workers("bench", number, flag(name))
 
 
 def main() -> None:
-    """Runs the command line: exits with 2 on bad input, with 130 on an interrupt."""
+    """Runs the command. Exits with 2 on bad input, and with 130 on an interrupt."""
     xla.configure()
     bench = tyro.cli(Bench, prog="python -m experiments.bench")
     console = make_console()
-    jax.config.update("jax_enable_compilation_cache", False)  # what is timed is to be compiled
+    jax.config.update("jax_enable_compilation_cache", False)  # compile times are measured
     with reported(ValueError, OSError):
         bench.check()
         if "tpu" in bench.sections:
             tpu.prepare()
         out = bench.out or new_path("bench").with_suffix(".json")
         if out.exists():
-            raise ValueError(f"--out {out} is there already; name a new file")
-        if "commands" in bench.sections:  # else this process would leave them little of a GPU's memory
+            raise ValueError(f"--out {out} already exists; name a new file")
+        if "commands" in bench.sections:  # leave GPU memory for the child processes
             os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
         make_cpu_devices(max(*bench.workers, *(number for number, _ in _EXCHANGED)))
         require_devices()
@@ -109,14 +117,29 @@ def main() -> None:
 
 
 def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
-    """The sections that are asked for, part by part, each with its table."""
+    """Runs the selected sections, and yields each table with its section and rows."""
+    protocols = DEFAULT_PROTOCOLS if bench.protocols is None else bench.protocols
     if "steps" in bench.sections:
         for number, backend in itertools.product(bench.workers, bench.backends):
             if _fits(number, backend):
                 rows = steps.measure(
-                    bench.protocols, number, backend, bench.width, bench.updates, bench.repeats, rates
+                    protocols, number, backend, bench.width, bench.updates, bench.repeats, rates
                 )
                 yield "steps", rows, tables.steps(rows)
+    if "overhead" in bench.sections:
+        names = bench.protocols or tuple(gj.protocols.SPECS)
+        for number, backend in itertools.product(bench.workers, bench.backends):
+            if _fits(number, backend):
+                workers = gj.place(number, backend, devices=jax.devices()[:number])
+                rows = loop.overhead(names, workers, bench.width, bench.updates, bench.repeats)
+                yield "overhead", rows, tables.overhead(rows)
+    if "scaling" in bench.sections:
+        timing = max(bench.width // 4, 1), bench.updates, bench.repeats
+        for name, backend in itertools.product(protocols, bench.backends):
+            layout = "vmap" if backend == "vmap" else "auto"
+            placements = [gj.place(n, layout, devices=jax.devices()) for n in bench.scaling_workers]
+            if rows := [loop.scaling(name, workers, *timing) for workers in placements]:
+                yield "scaling", rows, tables.scaling(rows)
     if "compile" in bench.sections:
         for backend in bench.backends:
             if _fits(compiling.NUM_WORKERS, backend):
@@ -139,7 +162,7 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             yield "commands", rows, tables.commands(rows)
     if "tpu" in bench.sections:
         for number in tpu.TOPOLOGIES:
-            rows = tpu.measure(number, bench.protocols)
+            rows = tpu.measure(number, protocols)
             yield "tpu", rows, tables.tpu(rows)
 
 

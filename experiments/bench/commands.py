@@ -1,4 +1,4 @@
-"""What a whole command takes beside the training that it is for: `python -m experiments.train`."""
+"""The start-up overhead of a whole training command."""
 
 import json
 import os
@@ -15,7 +15,7 @@ CASES = {
     "digits, 60 epochs": "--epochs 60",
     "MNIST, 2 epochs": "--dataset mnist --epochs 2",
 }
-"""By name, what is given to the command. Anything else is at its default."""
+"""The arguments of each case. All other settings have their defaults."""
 
 
 _WITH_PEAK = """
@@ -25,33 +25,33 @@ peak = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
 pathlib.Path(sys.argv[1]).write_text(str(peak * (1 if sys.platform == "darwin" else 1024)))
 sys.exit(code)
 """
-"""Runs a command, and writes the peak of its memory, in bytes, to a file. On Linux, a process begins
-with the peak of the one that starts it, so a small one has to."""
+"""Runs a command, and writes its peak memory in bytes to a file. On Linux a process inherits its
+parent's peak, so the parent has to be small."""
 
 
 class Command(NamedTuple):
-    """A command that was run on an empty cache, and again."""
+    """A command, run with a cold or a warm compilation cache."""
 
     name: str
-    start: str  # "first", on an empty cache, or "second"
-    seconds: float  # from its start to its end
+    start: str  # "first" (cold cache) or "second" (warm cache)
+    seconds: float  # wall-clock time
     training_seconds: float
     over_training: float  # the median of the ratios of the two
     peak_bytes: int
-    took: str  # by what it was at, in its own words, of the last repeat
+    took: str  # the time breakdown that the last repeat printed
 
 
 def measure(name: str, repeats: int) -> list[Command]:
-    """Runs a command so often, each time on an empty cache and once more.
+    """Runs a command `repeats` times, each time with a cold and then a warm cache.
 
     Raises:
-      OSError: it failed, as where its dataset is not there; with what it said.
+      OSError: the command failed, for example because its dataset is missing.
     """
     found: dict[str, list[tuple[float, float, int, str]]] = {"first": [], "second": []}
     for _ in range(repeats):
-        with tempfile.TemporaryDirectory() as place:
+        with tempfile.TemporaryDirectory() as folder:
             for start, runs in found.items():
-                runs.append(_run(shlex.split(CASES[name]), Path(place), start))
+                runs.append(_run(shlex.split(CASES[name]), Path(folder), start))
     return [
         Command(
             name,
@@ -66,12 +66,12 @@ def measure(name: str, repeats: int) -> list[Command]:
     ]
 
 
-def _run(arguments: list[str], place: Path, out: str) -> tuple[float, float, int, str]:
-    """Seconds in all and of training, the peak of memory in bytes, and where the time went."""
-    command = [sys.executable, "-m", "experiments.train", *arguments, "--out", str(place / out)]
-    environment = os.environ | {"XDG_CACHE_HOME": str(place / "cache")}
-    environment.pop("JAX_COMPILATION_CACHE_DIR", None)  # which would not be empty
-    peak = place / "peak"
+def _run(arguments: list[str], folder: Path, out: str) -> tuple[float, float, int, str]:
+    """Returns the total and the training seconds, the peak memory in bytes, and the time breakdown."""
+    command = [sys.executable, "-m", "experiments.train", *arguments, "--out", str(folder / out)]
+    environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache")}
+    environment.pop("JAX_COMPILATION_CACHE_DIR", None)  # that cache would not be cold
+    peak = folder / "peak"
     before = time.perf_counter()
     done = subprocess.run(
         [sys.executable, "-c", _WITH_PEAK, str(peak), *command],
@@ -81,9 +81,11 @@ def _run(arguments: list[str], place: Path, out: str) -> tuple[float, float, int
         text=True,
         check=False,
     )
-    seconds, said = time.perf_counter() - before, done.stdout
+    seconds, output = time.perf_counter() - before, done.stdout
     if done.returncode:
-        raise OSError(f"{shlex.join(command)}: {said.splitlines()[-1] if said else done.returncode}")
-    last = (place / out / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
+        raise OSError(
+            f"{shlex.join(command)}: {output.splitlines()[-1] if output else done.returncode}"
+        )
+    last = (folder / out / "metrics.jsonl").read_text(encoding="utf-8").splitlines()[-1]
     training = float(json.loads(last)["seconds"])
-    return seconds, training, int(peak.read_text()), said.splitlines()[-1]
+    return seconds, training, int(peak.read_text()), output.splitlines()[-1]

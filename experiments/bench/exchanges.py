@@ -1,4 +1,4 @@
-"""What an exchange costs by itself, against a plain copy of as many bytes."""
+"""The cost of an exchange alone, compared with a plain copy of the same bytes."""
 
 import statistics
 from collections.abc import Callable
@@ -16,30 +16,30 @@ from gossip_jax import exchange
 from gossip_jax.graphs.complete import matchings
 
 _TIMES = 10  # exchanges in a dispatch
-_ALIGNED = 1024  # the sizes of leaves are multiples of this, as those of layers are
+_ALIGNED = 1024  # leaf sizes are multiples of this, like those of real layers
 
 
 class Exchange(NamedTuple):
-    """The cost of what workers exchange at one update."""
+    """The cost of one step's communication."""
 
     workers: int
     backend: str
-    leaves: int  # of the parameters, all of one size
+    leaves: int  # equal arrays in a replica
     kind: str
     milliseconds: float  # median
     gigabytes_per_second: float  # sent by all workers; for a copy, copied
-    share_of_copy: float  # the same, as a share of the copy's
+    share_of_copy: float  # that rate, as a fraction of the copy's
 
 
 def measure(num_workers: int, backend: Any, leaves: int, size: int, repeats: int) -> list[Exchange]:
-    """One shape of replica: `size` parameters, float32, in so many leaves.
+    """Times exchanges of a float32 replica.
 
     Args:
       num_workers: W.
-      backend: of `gossip_jax.place`.
-      leaves: into how many arrays the parameters are divided.
-      size: of a replica.
-      repeats: of each.
+      backend: a backend of `gossip_jax.place`.
+      leaves: the number of equal arrays in the replica.
+      size: the number of parameters.
+      repeats: the timings of each case.
     """
     placement = gj.place(num_workers, backend, devices=jax.devices()[:num_workers])
     of_leaf = max(size // leaves // _ALIGNED, 1) * _ALIGNED
@@ -78,7 +78,7 @@ def measure(num_workers: int, backend: Any, leaves: int, size: int, repeats: int
 
 
 def routes_of(graph: gj.Graph) -> dict[str, np.ndarray]:
-    """The routes in use, bool [E], where nobody, one pair, a matching or all exchange."""
+    """The routes in use, bool [E], if no workers, one pair, one matching or all pairs exchange."""
     first = matchings(graph.num_workers)[0]
     is_of_first = ((graph.sources == first) | ~graph.receives).all(axis=1)
     return {

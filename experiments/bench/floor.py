@@ -1,7 +1,7 @@
-"""The floor: the thesis's MNIST step as one would write it by hand, in plain JAX.
+"""The floor, or baseline: the thesis's MNIST step written by hand in plain JAX.
 
-Nothing here is from the library, flax or optax: it is what their cost is measured against. Its matrix
-products are those of the model, so that what they gain hides none of that cost.
+It uses no protocol, flax or optax, since their overhead is measured against it. It does use the model's
+matrix products, so that their speed-up does not hide that overhead.
 """
 
 import itertools
@@ -43,7 +43,7 @@ def loss(params: Any, image: Array, label: Array, key: Array) -> Array:
 
 
 def epoch(batch_size: int, num_updates: int) -> Callable[[Any, Any, Array], tuple[Any, Array]]:
-    """Some updates of one worker, as one scan: `(state, (image, label), key) -> (state, mean loss)`."""
+    """Some steps of one worker as one scan: `(state, (image, label), key) -> (state, mean loss)`."""
 
     def run(state: Any, shard: Any, key: Array) -> tuple[Any, Array]:
         image, label = shard
@@ -68,7 +68,7 @@ def epoch(batch_size: int, num_updates: int) -> Callable[[Any, Any, Array], tupl
 
 
 def on_all_workers(run: Callable[..., Any], backend: str, num_workers: int) -> Any:
-    """An `epoch` on stacked states and shards, which takes over the states' buffers."""
+    """Maps an `epoch` over stacked states and shards, and donates the states."""
     in_axes = (0, 0, None)
     if backend == "vmap":
         return jax.jit(jax.vmap(run, in_axes, axis_name="workers"), donate_argnums=0)

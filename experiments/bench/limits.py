@@ -1,4 +1,4 @@
-"""What an update must cost at least: its arithmetic and its memory traffic, at this machine's rates."""
+"""Roofline bounds on a step's time, from its arithmetic and its memory traffic."""
 
 import itertools
 import statistics
@@ -15,14 +15,14 @@ _COPIED = 64 * 2**20  # bytes
 
 
 class Rates(NamedTuple):
-    """Of one device, measured."""
+    """The measured rates of one device."""
 
-    gigaflops: float  # 10^9 floating-point operations a second, of a float32 matrix product
+    gigaflops: float  # 10^9 floating-point operations per second in a float32 matrix product
     gigabytes_per_second: float  # read and written by a copy
 
 
 class Limit(NamedTuple):
-    """What an update takes at least."""
+    """Lower bounds on the time of a step."""
 
     arithmetic_milliseconds: float
     memory_milliseconds: float
@@ -32,7 +32,7 @@ def rates(repeats: int) -> Rates:
     """Measures the default device."""
     matrix = jnp.ones((_MATRIX, _MATRIX))
     memory = jnp.ones(_COPIED // 4)
-    # In a dispatch, which takes a GPU as long as a product does.
+    # Many in one dispatch, because on a GPU a dispatch takes as long as a product.
     products, copies = (1, 10) if jax.default_backend() == "cpu" else (200, 200)
 
     @jax.jit
@@ -47,29 +47,31 @@ def rates(repeats: int) -> Rates:
 
 
 def copy_repeatedly(tree: Any, times: int) -> Any:
-    """A copy of every leaf, made so many times over: an array that is new to the process, as the first
-    one is, would be slower to write than those of a training loop.
+    """Copies every leaf several times.
+
+    The first copy goes to freshly allocated memory, which is slower to write than a training loop's
+    buffers.
     """
 
     def copy(t: Array, _: Any) -> Any:
-        # What is added keeps XLA from leaving out all but one.
+        # Adding t keeps XLA from removing all copies but one.
         return jax.tree.map(lambda leaf: leaf + t.astype(leaf.dtype), tree)
 
     return lax.fori_loop(0, times, copy, tree)
 
 
 def limit(rates: Rates, num_workers: int, batch: int, sizes: tuple[int, ...]) -> Limit:
-    """An update of a perceptron with SGD and momentum.
+    """The bounds for a step of an MLP with SGD and momentum.
 
-    Every weight takes part in 2 operations for each example in the forward pass, 2 for the weight's
-    gradient and, but in the first layer, 2 for the input's gradient. It is read in both passes (the
-    first layer's in one), its gradient is written and read, and so are it and its momentum.
+    For each example, a weight takes 2 operations in the forward pass, 2 for its own gradient and,
+    except in the first layer, 2 for the input's gradient. It is read in both passes (in one for the
+    first layer). Its gradient, its momentum and the weight itself are each read and written once more.
 
     Args:
-      rates: of the machine.
-      num_workers: that share the device.
-      batch: examples of one worker.
-      sizes: of the layers, the input first.
+      rates: the machine's rates.
+      num_workers: the workers that share the device.
+      batch: the examples of one worker.
+      sizes: the layer sizes, starting with the input.
     """
     layers = [fan_in * fan_out for fan_in, fan_out in itertools.pairwise(sizes)]
     operations = num_workers * batch * 2 * (3 * sum(layers) - layers[0])

@@ -1,4 +1,4 @@
-"""What an update costs with each protocol, against the same update written by hand."""
+"""The trainer's step with each protocol, compared with the same step written by hand (the floor)."""
 
 import dataclasses
 import statistics
@@ -21,50 +21,50 @@ from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.program import compiler_options
 
 IMAGE, NUM_INPUTS, CLASSES = (28, 28, 1), 28 * 28, 10  # MNIST's
-BATCH = 32  # of one worker, as the thesis has it for four
+BATCH = 32  # per worker, as in the thesis with four workers
 PROBABILITIES = (1.0, 1 / 8, 1 / 32, 0.0)
-_DRAWN = 64  # runs of rounds, of which the most usual one is taken
-_FIRST = 1001  # their first update: that of post_local_sgd's second phase, and no special one of others
+_CANDIDATES = 64  # sequences of rounds, of which the most typical is timed
+_FIRST_STEP = 1001  # in post_local_sgd's second phase, and not special for any other protocol
 
 
 class Step(NamedTuple):
-    """The cost of an update."""
+    """The cost of a step."""
 
     workers: int
     backend: str
     protocol: str  # or "floor"
-    p: float | None  # of the protocols that have one, or 1 / τ
+    p: float | None  # the communication probability or 1 / τ, if the protocol has one
     milliseconds: float  # median
-    ratio_to_floor: float  # median over turns
-    compile_seconds: float  # of the program, which serves every p
-    memory_bytes: int  # of the program on all devices, by the compiler's account
-    arithmetic_milliseconds: float  # what its arithmetic must take at least
-    memory_milliseconds: float  # and its memory traffic
+    ratio_to_floor: float  # median over repeats
+    compile_seconds: float  # one program serves every p
+    memory_bytes: int  # on all devices, as the compiler reports it
+    arithmetic_milliseconds: float  # lower bound from the arithmetic
+    memory_milliseconds: float  # lower bound from the memory traffic
 
 
 class Program:
-    """A compiled epoch, the state that it trains, and how long it took to compile."""
+    """A compiled epoch, its training state, and its compile time."""
 
     def __init__(self, compiled: Any, state: Any, train: Callable[[Any, Any], Any], seconds: float):
-        """`train` makes a state, and a loss, of a state and rounds."""
+        """`train` maps a state and rounds to a new state and a loss."""
         self.compiled, self.compile_seconds = compiled, seconds
         self._state, self._train = state, train
 
     @property
     def memory(self) -> int:
-        """The bytes that it takes on a device: for arguments, results and temporary values."""
-        sizes = self.compiled.memory_analysis()
-        return (
-            sizes.argument_size_in_bytes
-            + sizes.output_size_in_bytes
-            + sizes.temp_size_in_bytes
-            - sizes.alias_size_in_bytes
-        )
+        """The bytes that the program needs on one device."""
+        return total_bytes(self.compiled.memory_analysis())
 
     def __call__(self, rounds: Any = None) -> Any:
-        """Trains for an epoch."""
+        """Trains for one epoch."""
         self._state, *rest = self._train(self._state, rounds)
         return self._state, rest
+
+
+def total_bytes(sizes: Any) -> int:
+    """The bytes of arguments, results and temporary values in a compiled program's memory analysis."""
+    held = sizes.argument_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+    return held + sizes.temp_size_in_bytes
 
 
 def measure(
@@ -76,16 +76,16 @@ def measure(
     repeats: int,
     rates: Rates,
 ) -> list[Step]:
-    """The floor and some protocols on one backend.
+    """Times the floor and some protocols on one backend.
 
     Args:
       protocols: their names.
       num_workers: W.
-      backend: of `gossip_jax.place`.
-      width: of the hidden layers.
-      updates: in an epoch, which is one dispatch.
-      repeats: epochs with each protocol and p.
-      rates: of the machine.
+      backend: a backend of `gossip_jax.place`.
+      width: the width of the hidden layers.
+      updates: the steps in an epoch, which is one dispatch.
+      repeats: the timed epochs for each protocol and p.
+      rates: the machine's rates.
     """
     dataset = synthetic(num_workers * updates * BATCH)
     programs = {"floor": floor_program(dataset, num_workers, backend, width)}
@@ -98,7 +98,7 @@ def measure(
         if config["period"] == 1 and config.depends_on_p:
             draws = {p: dataclasses.replace(config, p=p).draw for p in PROBABILITIES}
         for p, draw in draws.items():
-            rounds = usual_rounds(draw, updates)
+            rounds = typical_rounds(draw, updates)
             cases[protocol, p] = lambda program=program, rounds=rounds: program(rounds)
     seconds = in_turn(cases, repeats)
     devices = 1 if backend == "vmap" else num_workers
@@ -122,8 +122,9 @@ def measure(
 
 
 def configured(protocol: str, num_workers: int, backend: Any, width: int, updates: int = 32) -> Config:
-    """The thesis's settings for MNIST, but that every worker takes 32 examples for any W, and that
-    workers meet once in so many updates, where they do so regularly.
+    """The thesis's MNIST settings, but with 32 examples per worker for any W.
+
+    Periodic protocols synchronise once in `updates` steps.
     """
     return Config(
         workers=num_workers,
@@ -142,7 +143,7 @@ def floor_program(
     width: int,
     options: dict[str, Any] | None = None,
 ) -> Program:
-    """An epoch of the floor over the whole dataset; with the library's compiler options by default."""
+    """An epoch of the floor over the whole dataset. Default options: the trainer's compiler options."""
     placement, key = (
         gj.place(num_workers, backend, devices=jax.devices()[:num_workers]),
         keys.run_key(0),
@@ -163,7 +164,7 @@ def floor_program(
 
 
 def protocol_program(config: Config, dataset: Dataset) -> Program:
-    """An epoch of the library with these settings, as `experiments.train` runs it."""
+    """An epoch with these settings, as `gossip-jax train` runs it."""
     setup = run.set_up(config, dataset)
     state = run.start(setup).state
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
@@ -182,7 +183,7 @@ def params(width: int) -> Any:
 
 
 def synthetic(num_examples: int) -> Dataset:
-    """Noise in MNIST's shape, since what is in the images makes no difference; one more to validate."""
+    """Noise in MNIST's shape, plus one validation example. The content does not affect the time."""
     rng = np.random.default_rng(0)
 
     def examples(number: int) -> Examples:
@@ -200,14 +201,18 @@ def synthetic(num_examples: int) -> Dataset:
     )
 
 
-def usual_rounds(draw: gj.Draw, updates: int) -> gj.Round:
-    """Rounds with as many exchanges as are to be expected, or nearly so: the fewer the updates, the
-    more would one draw differ from another.
+def typical_rounds(draw: gj.Draw, updates: int) -> gj.Round:
+    """Rounds whose number of exchanges is close to the expected one.
+
+    Over a few steps, one random draw could be far from it.
     """
     expected = traffic.expected_point_to_point(draw, {}, updates).exchanges
 
     def distance(rounds: gj.Round) -> float:
         return abs(traffic.point_to_point(rounds, {}).exchanges - expected)
 
-    drawn = (training.draw_rounds(draw, keys.run_key(seed), _FIRST, updates) for seed in range(_DRAWN))
+    drawn = (
+        training.draw_rounds(draw, keys.run_key(seed), _FIRST_STEP, updates)
+        for seed in range(_CANDIDATES)
+    )
     return min(drawn, key=distance)

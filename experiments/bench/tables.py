@@ -1,8 +1,8 @@
-"""The figures as tables."""
+"""The benchmark's results as tables."""
 
 from collections.abc import Sequence
 
-from experiments.bench import compiling
+from experiments.bench import compiling, loop
 from experiments.bench.commands import Command
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
@@ -12,7 +12,7 @@ from gossip_jax.runner.util.grids import Grid, fraction
 
 
 def rates(found: Rates) -> str:
-    """Says in a line what was measured of the machine."""
+    """One line on the machine's measured rates."""
     return (
         f"This machine: {found.gigaflops:,.0f} GFLOP/s in a matrix product, "
         f"{found.gigabytes_per_second:,.0f} GB/s read and written by a copy (float32)"
@@ -20,7 +20,7 @@ def rates(found: Rates) -> str:
 
 
 def steps(rows: Sequence[Step]) -> Grid:
-    """Shows what an update costs with each protocol on one backend."""
+    """The cost of the trainer's step with each protocol, on one backend."""
     arithmetic, memory = rows[0].arithmetic_milliseconds, rows[0].memory_milliseconds
     lines = [
         (
@@ -35,15 +35,50 @@ def steps(rows: Sequence[Step]) -> Grid:
         for row in rows
     ]
     return Grid(
-        f"Updates, W = {rows[0].workers}, {rows[0].backend}\n"
+        f"Steps, W = {rows[0].workers}, {rows[0].backend}\n"
         f"arithmetic alone {arithmetic:.1f} ms, memory traffic alone {memory:.1f} ms",
         ("protocol", "p", "ms", "x floor", "of limit", "compile s", "MB"),
         tuple(lines),
     )
 
 
+def overhead(rows: Sequence[loop.Overhead]) -> Grid:
+    """Each protocol's step in the README's loop, as a multiple of the bare optimizer's."""
+    lines = [
+        (
+            row.protocol,
+            "yes" if row.is_silent else "no",
+            f"{row.bare_milliseconds:.2f}",
+            f"{row.update_ratio:.2f}",
+            f"{row.apply_ratio:.2f}",
+            f"{row.temporary_replicas:.2f}",
+        )
+        for row in rows
+    ]
+    header = ("protocol", "silent", "bare ms", "update", "apply_gradients", "temporary")
+    return Grid(f"Overhead of a step, W = {rows[0].workers}, {rows[0].backend}", header, tuple(lines))
+
+
+def scaling(rows: Sequence[loop.Scaling]) -> Grid:
+    """How the cost of one protocol's step grows with the number of workers."""
+    lines = [
+        (
+            str(row.workers),
+            row.backend,
+            str(row.devices),
+            f"{row.milliseconds:.2f}",
+            f"{row.milliseconds / row.workers:.3f}",
+            f"{row.compile_seconds:.1f}",
+            f"{row.memory_bytes / 1e6:,.0f}",
+        )
+        for row in rows
+    ]
+    header = ("W", "backend", "devices", "ms", "ms / W", "compile s", "MB")
+    return Grid(f"Scaling, {rows[0].protocol}", header, tuple(lines))
+
+
 def compile_times(rows: Sequence[compiling.Compiled]) -> Grid:
-    """Shows programs that were compiled but not run."""
+    """Programs that were compiled but not run."""
     lines = [
         (row.program, f"{row.compile_seconds:.1f}", f"{row.memory_bytes / 1e6:,.0f}") for row in rows
     ]
@@ -52,7 +87,7 @@ def compile_times(rows: Sequence[compiling.Compiled]) -> Grid:
 
 
 def commands(rows: Sequence[Command]) -> Grid:
-    """Shows what commands take beside the training."""
+    """The time of whole commands, compared with their training time."""
     lines = [
         (
             row.start,
@@ -71,7 +106,7 @@ def commands(rows: Sequence[Command]) -> Grid:
 
 
 def exchanges(rows: Sequence[Exchange]) -> Grid:
-    """Shows what exchanges cost by themselves."""
+    """The cost of exchanges alone."""
     lines = [
         (
             row.kind,
@@ -88,7 +123,7 @@ def exchanges(rows: Sequence[Exchange]) -> Grid:
 
 
 def tpu(rows: Sequence[Compiled]) -> Grid:
-    """Shows updates that were compiled for a TPU."""
+    """Steps compiled for a TPU."""
     lines = [
         (
             row.program,

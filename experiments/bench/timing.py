@@ -1,4 +1,4 @@
-"""Times taken in turn, so that what else the machine does falls on all alike."""
+"""Interleaved timing, so that other load on the machine affects all cases equally."""
 
 import statistics
 import time
@@ -11,9 +11,9 @@ Key = TypeVar("Key", bound=Hashable)
 
 
 def in_turn(cases: Mapping[Key, Callable[[], Any]], repeats: int) -> dict[Key, list[float]]:
-    """The seconds that each case takes, `repeats` times: A B C, A B C, ...
+    """Times each case `repeats` times, in the order A B C, A B C, ..., in seconds.
 
-    A first turn, which warms up, is not counted. What a case returns is waited for.
+    A first, warm-up pass is not counted. The timing waits for each case's result.
     """
     seconds: dict[Key, list[float]] = {key: [] for key in cases}
     for repeat in range(repeats + 1):
@@ -26,5 +26,5 @@ def in_turn(cases: Mapping[Key, Callable[[], Any]], repeats: int) -> dict[Key, l
 
 
 def ratio(seconds: Sequence[float], others: Sequence[float]) -> float:
-    """The median of the ratios of times taken in the same turn."""
+    """The median of the ratios between times from the same pass."""
     return statistics.median(a / b for a, b in zip(seconds, others, strict=True))

@@ -1,4 +1,4 @@
-"""What XLA makes of an update for real TPU topologies, of which none need be here."""
+"""Compiles a step for real TPU topologies, without a TPU."""
 
 import os
 import re
@@ -17,9 +17,9 @@ from gossip_jax import graphs, keys, training
 from gossip_jax.runner.config import Config, ProtocolName
 
 TOPOLOGIES = {4: "2x2", 8: "2x4", 16: "4x4", 32: "4x8", 64: "8x8"}  # of v5e, by number of workers
-_LEAVES, _WIDTH, _BATCH = 4, 1024, 32  # of a perceptron
+_LEAVES, _WIDTH, _BATCH = 4, 1024, 32  # of an MLP
 
-# Without them libtpu asks the host's metadata, which a machine without a TPU does not have.
+# Without these, libtpu queries the cloud metadata server, which only TPU hosts have.
 _ENVIRONMENT = {
     "TPU_SKIP_MDS_QUERY": "1",
     "TPU_ACCELERATOR_TYPE": "v5litepod-16",
@@ -28,7 +28,7 @@ _ENVIRONMENT = {
 
 
 class Compiled(NamedTuple):
-    """An update that was compiled for a TPU, and not run."""
+    """A step that was compiled for a TPU but not run."""
 
     topology: str
     workers: int
@@ -38,22 +38,21 @@ class Compiled(NamedTuple):
     collectives: int  # all-reduces and all-gathers
     code_bytes: int
     temporary_replicas: float  # memory for temporary values, in replicas
-    started: int  # permutes with a start and an end of their own
-    overlapped: int  # of these, those with a matrix product in between
+    started: int  # asynchronous permutes
+    overlapped: int  # asynchronous permutes that overlap a matrix product
 
 
 def prepare() -> None:
-    """Tells libtpu what there is, before the first use of JAX's devices."""
+    """Describes a TPU host to libtpu. Call it before JAX's devices are first used."""
     os.environ.update(_ENVIRONMENT)
 
 
 def measure(num_workers: int, protocols: Sequence[ProtocolName] = ()) -> list[Compiled]:
-    """Compiles an update for v5e, with a worker on each of so many chips, one of `TOPOLOGIES`.
+    """Compiles steps for TPU v5e, with one worker on each chip.
 
     Args:
-      num_workers: W.
-      protocols: what is compiled beside the exchanges over some graphs, where W is 8: each with the
-        graph and the options that it has by default.
+      num_workers: W, a key of `TOPOLOGIES`.
+      protocols: protocols to compile in addition if W is 8, each with its default graph and options.
 
     Raises:
       ValueError: libtpu is not installed.
@@ -95,7 +94,7 @@ def _compiled(name: str, devices: list[Any], optimizer: Any, draw: gj.Draw) -> C
     update = training.by_route(training.train_update(_loss, optimizer))
 
     def shaped(tree: Any, *axes: Any) -> Any:
-        """Shapes on the devices; stacked ones, where an axis is given."""
+        """Shapes on the devices, stacked if an axis is given."""
         sharding = NamedSharding(placement.mesh, PartitionSpec(*axes))  # pyright: ignore[reportArgumentType]
         leading = (len(devices),) * len(axes)
         return jax.tree.map(
@@ -133,7 +132,7 @@ def _compiled(name: str, devices: list[Any], optimizer: Any, draw: gj.Draw) -> C
 
 
 def overlapped(program: str) -> list[bool]:
-    """Of the permutes that a scheduled program starts and ends: whether a matrix product is between."""
+    """For each asynchronous permute in a scheduled program, whether a matrix product overlaps it."""
     found, begun = list[bool](), dict[str, int]()
     lines = program.splitlines()
     for number, line in enumerate(lines):

@@ -1,0 +1,56 @@
+"""The benchmark's sections on the README's loop, and the flags of earlier releases."""
+
+import json
+
+import jax
+import pytest
+import tyro
+
+from experiments.bench import __main__ as bench
+from experiments.bench import limits
+
+TINY = ["--width", "8", "--updates", "2", "--repeats", "1", "--backends", "vmap"]
+
+
+def test_flag_values_of_the_first_release_are_accepted():
+    parsed = tyro.cli(bench.Bench, args=["--backends", "shard_map", "--sections", "compile"])
+    assert (parsed.backends, parsed.sections) == (("shard_map",), ("compile",))
+
+
+@pytest.fixture
+def measured(called, monkeypatch, tmp_path):
+    monkeypatch.setattr(limits, "rates", lambda repeats: limits.Rates(1.0, 1.0))
+    monkeypatch.setattr(bench, "make_cpu_devices", lambda number: None)
+    cache = jax.config.jax_enable_compilation_cache  # pyright: ignore[reportAttributeAccessIssue]
+
+    def measure(*flags):
+        code, out, err = called(bench.main, *TINY, *flags, "--out", tmp_path / "results.json")
+        assert code == 0, err
+        return json.loads((tmp_path / "results.json").read_text(encoding="utf-8")), out
+
+    yield measure
+    jax.config.update("jax_enable_compilation_cache", cache)
+
+
+@pytest.mark.slow
+def test_overhead_tells_silent_steps_from_communicating_ones(measured):
+    found, out = measured(
+        "--sections", "overhead", "--workers", 2, "--protocols", "diloco", "all_reduce"
+    )
+    silent = {row["protocol"]: row["is_silent"] for row in found["overhead"]}
+    assert silent == {"diloco": True, "all_reduce": False}
+    assert "apply_gradients" in out
+
+
+@pytest.mark.slow
+def test_scaling_reports_memory_that_grows_with_the_workers(measured):
+    found, _ = measured("--sections", "scaling", "--scaling-workers", 2, 16, "--protocols", "dpsgd")
+    few, many = found["scaling"]
+    assert (few["workers"], many["workers"]) == (2, 16)
+    assert many["memory_bytes"] > 4 * few["memory_bytes"]
+
+
+@pytest.mark.slow
+def test_compile_reports_the_baseline_and_elastic_gossip(measured):
+    found, _ = measured("--sections", "compile")
+    assert [row["program"] for row in found["compile"]] == ["floor", "elastic_gossip"]
