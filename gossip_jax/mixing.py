@@ -7,12 +7,12 @@ from jaxtyping import Float, Num
 
 from gossip_jax import _deprecated
 from gossip_jax.graphs import measures
-from gossip_jax.rounds import Round, also_stacked, in_contact, received
+from gossip_jax.rounds import Round, in_contact, over_stacked_rounds, received
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
 
-@also_stacked
+@over_stacked_rounds
 def mixing_matrix(round: Round) -> Float[Array, "... W W"]:
     """Returns the mixing matrix of a round: stacked parameters x become `mixing_matrix @ x`.
 

@@ -188,7 +188,7 @@ def of_graph(name: str) -> str:
 
 
 def _draw(made: gj.Graph) -> gj.Draw:
-    at_once = measures.is_mixed_at_once(made)
+    at_once = measures.supports_all_routes(made)
     return gj.schedules.static(made) if at_once else gj.schedules.round_robin(made)
 
 

@@ -12,6 +12,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Key
 
 from gossip_jax import checks, exchange, traffic
+from gossip_jax._finite import without_masks
 from gossip_jax._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.mixing import graph_weights
@@ -97,7 +98,7 @@ def choco(
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         def encode(y: Array, x: Array) -> Array:
-            return encoded(compressor, jnp.where(_is_mask(y), 0, y - x), step_key)
+            return encoded(compressor, without_masks(y) - x, step_key)
 
         def decode(message: Array, like: Array) -> Array:
             whole = assembled(compressor, message, like)
@@ -132,11 +133,6 @@ def choco(
         return exchange.when(routes_in_use(round).any(), gossip, (updates, state), axis_name)
 
     return Protocol(init, update, "after", axis_name)
-
-
-def _is_mask(values: Array) -> Array:
-    """Entries such as `-inf` or `finfo.min`. They are not sent: a compressor's sums would overflow."""
-    return jnp.abs(values) > 1e30
 
 
 def _make(

@@ -60,3 +60,14 @@ def test_helpers_of_the_first_release():
     for check, value in ((checks.moving_rate, 0), (checks.floating_dtype, "int8")):
         with pytest.raises(ValueError, match="f: x must be"):
             check("f", "x", value)
+
+
+def test_old_names_of_fields_and_members():
+    graph, absent = gj.graphs.ring(3), jnp.array([True, False, False])
+    round = gj.every(graph)(gj.keys.run_key(0), 1).replace(away=absent)
+    assert round.away is round.inactive is absent
+    assert graph.carries is graph.first_route_mask
+    assert graph.among(workers=[0, 1]) == graph.subgraph([0, 1])
+    step = gj.health.watching(lambda state, batch, round, key: (state / 0, state))
+    watched, _ = step(gj.health.Watched(jnp.ones(()), sick_from=jnp.int32(0)), None, round, None)
+    assert watched.sick_from == 1

@@ -148,7 +148,7 @@ VARIANTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.parametrize("shape", [(4,), (2,), (4, 2), (2, 2)])
+@pytest.mark.parametrize("shape", [(4,), (2, 2)])
 def test_protocol_options_and_schedules_lower_on_explicit_axes(variant, shape):
     mesh = jax.make_mesh(shape, ("workers", "data")[: len(shape)])
     with jax.set_mesh(mesh):

@@ -239,7 +239,7 @@ def test_rounds_to_consensus_and_messages_match_known_cases():
         assert gj.graphs.rounds_to_consensus(gj.graphs.ring(num_workers)) == want
     assert gj.graphs.rounds_to_consensus(gj.graphs.from_edges(3, [(0, 1)])) is None, "not connected"
     # Workers agree, though not on the mean, where they count unequally.
-    left = gj.graphs.exponential(4).among([0, 1, 2])
+    left = gj.graphs.exponential(4).subgraph([0, 1, 2])
     mixing, rounds = measures.mixing_matrix_of(left, left.weights), gj.graphs.rounds_to_consensus(left)
     assert rounds is not None
     assert np.ptp(np.linalg.matrix_power(mixing, rounds), axis=0).max() < 0.02
@@ -382,7 +382,7 @@ def test_errors_say_what_is_allowed():
 
 def test_a_subgraph_drops_edges_from_removed_workers():
     """In a ring of four, workers 0 and 2 have no neighbour once 1 and 3 are removed."""
-    left = gj.graphs.ring(4).among([0, 2])
+    left = gj.graphs.ring(4).subgraph([0, 2])
     with pytest.raises(ValueError, match=r"peer\[0\] is 1, but .* has no route from there"):
         gj.Round([1, -1], graph=left)
     assert not gj.graphs.matcha(left, 1.0).graph.receives.any()

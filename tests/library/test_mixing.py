@@ -158,12 +158,12 @@ def test_the_mixing_matrix_is_made_of_the_weights_of_routes_in_use_by_those_who_
     used[:2] = [[False], [True]]
     away = rng.random((12, graph.num_workers)) < 0.3
     for absent in (np.zeros_like(away), away):
-        stacked = absence.without(gj.Round.of_routes(graph, used), absent)
+        stacked = absence.mask_workers(gj.Round.of_routes(graph, used), absent)
         found = np.asarray(gj.mixing_matrix(stacked))
         for row, matrix in enumerate(found):
             np.testing.assert_allclose(matrix, by_hand(graph, used[row], absent[row]), atol=1e-6)
         np.testing.assert_allclose(found.sum(axis=2), 1, atol=1e-6)
-        one = absence.without(gj.Round.of_routes(graph, used[3]), absent[3])
+        one = absence.mask_workers(gj.Round.of_routes(graph, used[3]), absent[3])
         np.testing.assert_allclose(gj.mixing_matrix(one), found[3], atol=1e-6)
 
 
@@ -182,7 +182,7 @@ def test_nobody_takes_the_replica_of_a_worker_that_sits_out_on_a_graph(where, rn
     params, updates = rng.uniform(-1, 1, (2, 4, 9)).astype(np.float32)
     params[1] = np.nan
     for make in (gj.dpsgd, lambda: gj.gossiping_sgd("push")):
-        round = absence.without(gj.every(graph)(KEY, 1), absent)
+        round = absence.mask_workers(gj.every(graph)(KEY, 1), absent)
         found = np.asarray(communicate(make(), placement(where, 4))(params, updates, round))
         assert np.isnan(found[1]).all()
         assert np.isfinite(found[[0, 2, 3]]).all()

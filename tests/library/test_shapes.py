@@ -76,5 +76,5 @@ def test_what_matcha_finds_is_as_annotated():
 
 
 def test_traffic_is_as_annotated():
-    counted = gj.traffic.counted_routes(ROUNDS, jax.eval_shape(lambda: STATES))
+    counted = gj.traffic.point_to_point(ROUNDS, jax.eval_shape(lambda: STATES))
     assert isinstance(counted.bytes_sent, get_type_hints(gj.traffic.Traffic)["bytes_sent"])

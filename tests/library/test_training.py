@@ -244,7 +244,7 @@ def test_an_update_compiled_for_each_route_is_the_same_update(backend):
     for round in (
         one_peer(KEY, 1),
         one_peer(KEY, 2),
-        gj.absence.without(one_peer(KEY, 1), absent),
+        gj.absence.mask_workers(one_peer(KEY, 1), absent),
         gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1),
     ):
         want, found = one(state, batch, round, KEY), other(state, batch, round, KEY)

@@ -95,7 +95,7 @@ def test_choco_keeps_its_state_finite_with_a_frozen_mask(compressor):
     step = gj.place(2, "vmap").map(lambda p: optimizer.update(jnp.zeros(5), optimizer.init(p), p))
     updates, state = step(params)
     assert gj.health.is_finite(state)
-    np.testing.assert_array_equal((params + updates)[:, :4], params[:, :4])
+    np.testing.assert_array_equal(params + updates, params)
 
 
 SENDER = """

@@ -64,7 +64,7 @@ def test_elastic_gossip_keeps_the_sum_for_any_moving_rate(alpha, backend, rng):
 
 def test_a_round_on_a_graph_of_more_routes_than_workers_keeps_the_sum(rng):
     """Here two contacts take four routes, and there are three workers."""
-    few = gj.graphs.torus(3, 3).among([0, 1, 3])
+    few = gj.graphs.torus(3, 3).subgraph([0, 1, 3])
     theta = rng.uniform(-1, 1, (3, 40)).astype(np.float32)
     move = communicate(gj.elastic_gossip(0.25), gj.place(3, "vmap"))
     moved = move(theta, 0 * theta, gj.Round([1, -1, 0], graph=few))

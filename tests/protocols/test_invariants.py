@@ -122,14 +122,14 @@ def test_weights_that_would_not_do_are_refused(rng):
         ValueError, match="must not change the sum of all workers' parameters, and on uneven it does"
     ):
         run(gj.gradient_tracking(), drawn(uneven), start, gradients)
-    away = drawn(directed).replace(away=jnp.zeros((UPDATES, 4), bool))
+    away = drawn(directed).replace(inactive=jnp.zeros((UPDATES, 4), bool))
     with pytest.raises(ValueError, match="it does while a worker is missing"):
         run(gj.gradient_tracking(), away, start, gradients)
 
 
 def test_gradient_tracking_keeps_the_sum_where_workers_are_away(rng):
     apart, absent = rng.normal(size=(4, 13)), rng.random((UPDATES, 4)) < 0.3
-    rounds = absence.without(drawn(ring(4)), absent)
+    rounds = absence.mask_workers(drawn(ring(4)), absent)
     mixed, _ = run(gj.gradient_tracking(), rounds, apart, np.zeros((UPDATES, 4, 13)))
     np.testing.assert_allclose(mixed.sum(axis=1), [apart.sum(axis=0)] * UPDATES, rtol=0, atol=1e-5)
     assert np.abs(mixed[-1] - apart).max() > 0.1
@@ -152,7 +152,7 @@ def test_push_sum_comes_to_the_mean_of_those_who_are_there(rng):
     start, rounds = rng.normal(size=(5, 13)), drawn(gj.every(graphs.exponential(5)), 40)
     away = np.zeros((40, 5), bool)
     away[:, 3] = True
-    absent = gj.absence.without(rounds, away)
+    absent = gj.absence.mask_workers(rounds, away)
     found, state = run(gj.push_sum(), absent, start, np.zeros((40, 5, 13)))
     np.testing.assert_array_equal(found[-1][3], start.astype(np.float32)[3])
     there = [0, 1, 2, 4]
@@ -195,7 +195,7 @@ def test_a_pair_that_meets_in_several_turns_meets_half_way_in_each(rng):
 def test_two_that_are_left_of_a_ring_both_move(rng):
     """Each hears from the other on a route of its own."""
     start, rounds = rng.normal(size=(2, 13)), drawn(gj.in_turn(graphs.ring(3)), 1)
-    rounds = gj.absence.among(rounds, [0, 1])
+    rounds = gj.absence.restrict_to(rounds, [0, 1])
     found, _ = run(gj.elastic_gossip(0.5), rounds, start, np.zeros((1, 2, 13)))
     np.testing.assert_allclose(found[-1], [start.mean(axis=0)] * 2, atol=1e-6)
 

@@ -143,7 +143,7 @@ def test_a_round_known_to_be_silent_leaves_nothing_in_the_program(case, backend)
     update = case.one_update()
 
     def silent_update(carry, updates, step):
-        return update(carry, updates, rounds.silence(4, step))
+        return update(carry, updates, rounds.silent_round(4, step))
 
     carry, updates, _ = update_arguments(case, 4)
     program = compiled(silent_update, backend, 4, (carry, updates, jnp.int32(1)))

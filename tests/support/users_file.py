@@ -43,9 +43,9 @@ stacked_rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 5)
 assert_type(stacked_rounds, gj.Round)
 absent = gj.absence.draw_absences(gj.keys.run_key(0), 1, 5, 4, 0.1)
 assert_type(absent, jax.Array)
-assert_type(gj.absence.without(gj.Round([1, 0]), [True, False]), gj.Round)
+assert_type(gj.absence.mask_workers(gj.Round([1, 0]), [True, False]), gj.Round)
 program: str = gj.training.draw_rounds.lower(draw, gj.keys.run_key(0), 1, 5).as_text()
-counted: gj.traffic.Traffic = gj.traffic.counted_routes(stacked_rounds, jnp.zeros(3))
+counted: gj.traffic.Traffic = gj.traffic.point_to_point(stacked_rounds, jnp.zeros(3))
 assert_type(counted.bytes_sent, np.ndarray)
 
 # Optimizers.

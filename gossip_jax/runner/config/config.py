@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import numpy as np
 import tyro
 
-from gossip_jax.draws import Draw
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import defaults, validation
 from gossip_jax.runner.config.groups import (
@@ -28,6 +27,7 @@ from gossip_jax.runner.config.schedules import communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import TaskSpec
+from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.spec import Spec
 
 
@@ -142,7 +142,7 @@ class Config:
         return SPECS[self.communication.protocol]
 
     @property
-    def draw(self) -> Draw:
+    def draw(self) -> CommunicationSchedule:
         """The communication schedule; always silent if the protocol selects no peers."""
         workers, to = self.training.workers, self.communication
         if not self.spec.draws_rounds:

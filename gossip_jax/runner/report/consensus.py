@@ -113,7 +113,7 @@ def _simulate(config: Config) -> Mixing:
         norms.append(np.linalg.norm(x))
     worst = 1 - gj.graphs.spectral_gap(graph, in_turn)
     return Mixing(
-        name=graph.name + (", in turn" if in_turn and measures.is_mixed_at_once(graph) else ""),
+        name=graph.name + (", in turn" if in_turn and measures.supports_all_routes(graph) else ""),
         left=np.array(norms) / norms[0],
         bound=0.0 if worst < _EXACT else worst ** (1 / len(matrices)),
         period=len(matrices),

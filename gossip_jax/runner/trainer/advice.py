@@ -38,7 +38,7 @@ def _second_momentum(setup: Setup) -> str | None:
 def _disconnected_by_loss(setup: Setup) -> str | None:
     if not setup.config.spec.draws_rounds or setup.are_all_there:
         return None
-    left = setup.draw.graph.among(setup.workers)
+    left = setup.draw.graph.subgraph(setup.workers)
     groups = groups_in_turn(left, 1, (1,) * left.num_workers)
     if len(groups) == 1:
         return None
@@ -85,7 +85,7 @@ def _weight_drains(setup: Setup) -> str | None:
     pace = setup.config.faults.pace
     if not (setup.config.spec.conserved and pace):
         return None
-    fastest = setup.draw.graph.among([worker for worker, one in enumerate(pace) if one == min(pace)])
+    fastest = setup.draw.graph.subgraph([worker for worker, one in enumerate(pace) if one == min(pace)])
     if without_one_way_edges(fastest) == fastest:
         return None
     return (

@@ -57,7 +57,7 @@ def result(setup: Setup, progress: Progress) -> Result:
         found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
     steps = setup.steps_after(progress.epoch)
     bytes_sent = float(progress.traffic.bytes_sent.mean())
-    all_reduce = traffic.expected_collective(num_workers, replica[0], steps)
+    all_reduce = traffic.expected_all_reduce(num_workers, replica[0], steps)
     return Result(
         scores=found,
         consensus_distance=float(metrics.consensus_distance(active.params)),

@@ -11,7 +11,7 @@ from jax import Array
 
 import gossip_jax as gj
 from gossip_jax import training
-from gossip_jax.absence import among, draw_absences, without
+from gossip_jax.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import WORKERS
@@ -102,7 +102,7 @@ def watched_epoch(
     rounds = _rounds(setup, progress.epoch + 1)
     if silent:
         is_silent = np.isin(np.arange(rounds.num_workers), [*silent])[None]
-        rounds = without(rounds, is_silent & (rounds.step == at)[:, None])
+        rounds = mask_workers(rounds, is_silent & (rounds.step == at)[:, None])
     inputs = _inputs([setup], progress.epoch + 1)
     (progress,), (loss,), steps = _train_epoch([setup], [progress], inputs, [rounds], is_watched=True)
     steps = np.asarray(setup.program.placement.gather(steps))
@@ -179,10 +179,10 @@ def _effective_rounds(
     if may_skip or is_watched:
         absences = [_absent(*of_run) for of_run in zip(setups, runs, used, strict=True)]
         if may_skip:  # else the rounds stay as they are: some protocols refuse masked ones
-            used = [without(*of_run) for of_run in zip(used, absences, strict=True)]
+            used = [mask_workers(*of_run) for of_run in zip(used, absences, strict=True)]
         absences = [of_run[:, np.array(workers)] for of_run in absences]
     if not setups[0].are_all_there:
-        used = [among(rounds, workers) for rounds in used]
+        used = [restrict_to(rounds, workers) for rounds in used]
     if len(runs) == 1 and runs[0].isolated:  # seeds that train together share their graph
         away = tuple(setups[0].rows(sorted(isolated[0])))
         used = [rounds.replace(graph=without_one_way_edges(rounds.graph, away)) for rounds in used]

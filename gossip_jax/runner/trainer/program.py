@@ -11,9 +11,9 @@ from jax import Array
 
 import gossip_jax as gj
 from gossip_jax import axis, health, training
-from gossip_jax.absence import sitting_out
-from gossip_jax.health import Watched
-from gossip_jax.rounds import silence
+from gossip_jax.absence import skip_inactive
+from gossip_jax.health import Tracked
+from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
@@ -177,7 +177,7 @@ class Program:
         settings = self._config.training
         worker = traced[WORKERS][axis.worker_index()] if WORKERS in traced else None
         if not self._config.spec.draws_rounds:
-            rounds = silence(settings.workers, rounds.step)  # makes that known at compile time
+            rounds = silent_round(settings.workers, rounds.step)  # makes that known at compile time
         mean_loss = fsdp.data_parallel(self.placement, self._with(traced.get(FROZEN)).loss)
         make_epoch = functools.partial(
             training.train_epoch,
@@ -191,9 +191,9 @@ class Program:
             return state, loss, None
 
         def wrap(step: training.Update) -> training.Update:
-            return health.watching(sitting_out(step, absent, rounds.step[0]))
+            return health.track_nonfinite(skip_inactive(step, absent, rounds.step[0]))
 
-        start = Watched(state, jnp.int32(0))
+        start = Tracked(state, jnp.int32(0))
         (state, first_nonfinite), loss = make_epoch(wrap=wrap)(start, shard, rounds, key, worker)
         return state, loss, first_nonfinite
 

@@ -272,7 +272,7 @@ def start(setup: Setup) -> Progress:
     initial = keys.derive(setup.key, Purpose.INITIALISE), setup.traced
     state = setup.program.init(*setup.program.placement.share(initial))
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
-    return Progress(state, 0, traffic.silence(num_workers), 0.0, lost)
+    return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost)
 
 
 def sent(setup: Setup, rounds: gj.Round) -> traffic.Traffic:

@@ -12,7 +12,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.rounds import silence
+from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, completed, optimizers, typed
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import run
@@ -88,7 +88,7 @@ def test_a_slow_momentum_follows_a_learning_rate_that_falls():
         params: Any
         params, state = PARAMS, optimizer.init(PARAMS)
         for step in range(1, 9):
-            round = silence(1, step)
+            round = silent_round(1, step)
             change, state = optimizer.update(GRADS, state, params, round=round)
             params = optax.apply_updates(params, change)
         return params["weight"]

@@ -69,7 +69,7 @@ def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(p
         color="red",
         line="-",
         rounds="peers",
-        traffic=lambda rounds, params, period: traffic.counted_routes(rounds, params),
+        traffic=lambda rounds, params, period: traffic.point_to_point(rounds, params),
         options=(moving_rate(0.5), communication_period()),
     )
     monkeypatch.setitem(SPECS, "patient", spec)

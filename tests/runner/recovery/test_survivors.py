@@ -33,15 +33,17 @@ def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
     away = np.isin(np.arange(num_workers), rng.choice(num_workers, num_workers // 2, replace=False))
     left = np.flatnonzero(~away)
     absent = rng.random((6, num_workers)) < 0.3  # of those that are left, too
-    isolated = mixing.mixing_matrix(absence.without(rounds, away | absent))
-    found = mixing.mixing_matrix(absence.among(absence.without(rounds, absent), left.tolist()))
+    isolated = mixing.mixing_matrix(absence.mask_workers(rounds, away | absent))
+    found = mixing.mixing_matrix(
+        absence.restrict_to(absence.mask_workers(rounds, absent), left.tolist())
+    )
     np.testing.assert_allclose(found, np.asarray(isolated)[:, left][:, :, left], atol=1e-7)
 
 
 @pytest.mark.parametrize("routes", ["pairs", "matchings"])
 def test_restricting_rounds_keeps_the_contacts_and_renumbers_them(routes):
     rounds = training.draw_rounds(gj.uniform_peers(5, 0.7, routes=routes), KEY, 1, 30)
-    found = initiated(absence.among(rounds, [0, 1, 4]))
+    found = initiated(absence.restrict_to(rounds, [0, 1, 4]))
     np.testing.assert_array_equal(found, np.asarray(initiated(rounds))[:, [0, 1, 4]][..., [0, 1, 4]])
     assert np.asarray(found).any()
 
@@ -50,7 +52,7 @@ def test_a_subgraph_refuses_unknown_workers():
     with pytest.raises(
         ValueError, match=r"some of the workers 0 to 3, in ascending order; got \[1, 4\]"
     ):
-        gj.graphs.ring(4).among([1, 4])
+        gj.graphs.ring(4).subgraph([1, 4])
 
 
 @pytest.fixture(scope="module")
@@ -145,6 +147,6 @@ def test_edges_that_are_no_longer_on_a_cycle_are_dropped(digits):
 def test_lost_workers_send_and_receive_nothing(graph, left, replicas, digits):
     config = Config(protocol="dpsgd", graph=graph, width=8, backend="vmap")
     setup = run.set_up(config, digits, workers=left)
-    rounds = absence.among(training.draw_rounds(setup.draw, setup.key, 1, 5), left)
+    rounds = absence.restrict_to(training.draw_rounds(setup.draw, setup.key, 1, 5), left)
     found, size = run.sent(setup, rounds), traffic.num_bytes(run.replica(setup))
     np.testing.assert_array_equal(found.bytes_sent, 5 * size * np.array(replicas))
