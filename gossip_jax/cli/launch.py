@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import signal
 import sys
 from collections.abc import Sequence
 
@@ -14,6 +15,7 @@ from gossip_jax.runner.elastic.coordinator import serve
 from gossip_jax.runner.elastic.secret import shared_secret
 from gossip_jax.runner.elastic.straggler import check_slowdown
 from gossip_jax.runner.util.cli import announce, make_console, reported
+from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
 
 _MAX_PROCESSES = 256  # each needs hundreds of megabytes before it has read any data
 
@@ -51,6 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 raise ValueError(
                     "launch: --coordinator-only starts no training and takes no other flags"
                 )
+            for number in WARNING_SIGNALS:  # the processes still need it to save their run
+                signal.signal(number, signal.SIG_IGN)
             serve(listen(Address.parse(f"localhost:{port}")), shared_secret())
             return
         check_slowdown("launch", options.straggler)

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 
 from gossip_jax.runner.elastic.messages import Message, ProtocolError, decode, encode
 
-MAX_MESSAGE_BYTES = 1 << 16
+MAX_MESSAGE_BYTES = 1 << 18  # room for the names of the most processes that a run may have
 
 
 class Connection:

@@ -14,7 +14,6 @@ import numpy as np
 from typing_extensions import override
 
 from gossip_jax.runner.elastic import collectives
-from gossip_jax.runner.elastic.connection import MAX_MESSAGE_BYTES
 from gossip_jax.runner.elastic.heartbeat import HeartbeatClient
 from gossip_jax.runner.elastic.messages import Start
 from gossip_jax.runner.elastic.options import ProcessOptions
@@ -23,7 +22,7 @@ from gossip_jax.runner.elastic.snapshots import SnapshotStore
 _EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
 _BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
 _MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
-_CHUNK = MAX_MESSAGE_BYTES // 2  # characters of a broadcast in one message
+_CHUNK = 1 << 15  # characters of a broadcast in one message
 
 
 class DisagreementError(ValueError):
@@ -45,7 +44,8 @@ class ProcessGroup:
     completes messages such as "process 2 did not reach ...".
 
     Attributes:
-      is_first: whether this process writes the run's files and prints its progress.
+      is_first: whether this process writes the run's files and prints its progress. That is JAX's
+        process 0, which has the lowest ID everywhere but on TPU pods.
       has_restarted: whether a process was lost, or has joined, since the command started.
       has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
       snapshots: where to put the state after each epoch; None if the run stops when a process is lost.
@@ -70,7 +70,7 @@ class ProcessGroup:
         return max(self.all_gather(number, name))
 
     def broadcast(self, text: str, name: str) -> str:
-        """Returns the text of the first process; after a restart, of the first one with a snapshot."""
+        """Returns the text of the process with the lowest ID among those with a snapshot, or of all."""
         return text
 
     def broadcast_arrays(self, tree: Any, name: str) -> Any:
@@ -129,7 +129,6 @@ class DistributedGroup(ProcessGroup):
         self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
-        self.is_first = self._process == start.processes[0]
         self._source = min({*start.processes} - {*start.joining}, default=start.processes[0])
         self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
         if options.on_lost == "continue":
@@ -140,9 +139,12 @@ class DistributedGroup(ProcessGroup):
             self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
 
     def exchange_jax_indices(self) -> None:
-        """Learns each process's `jax.process_index()`, for `sort_devices`. This is a barrier."""
+        """Completes the group once JAX is initialised, with each `process_index`. This is a barrier."""
         indices = self.all_gather(jax.process_index(), "the start")
         self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
+        self.is_first = (
+            jax.process_index() == 0
+        )  # on any other process, orbax silently writes no arrays
 
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:

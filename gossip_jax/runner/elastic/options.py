@@ -5,11 +5,11 @@ import os
 from typing import Literal
 
 from gossip_jax import checks
-from gossip_jax.limits import MAX_WORKERS
 from gossip_jax.runner.elastic.address import Address
 from gossip_jax.runner.util.cli import announce, flag
 
 AUTO = "auto"
+_MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024
 
 # The variables for a process's rank and the number of processes. Open MPI comes first, because its
 # processes also inherit the variables of a SLURM job.
@@ -92,8 +92,8 @@ class ProcessOptions:
             raise ValueError(f"train: --coordinator {self.coordinator} needs {' and '.join(missing)}")
         Address.parse(self.coordinator or "")
         count = checks.at_least_one("train", "--num-processes", self.num_processes)
-        if count > MAX_WORKERS:
-            raise ValueError(f"train: --num-processes must be at most {MAX_WORKERS}; got {count}")
+        if count > _MAX_PROCESSES:
+            raise ValueError(f"train: --num-processes must be at most {_MAX_PROCESSES}; got {count}")
         if not 0 <= self.process_id < count:
             raise ValueError(
                 f"train: --process-id must be 0 to {count - 1}, since there are {count} processes; got "

@@ -156,7 +156,7 @@ class _Replay:
         """Returns the workers that diverged first and by themselves, not through a peer's values."""
         first = min(steps.values())
         earliest = {worker: step for worker, step in steps.items() if step == first}
-        if len(earliest) == 1 or not self._setup.config.spec.may_miss_workers:
+        if len(earliest) == 1 or not self._setup.config.spec.tolerates_dropout:
             return earliest
         # A value can be produced and sent in one step, so try that step without communication.
         _, alone = self._train(silent=earliest.keys(), at=first)

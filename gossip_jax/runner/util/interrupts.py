@@ -13,7 +13,7 @@ from rich.console import Console
 
 _REPEAT_WINDOW = 5.0  # seconds in which schedulers, and `timeout`, send one SIGTERM several times
 
-_WARNINGS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 """The signals that SLURM, LSF and Grid Engine send some time before they end a job."""
 
 
@@ -23,7 +23,9 @@ def stop_signals() -> list[signal.Signals]:
     These are SIGINT and SIGTERM and, unless they are ignored as under nohup, SIGHUP and the warnings of
     schedulers.
     """
-    optional = [one for one in (signal.SIGHUP, *_WARNINGS) if signal.getsignal(one) != signal.SIG_IGN]
+    optional = [
+        one for one in (signal.SIGHUP, *WARNING_SIGNALS) if signal.getsignal(one) != signal.SIG_IGN
+    ]
     return [signal.SIGINT, signal.SIGTERM, *optional]
 
 
@@ -55,7 +57,7 @@ class StopRequest:
         is_first, now = self.signal is None, time.monotonic()
         self.signal = self.signal or number
         self.received.add(number)
-        if number in _WARNINGS:
+        if number in WARNING_SIGNALS:
             return False
         if self._demanded_at is None:
             self._demanded_at = now

@@ -428,7 +428,7 @@ UNAUTHENTICATED = {
     "HTTP": b"GET / HTTP/1.1\r\n\r\n",
     "no object": b"[]\n",
     "deep JSON": b"[" * 60_000 + b"\n",
-    "no end of line": b"x" * 200_000,
+    "no end of line": b"x" * 300_000,
     "a hello": messages.encode(hello(1)) + b"\n",
     "a wrong type": b'{"type": "Response", "nonce": [], "proof": {"a": 1}}\n',
     "an old proof": messages.encode(Response("0", "8a" * 32)) + b"\n",

@@ -190,6 +190,7 @@ def test_a_crashed_trainer_loses_nothing_even_if_jax_numbers_the_processes_diffe
     processes.finish(0, 0)
     processes[0].expect("was killed by SIGKILL; all 2 processes continue from epoch 2")
     assert_as_in_one_process(processes.out, TWO)
+    assert RunDirectory(processes.out).checkpoints.open(4).notes["provenance"]
 
 
 def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fork, tmp_path):

@@ -50,6 +50,7 @@ def no_cluster(monkeypatch):
             {"coordinator": "a:1", "num_processes": 2, "process_id": 0, "min_processes": 3},
             "--min-processes must be 1 to 2.*got 3",
         ),
+        ({"coordinator": "a:1", "num_processes": 10**9, "process_id": 0}, "at most 1000"),
         ({"min_processes": 1}, "--min-processes needs --coordinator HOST:PORT"),
         ({"peer_timeout": 0.0}, "--peer-timeout must be 1 to 1e6 seconds; got 0.0"),
         ({"join_timeout": float("nan")}, "--join-timeout must be 1 to 1e6 seconds; got nan"),

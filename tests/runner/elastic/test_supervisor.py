@@ -197,6 +197,7 @@ def test_a_standalone_coordinator_outlives_everything_of_process_0(fork, monkeyp
     port = free_port()
     coordinator = standalone_coordinator(fork, port, monkeypatch)
     run = Run(fork, *["until 1"] * 2, port=port)
+    coordinator.signal(signal.SIGUSR2)  # a scheduler's warning to the whole job
     (trainer,) = run[0].children
     run[0].signal(signal.SIGSTOP)
     os.kill(trainer, signal.SIGKILL)
