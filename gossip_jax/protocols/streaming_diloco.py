@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from jax import Array, lax
+from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import _finite, checks, exchange, traffic
@@ -202,20 +202,25 @@ class _Stream:
             """Runs `action` for the fragment whose turn is at `step`, if there is one."""
 
             def run(fragment: int, carry: Any, base: Any, round: Round) -> Any:
-                if not fragments[fragment]:
-                    return carry
                 replica, state = action(fragment, Replica(carry[0], base), carry[1], round)
-                return exchange.varying((replica.values, state), self.axis_name)
+                return replica.values, state
 
-            def branch(fragment: int, carry: Any) -> Any:
+            def change(fragment: int, carry: Any) -> Any:
                 return with_auto_axes(
                     functools.partial(run, fragment), (carry, base, round), like=carry
                 )
 
-            branches = [functools.partial(branch, fragment) for fragment in range(self.count)]
-            switch = functools.partial(lax.switch, (step // self.interval) % self.count, branches)
+            def select(carry: Any) -> Any:
+                # Unlike `lax.switch`, this does not copy the other fragments.
+                for fragment in filter(fragments.__getitem__, range(self.count)):
+                    is_turn = (step // self.interval) % self.count == fragment
+                    carry = exchange.when(
+                        is_turn, functools.partial(change, fragment), carry, self.axis_name
+                    )
+                return carry
+
             return exchange.when(
-                (step > 0) & (step % self.interval == 0), switch, carry, self.axis_name
+                (step > 0) & (step % self.interval == 0), select, carry, self.axis_name
             )
 
         if self.delay:
