@@ -15,9 +15,8 @@ from flax.training.train_state import TrainState
 import gossip_jax as gj
 from gossip_jax.protocols._protocol import Protocol
 from tests.protocols.test_silence import SIZE, all_exchanges, compiled, exchanges_outside_conditionals
-from tests.support.cases import BACKENDS
+from tests.support.cases import BACKENDS, TRAJECTORIES
 from tests.support.commands import ENVIRONMENT, ROOT
-from tests.support.decentral_cases import CASES
 from tests.support.hlo import AS_IN_USE
 
 W, UPDATES = 4, 6
@@ -209,7 +208,7 @@ def test_it_draws_its_rounds_under_a_bare_shard_map(check_vma, params, grads):
 
 
 @pytest.mark.parametrize("further", [{}, {"model": 2}], ids=["workers", "workers and model"])
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
 def test_a_bare_shard_map_takes_every_protocol(case, further):
     """It asks both branches of a conditional for values that may differ between the same workers, of
     parameters that are divided over a further axis and of those that are not.

@@ -11,7 +11,7 @@ import pytest
 import gossip_jax as gj
 from tests.support import toy
 from tests.support.cases import BACKENDS
-from tests.support.reference import elastic_gossip
+from tests.support.oracles import elastic_gossip
 
 NUM_WORKERS, ALPHA, RATE = 4, 0.25, 0.5
 PEERS = np.array([[2, -1, 1, -1], [-1, -1, -1, -1], [1, 0, -1, 2], [3, 3, -1, -1]])

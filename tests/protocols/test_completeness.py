@@ -19,7 +19,7 @@ from gossip_jax import protocols
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.spec import Spec
-from tests.support import decentral_cases
+from tests.support import cases
 from tests.support.cases import CASES
 
 
@@ -244,7 +244,7 @@ def test_a_spec_names_arguments_that_there_are():
 
 def test_a_protocol_has_an_oracle_for_each_of_its_variants(protocol):
     rows = [case for case in CASES if case.protocol == protocol]
-    later = [case for case in decentral_cases.CASES if case.protocol == protocol]
+    later = [case for case in cases.TRAJECTORIES if case.protocol == protocol]
     choices = [
         option.kind.__args__
         for option in gj.protocols.SPECS[protocol].options

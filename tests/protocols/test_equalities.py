@@ -10,7 +10,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import compression, graphs
 from tests.support import oracles
-from tests.support.decentral_cases import as_matrices, drawn, one_peer, pairs, peers, ring, run, values
+from tests.support.cases import as_matrices, drawn, one_peer, pairs, peers, ring, run, values
 
 pytestmark = pytest.mark.slow
 PLAIN = optax.sgd(oracles.RATE)

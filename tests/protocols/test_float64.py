@@ -9,7 +9,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import metrics
-from tests.support import reference
+from tests.support import oracles
 from tests.support.cases import AXES, CASES, communicate, placement
 
 
@@ -27,7 +27,7 @@ def test_a_moving_rate_is_exact_to_the_rounding_of_float64(where, rng):
     peer = np.array([1, -1, 0, -1])
     found = np.asarray(move(theta, 0 * theta, gj.Round(peer)))
     assert found.dtype == np.float64
-    want, _ = reference.elastic_gossip(0.1)(peer, 1, theta, 0 * theta, None)
+    want, _ = oracles.elastic_gossip(0.1)(peer, 1, theta, 0 * theta, None)
     np.testing.assert_allclose(found, want, rtol=0, atol=1e-15)
 
 

@@ -13,8 +13,8 @@ from gossip_jax import absence, compression, graphs
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.spec import WIRE_DTYPE
-from tests.support.decentral_cases import (
-    CASES,
+from tests.support.cases import (
+    TRAJECTORIES,
     UPDATES,
     as_matrices,
     drawn,
@@ -31,7 +31,7 @@ from tests.support.decentral_cases import (
 @pytest.mark.parametrize("name", ["gradient_tracking", "exact_diffusion", "exact_diffusion, D²"])
 @pytest.mark.slow_but_one
 def test_corrections_sum_to_zero(name, rng):
-    (case,) = [case for case in CASES if case.name == name]
+    (case,) = [case for case in TRAJECTORIES if case.name == name]
     start, gradients = values(rng, 5)
     _, state = run(case.make(), drawn(case.draw(5)), start, gradients)
     (kind,) = {
@@ -77,7 +77,7 @@ def test_choco_pulls_towards_what_neighbours_have_made_public(rng):
 
 
 @pytest.mark.parametrize(
-    "case", {case.protocol: case for case in CASES}.values(), ids=lambda case: case.name
+    "case", {case.protocol: case for case in TRAJECTORIES}.values(), ids=lambda case: case.name
 )
 @pytest.mark.slow_but_one
 def test_a_learning_rate_of_zero_at_first_does_no_harm(case, rng):
@@ -106,7 +106,7 @@ def test_a_learning_rate_of_zero_at_first_does_no_harm(case, rng):
 )
 def test_graphs_that_change_are_refused_where_they_must_not(make, draw, rng):
     start, gradients = values(rng, 4)
-    with pytest.raises(ValueError, match=r"one and the same graph.*gossip_jax\.every\(graph\)"):
+    with pytest.raises(ValueError, match=r"one and the same graph.*schedules\.static\(graph\)"):
         run(make(), drawn(draw(4)), start, gradients)
 
 

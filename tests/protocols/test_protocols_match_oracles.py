@@ -10,8 +10,8 @@ import pytest
 
 from gossip_jax.delayed import InFlight
 from gossip_jax.protocols._pushing import PushState
-from tests.support.decentral_cases import (
-    CASES,
+from tests.support.cases import (
+    TRAJECTORIES,
     UPDATES,
     as_matrices,
     drawn,
@@ -52,7 +52,7 @@ CONSTANT_SUM = (
     ("backend", "num_workers"),
     [*IN_SHORT, *(pytest.param(*both, marks=pytest.mark.slow) for both in IN_LONG)],
 )
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
 def test_updates_match_the_oracle_and_keep_what_they_should(case, backend, num_workers, rng):
     start, gradients = values(rng, num_workers)
     rounds = drawn(case.draw(num_workers))

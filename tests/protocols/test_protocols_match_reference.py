@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from tests.support import reference, toy
+from tests.support import oracles, toy
 from tests.support.cases import (
     AXES,
     BACKENDS,
@@ -174,11 +174,11 @@ def test_the_reference_agrees_with_worked_examples():
     theta = np.array([[0.0], [4.0], [8.0]])
     still, peer = np.zeros((3, 1)), np.array([2, 2, -1])  # 0 and 1 both pick 2
     examples = {
-        "elastic": (reference.elastic_gossip(0.5), [4.0, 6.0, 2.0]),  # 8 - ½ 8 - ½ 4
-        "pull": (reference.gossiping_sgd_pull, [4.0, 6.0, 8.0]),
-        "push": (reference.gossiping_sgd_push, [0.0, 4.0, 4.0]),  # the mean of all three
-        "easgd": (reference.elastic_averaging(0.5, 1), [0.5, 2.5, 4.5]),  # centre 1
-        "all_reduce": (reference.all_reduce, [0.0, 4.0, 8.0]),
+        "elastic": (oracles.elastic_gossip(0.5), [4.0, 6.0, 2.0]),  # 8 - ½ 8 - ½ 4
+        "pull": (oracles.gossiping_sgd_pull, [4.0, 6.0, 8.0]),
+        "push": (oracles.gossiping_sgd_push, [0.0, 4.0, 4.0]),  # the mean of all three
+        "easgd": (oracles.elastic_averaging(0.5, 1), [0.5, 2.5, 4.5]),  # centre 1
+        "all_reduce": (oracles.all_reduce, [0.0, 4.0, 8.0]),
     }
     for name, (update, want) in examples.items():
         new, center = update(peer, 1, theta, still, np.ones(1))

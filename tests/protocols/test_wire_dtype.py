@@ -14,7 +14,7 @@ from gossip_jax import traffic, wire
 from gossip_jax.cli import demo
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, program, run
-from tests.support import reference
+from tests.support import oracles
 from tests.support.cases import BACKENDS, telling_peers
 from tests.support.hlo import collectives, computations
 
@@ -22,10 +22,10 @@ NARROWER = [name for name in ("float8_e4m3fn", "float8_e8m0fnu", "float4_e2m1fn"
 PROTOCOLS = {
     "elastic_gossip": (
         lambda wire: gj.elastic_gossip(0.3, wire_dtype=wire),
-        reference.elastic_gossip(0.3),
+        oracles.elastic_gossip(0.3),
     ),
-    "pull": (lambda wire: gj.gossiping_sgd("pull", wire_dtype=wire), reference.gossiping_sgd_pull),
-    "push": (lambda wire: gj.gossiping_sgd("push", wire_dtype=wire), reference.gossiping_sgd_push),
+    "pull": (lambda wire: gj.gossiping_sgd("pull", wire_dtype=wire), oracles.gossiping_sgd_pull),
+    "push": (lambda wire: gj.gossiping_sgd("push", wire_dtype=wire), oracles.gossiping_sgd_push),
 }
 
 

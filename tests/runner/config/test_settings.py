@@ -29,7 +29,7 @@ from gossip_jax.runner.config import (
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.spec import Spec, communication_period, moving_rate
-from tests.support.decentral_cases import drawn, pairs, run, values
+from tests.support.cases import drawn, pairs, run, values
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from gossip_jax.runner.config.schedules import make_graph
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
-from tests.support.decentral_cases import of_type
+from tests.support.cases import of_type
 
 GONE, LEFT = 2, (0, 1, 3)
 GRAPHS = ["ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
