@@ -74,8 +74,7 @@ def bits_per_byte(protocol) -> float:
         """One step of one worker, on its own batch."""
         key = jax.random.fold_in(jax.random.fold_in(jax.random.key(SEED), t), gj.worker_index())
         gradient = jax.grad(loss)(params, draw_batch(train_text, key))
-        updates, state = optimizer.update(gradient, state, params)
-        return optax.apply_updates(params, updates), state
+        return gj.apply_gradients(optimizer, gradient, state, params)
 
     params = model.init(jax.random.key(SEED), jnp.zeros((1, LENGTH), jnp.int32))
     workers = gj.place(WORKERS)

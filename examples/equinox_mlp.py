@@ -20,8 +20,7 @@ def loss(params, x):
 def step(params, opt_state, x):
     """One step of one worker."""
     grads = jax.grad(loss)(params, x)
-    updates, opt_state = optimizer.update(grads, opt_state, params)
-    return optax.apply_updates(params, updates), opt_state
+    return gj.apply_gradients(optimizer, grads, opt_state, params)
 
 
 workers = gj.place(num_workers=4)

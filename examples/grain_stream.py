@@ -50,8 +50,7 @@ def loss(params, batch):
 def step(params, state, batch):
     """One step of one worker, on its part of the batch."""
     gradient = jax.grad(loss)(params, batch)
-    updates, state = optimizer.update(gradient, state, params)
-    return optax.apply_updates(params, updates), state
+    return gj.apply_gradients(optimizer, gradient, state, params)
 
 
 train = workers.map(step, donate_argnums=(0, 1))

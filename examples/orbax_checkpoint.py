@@ -23,8 +23,7 @@ def step(state, x):
     """One step of one worker."""
     params, opt_state = state
     grads = jax.grad(lambda w: jnp.mean((x @ w - x.sum(axis=1)) ** 2))(params)
-    updates, opt_state = optimizer.update(grads, opt_state, params)
-    return optax.apply_updates(params, updates), opt_state
+    return gj.apply_gradients(optimizer, grads, opt_state, params)
 
 
 def train(state, first, last):
