@@ -66,7 +66,7 @@ def test_a_stored_state_loads(version, name, stored):
 
 @pytest.mark.parametrize(
     ("version", "name"),
-    marked([*MIGRATED, ("0.2.0", "adamw_warmup"), ("0.2.0", "quasi_global_momentum")]),
+    marked([*MIGRATED, ("0.2.0", "adamw_warmup"), ("0.3.0", "streaming_diloco")]),
 )
 def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, train_cli):
     directory = stored(version, name)

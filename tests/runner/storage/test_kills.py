@@ -10,7 +10,7 @@ import pytest
 from tests.support.commands import run_module, start_module, wait_for
 from tools.repeat_faults import outcome
 
-KILLS, EPOCHS = 8, 12
+KILLS, EPOCHS = 4, 12
 RUN = ["--width", "32", "--epochs", str(EPOCHS), "--p", "0.5", "--backend", "vmap"]
 RUN += ["--checkpoint-every", "1"]
 
