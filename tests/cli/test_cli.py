@@ -182,7 +182,7 @@ BAD_INPUT = {
     "one-way graph": (["--peers", "graph", "--graph", "exponential"], ["exponential(4) is directed"]),
     "several routes for pull": (
         ["--protocol", "gossiping_sgd", "--peers", "graph"],
-        ["draw them by at_random"],
+        ["schedule random_turn"],
     ),
     "too few devices": (
         ["--workers", "12", "--batch-size", "12", "--backend", "pmap"],

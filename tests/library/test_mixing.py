@@ -280,7 +280,7 @@ def test_a_round_of_another_graph_than_the_axis_has_workers_is_refused():
     protocol = gj.dpsgd()
     x = jnp.zeros((4, 3))
     with pytest.raises(
-        ValueError, match=r"axis 'workers' has 4 workers, and the round is of 5, on ring"
+        ValueError, match=r"axis 'workers' has 4 workers, and the round is for 5, on ring"
     ):
         communicate(protocol, gj.place(4, "vmap"))(x, x, gj.every(graphs.ring(5))(KEY, 1))
     with pytest.raises(ValueError, match="order must be 'awc' or 'atc'; got 'cta'"):
