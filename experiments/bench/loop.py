@@ -145,7 +145,7 @@ def _configured(protocol: str, workers: gj.Placement, frequency: float) -> Confi
 
 def _optimizer(config: Config) -> Any:
     protocol = config.spec.build(**config.protocol_options)
-    return gj.decentralise(_SGD, protocol, config.draw if config.spec.draws_rounds else None)
+    return gj.decentralise(_SGD, protocol, config.draw if config.spec.needs_schedule else None)
 
 
 def _loss(params: Any, inputs: jax.Array, labels: jax.Array) -> jax.Array:

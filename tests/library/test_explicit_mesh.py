@@ -27,7 +27,7 @@ def optimizer_of(name, num_workers):
     spec, key = SPECS[name], jax.random.key(3)
     options = {o.name: EVERY_STEP.get(o.name, o.default_for(num_workers)) for o in spec.options}
     options.pop("delayed", None)
-    protocol = (spec.make or spec.factory)(**options, **({"key": key} if spec.draws else {}))
+    protocol = (spec.make or spec.factory)(**options, **({"key": key} if spec.needs_key else {}))
     if spec.rounds in ("peers", "pairs"):
         schedule = gj.pairing(num_workers, 1.0)
     else:
