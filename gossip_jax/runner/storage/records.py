@@ -84,8 +84,8 @@ def from_json(path: Path, content: Any) -> Record:
     try:
         if content["format"] != FORMAT:
             raise ValueError(
-                f"{path} has format {content['format']!r}, and this version reads {FORMAT}: upgrade "
-                f"gossip_jax, use another directory, or {_REMEDY}"
+                f"{path} has format {content['format']!r:.20}, and this version reads {FORMAT}: "
+                f"upgrade gossip_jax, use another directory, or {_REMEDY}"
             )
         if content.pop("sha256") != _digest(content):
             raise ValueError(f"{path} was changed after it was written, or is damaged; {_REMEDY}")

@@ -97,7 +97,8 @@ class RunDirectory:
                 f"start a new run"
             ) from error
         except (TypeError, ValueError, OverflowError) as error:
-            raise ValueError(f"{path} is damaged: {error}") from error
+            # The message may quote a value of any size.
+            raise ValueError(f"{path} is damaged: {error!s:.500}") from error
 
     def read_result(self) -> Record:
         """Returns the record of a finished run of any release.

@@ -64,6 +64,13 @@ def test_a_huge_file_is_refused_without_reading_all_of_it(command):
     assert "larger than the limit" in message
 
 
+def test_an_error_does_not_quote_a_large_value(command):
+    Path("config.json").write_text(str([0] * 10_000))
+    code, _, message = command("export", ".")
+    assert code == 2
+    assert len(message) < 1000
+
+
 def test_too_many_values_are_refused():
     with pytest.raises(ValueError, match="more values than the limit"):
         strict_json.loads(b"[" + b"[]," * (strict_json.MAX_VALUES // 2) + b"0]")
