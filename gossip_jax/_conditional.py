@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
+from jax.core import eval_jaxpr
 from jaxtyping import Bool
 
 from gossip_jax import axis
@@ -52,7 +53,7 @@ def _in_place(predicate: Array, stages: list[Any], leaves: list[Array]) -> list[
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
     """
     # A custom derivative may not close over traced values, so the constants become arguments.
-    changes = [functools.partial(jax.core.eval_jaxpr, stage.jaxpr) for stage in stages]
+    changes = [functools.partial(eval_jaxpr, stage.jaxpr) for stage in stages]
     effects = [effect for stage in stages for effect in stage.effects]
     names = dict.fromkeys(one.name for one in effects if type(one).__name__ == "NamedAxisEffect")
     axes = [(name, lax.axis_size(name)) for name in names]
@@ -90,7 +91,7 @@ def _in_place(predicate: Array, stages: list[Any], leaves: list[Array]) -> list[
     def _(*arguments: Any) -> Any:
         # JAX may call this after leaving the `vmap` that bound the worker axis.
         rule, shapes = jax.make_jaxpr(derivative, axis_env=axes, return_shape=True)(*arguments)
-        results = jax.core.eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
+        results = eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
     return looped(predicate, [list(stage.consts) for stage in stages], leaves)

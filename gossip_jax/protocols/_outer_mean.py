@@ -89,7 +89,8 @@ def compressor_from_options(
     """
     given = {name: value for name, value in options.items() if value is not None and value is not False}
     if compressor is not None:
-        return make_compressor(**_DEFAULTS | given | {"compressor": compressor})
+        arguments: dict[str, Any] = _DEFAULTS | given | {"compressor": compressor}
+        return make_compressor(**arguments)
     if given:
         raise ValueError(f"{owner}: {', '.join(given)} has no effect without a compressor")
     return None

@@ -72,8 +72,8 @@ def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Proto
         chained = optax.chain(behind_all_reduce(name, local, axis_name, is_warm_up), average)
 
         def init(params: Any) -> Any:
-            first, last = chained.init(params)  # pyright: ignore[reportGeneralTypeIssues]
-            return *first, last
+            state: Any = chained.init(params)
+            return *state[0], state[1]
 
         return optax.GradientTransformationExtraArgs(init, _with_flat_state(chained.update))
 

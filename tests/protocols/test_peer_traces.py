@@ -26,6 +26,15 @@ def replay(shared):
     spec = importlib.util.spec_from_file_location("replay", shared / "traces" / "peers" / "replay.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
+    protocol_of = module.protocol_of
+
+    def with_own_rate(recipe, local):
+        """The script would replace NoLoCo's outer learning rate by the local one."""
+        if "learning_rate" in recipe:
+            local = {"learning_rate": recipe["learning_rate"]}
+        return protocol_of(recipe, local)
+
+    module.protocol_of = with_own_rate
     return module
 
 
