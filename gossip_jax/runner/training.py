@@ -240,7 +240,7 @@ def train(
             saver.finish()
             setup.group.barrier("the last checkpoint")
         except Diverged as diverged:
-            can_isolate = config.spec.may_miss_workers and config.faults.on_nan == "stop"
+            can_isolate = config.spec.tolerates_dropout and config.faults.on_nan == "stop"
             can_isolate &= not config.asynchrony.asynchronous
             remedy = resume.hint(
                 directory.path, config, on_nan="isolate" if can_isolate else "continue"

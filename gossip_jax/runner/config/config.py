@@ -145,7 +145,7 @@ class Config:
     def draw(self) -> CommunicationSchedule:
         """The communication schedule; always silent if the protocol selects no peers."""
         workers, to = self.training.workers, self.communication
-        if not self.spec.draws_rounds:
+        if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
         return communication_schedule(workers, to.p, self.options.period, to.peers, to.graph, to.routes)
 

@@ -78,7 +78,7 @@ def filled(config: "Config") -> "Config":
 def unused(config: "Config") -> set[str]:
     """Returns the settings that the protocol, the task and the optimizer do not read."""
     spec, task = config.spec, config.task
-    used = {option.name for option in spec.options} | ({"period"} if spec.draws_rounds else set())
+    used = {option.name for option in spec.options} | ({"period"} if spec.needs_schedule else set())
     if config.depends_on_p:
         used.add("p")
     names = {"p", *(option.name for option in dataclasses.fields(ProtocolOptions))} - used
@@ -88,7 +88,7 @@ def unused(config: "Config") -> set[str]:
     names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] != needed}
     if config.communication.routes == "pairs":  # the one value for peers other than a graph
         names ^= {"routes"}
-    if not spec.draws_rounds:
+    if not spec.needs_schedule:
         names |= {"peers", "graph", "routes"}
     if config.optimization.optimizer != "sgd":
         names.add("momentum")

@@ -100,7 +100,7 @@ def check_compatible(config: "Config") -> None:
     _require(is_allowed, "backend", "auto or shard_map with --devices-per-worker", training.backend)
     if training.steps is None:
         _require(not training.eval_every, "eval_every", "left out without --steps", training.eval_every)
-    if not spec.may_miss_workers:
+    if not spec.tolerates_dropout:
         _require(not faults.drop_rate, "drop_rate", f"0 with {spec.name}", faults.drop_rate)
         _require(not faults.pace, "pace", f"left out with {spec.name}", _listed(faults.pace))
         is_allowed = faults.on_nan in ("stop", "continue")
@@ -113,7 +113,7 @@ def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other)} {needed}"
-        if other == "peers" and not config.spec.draws_rounds:
+        if other == "peers" and not config.spec.needs_schedule:
             why = f"with {config.spec.name}"
         elif config[other] == needed:
             why = f"with {flag(other)} {needed}"

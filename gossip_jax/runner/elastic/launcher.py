@@ -12,7 +12,7 @@ from typing import Any
 
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.elastic.straggler import slowed
-from gossip_jax.runner.util.cli import Outlived
+from gossip_jax.runner.util.cli import BrokenPipeSafeStream
 from gossip_jax.runner.util.interrupts import exit_code, stop_signals
 
 _GRACE_PERIOD = 10.0  # seconds for the others to exit by themselves after one has failed
@@ -105,7 +105,7 @@ class _Child:
             thread.start()
 
     def _forward(self, source: Any, target: Any) -> None:
-        target = Outlived(target)  # Ctrl-C also ends the reader of a pipe
+        target = BrokenPipeSafeStream(target)  # Ctrl-C also ends the reader of a pipe
         with source:
             for line in source:
                 if line.startswith("[Gloo]"):  # one line for every pair that connects
@@ -183,4 +183,4 @@ def _forward_and_sleep(children: Sequence[_Child], signals: list[int]) -> None:
 
 
 def _report(text: str) -> None:
-    print(text, file=Outlived(sys.stderr), flush=True)
+    print(text, file=BrokenPipeSafeStream(sys.stderr), flush=True)

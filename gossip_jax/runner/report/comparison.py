@@ -234,7 +234,7 @@ def _data_warnings(rows: Sequence[RowRuns]) -> str:
 def _setting(config: Config, name: str) -> str:
     """Formats a setting; empty if the row does not use it."""
     value = config[name]
-    is_every_step = name == "period" and value == 1 and not config.spec.draws_rounds
+    is_every_step = name == "period" and value == 1 and not config.spec.needs_schedule
     if name in config.unused or is_every_step:
         return ""
     return fraction(value) if name == "p" else str(value)

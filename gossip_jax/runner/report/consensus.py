@@ -93,7 +93,7 @@ def grid(graphs: Sequence[Mixing]) -> Grid:
 
 
 def _has_fixed_graph(config: Config) -> bool:
-    is_on_graph = config.spec.draws_rounds and config.communication.peers == "graph"
+    is_on_graph = config.spec.needs_schedule and config.communication.peers == "graph"
     return is_on_graph and 1 < config.training.workers <= _MAX_WORKERS and not config.depends_on_p
 
 

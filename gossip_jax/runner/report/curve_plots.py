@@ -117,7 +117,7 @@ def _panels(rows: Sequence[RowRuns], curve: Callable[[RowRuns], _Curve]) -> list
 
 def _styling(rows: Sequence[RowRuns]) -> Callable[[Config], tuple[str, str]]:
     """Returns config -> (colour, dash). Colour shows α or p if there are few protocols, else these."""
-    gossip = [runs for runs in rows if runs.config.spec.draws_rounds]
+    gossip = [runs for runs in rows if runs.config.spec.needs_schedule]
     does_alpha_vary = len(labels.values_of(gossip, "alpha")) > 1
     highest_p = max(labels.values_of(gossip, "p"), default=None)
     graded = (lambda config: config.options.alpha or 0.0) if does_alpha_vary else contact_rate
@@ -132,7 +132,7 @@ def _styling(rows: Sequence[RowRuns]) -> Callable[[Config], tuple[str, str]]:
             color, dash = "#666666", "-."
         if is_by_protocol:
             return color, "-" if labels.topology(config) in ("", "ring") else "--"
-        if not config.spec.draws_rounds:
+        if not config.spec.needs_schedule:
             return color, dash
         if config["period"] > 1:
             dash = ":"

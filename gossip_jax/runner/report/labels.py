@@ -22,7 +22,7 @@ def partition(config: Config) -> str:
 
 def topology(config: Config) -> str:
     """Names the graph and its schedule; empty if the protocol uses no graph."""
-    if not config.spec.draws_rounds or config.communication.peers != "graph":
+    if not config.spec.needs_schedule or config.communication.peers != "graph":
         return ""
     graph, routes = config.communication.graph, config.communication.routes
     return graph if routes in (None, "every") else f"{graph}, {routes.replace('_', ' ')}"

@@ -98,7 +98,7 @@ class Row:
         elif validation_examples is not None and train_examples != config.data.train_examples:
             # Validation should not take longer than training on so few examples.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
-        is_supported = config.spec.may_miss_workers or on_nan in ("stop", "continue")
+        is_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
         return config.replace(
             seed=seed,
             on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
@@ -133,7 +133,7 @@ class Row:
     def name(self, config: Config) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
         parts = [config.communication.protocol, f"W{config.training.workers}"]
-        if config.spec.draws_rounds:
+        if config.spec.needs_schedule:
             parts += [f"p{config.communication.p!r}"]
         if config.options.period != 1:
             parts += [f"tau{config.options.period}"]

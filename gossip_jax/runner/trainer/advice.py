@@ -36,7 +36,7 @@ def _second_momentum(setup: Setup) -> str | None:
 
 
 def _disconnected_by_loss(setup: Setup) -> str | None:
-    if not setup.config.spec.draws_rounds or setup.are_all_there:
+    if not setup.config.spec.needs_schedule or setup.are_all_there:
         return None
     left = setup.draw.graph.subgraph(setup.workers)
     groups = groups_in_turn(left, 1, (1,) * left.num_workers)
@@ -53,7 +53,7 @@ def _period_too_long(setup: Setup) -> str | None:
     spec, period = setup.config.spec, setup.config["period"]
     steps = setup.steps_after(setup.config.training.epochs)
     if (
-        not (spec.draws_rounds or "period" in spec.compiled)
+        not (spec.needs_schedule or "period" in spec.compiled)
         or period <= steps
         or not setup.are_all_there
     ):
@@ -69,7 +69,7 @@ def _disconnected_by_pace(setup: Setup) -> str | None:
     is_round_robin = (
         settings.peers == "graph" and routes_of(settings.graph, settings.routes) == "in_turn"
     )
-    if not (config.spec.draws_rounds and is_round_robin and pace):
+    if not (config.spec.needs_schedule and is_round_robin and pace):
         return None
     groups = groups_in_turn(graph, config["period"], pace)
     if len(groups) == 1:

@@ -48,7 +48,7 @@ def _traffic(setup: Setup) -> str:
     sent = config.spec.count(rounds, run.replica(setup), **config.protocol_options)
     if not sent.bytes_sent.any():
         return f"network: no bytes are sent in these {steps:,} steps"
-    if config.spec.draws_rounds:
+    if config.spec.needs_schedule:
         volume, unit = sent.bytes_sent.sum(), "an exchange between two workers"
     else:
         volume, unit = sent.bytes_sent.mean(), "a synchronisation from each worker"

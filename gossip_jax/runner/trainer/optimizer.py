@@ -25,7 +25,7 @@ def make_optimizer(
     rate = learning_rate(compiled, options.pop("learning_rate"), updates_per_epoch)
     spec = compiled.spec
     options |= compiled.select(spec.compiled)
-    if spec.draws:
+    if spec.needs_key:
         options["key"] = key
     if callable(rate) and spec.follows_learning_rate:
         options["learning_rate"] = rate

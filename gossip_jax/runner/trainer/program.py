@@ -176,7 +176,7 @@ class Program:
     ) -> tuple[Any, Array, Any]:
         settings = self._config.training
         worker = traced[WORKERS][axis.worker_index()] if WORKERS in traced else None
-        if not self._config.spec.draws_rounds:
+        if not self._config.spec.needs_schedule:
             rounds = silent_round(settings.workers, rounds.step)  # makes that known at compile time
         mean_loss = fsdp.data_parallel(self.placement, self._with(traced.get(FROZEN)).loss)
         make_epoch = functools.partial(

@@ -28,10 +28,12 @@ def make_console(quiet: bool = False) -> Console:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    return Console(file=Outlived(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet)  # type: ignore[arg-type]
+    return Console(
+        file=BrokenPipeSafeStream(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
+    )  # type: ignore[arg-type]
 
 
-class Outlived:
+class BrokenPipeSafeStream:
     """A stream that discards its output once the reader is gone."""
 
     def __init__(self, stream: Any):
@@ -61,7 +63,7 @@ class Outlived:
 
 def announce(text: str) -> None:
     """Prints a line at once, and does not fail if the reader is gone."""
-    print(text, file=Outlived(sys.stdout), flush=True)
+    print(text, file=BrokenPipeSafeStream(sys.stdout), flush=True)
 
 
 def flag(name: str) -> str:

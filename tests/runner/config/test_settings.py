@@ -92,7 +92,7 @@ def test_protocols_in_which_nobody_may_be_missing_refuse_what_would_hold_them_up
     for name, spec in SPECS.items():
         for config in (Config(drop_rate=0.5), Config(on_nan="isolate"), Config(on_nan="restart")):
             config = dataclasses.replace(config, protocol=name)
-            if not spec.may_miss_workers:
+            if not spec.tolerates_dropout:
                 with pytest.raises(ValueError, match=name):
                     config.checked()
             else:
