@@ -42,7 +42,7 @@ def profile(setup: Setup, directory: Path) -> None:
     # With its whole shard, each step would pay for the shuffle that an epoch does once.
     batch = setup.config.training.batch_size // setup.config.training.workers
     first = setup.program.placement.map(lambda of_worker: jax.tree.map(lambda x: x[:batch], of_worker))
-    examples, rest = first(setup.examples(1)), (*share((setup.key, setup.traced)), None)
+    examples, rest = first(setup.examples(1)), (share(setup.key), share(setup.traced), None)
     update = setup.program.compile_epoch(state, examples, share(each[0]), *rest)
     with setup.group.synchronised_epoch(update, rounds, "the profile"):  # warms up
         state, *_ = jax.block_until_ready(update(state, examples, share(each[0]), *rest))

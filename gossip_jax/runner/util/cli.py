@@ -28,9 +28,8 @@ def make_console(quiet: bool = False) -> Console:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_WRONLY), "w"))
         if isinstance(stream := getattr(sys, name), io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
-    return Console(
-        file=BrokenPipeSafeStream(sys.stdout), markup=False, emoji=False, highlight=False, quiet=quiet
-    )  # type: ignore[arg-type]
+    stdout: Any = BrokenPipeSafeStream(sys.stdout)
+    return Console(file=stdout, markup=False, emoji=False, highlight=False, quiet=quiet)
 
 
 class BrokenPipeSafeStream:
