@@ -59,7 +59,7 @@ def test_a_protocol_has_a_spec_by_which_it_is_found(protocol):
     # All but the axis are options: a factory can read nothing that its program is not known by.
     # The learning rate and the key are the run's.
     given = {"axis_name", *(["learning_rate"] if spec.follows_learning_rate else [])}
-    given |= {"key"} if spec.draws else set()
+    given |= {"key"} if spec.needs_key else set()
     arguments = set(inspect.signature(spec.make or spec.factory).parameters) - given
     if "compression" in arguments:  # the options of compressors, as **compression
         arguments = arguments - {"compression"} | {option.name for option in COMPRESSION}
@@ -91,7 +91,7 @@ def test_a_protocol_talks_over_the_axis_that_it_is_given(protocol):
         jax.eval_shape(jax.vmap(optimizer.update, axis_name="here"), params, state, params)
 
 
-@pytest.mark.parametrize("name", [name for name, spec in SPECS.items() if spec.draws_rounds])
+@pytest.mark.parametrize("name", [name for name, spec in SPECS.items() if spec.needs_schedule])
 def test_a_protocol_without_a_draw_asks_for_its_rounds(name):
     """Else it would train alone, without a word."""
     spec = SPECS[name]
