@@ -203,13 +203,14 @@ def test_two_that_are_left_of_a_ring_both_move(rng):
 @pytest.mark.parametrize("name", [n for n, spec in SPECS.items() if WIRE_DTYPE in spec.options])
 @pytest.mark.slow_but_one
 def test_what_is_sent_in_a_narrower_type_is_rounded(name, rng):
-    spec, start, none = SPECS[name], rng.normal(size=(4, 13)), np.zeros((1, 4, 13))
+    spec, start, grads = SPECS[name], rng.normal(size=(4, 13)), 5 * rng.normal(size=(1, 4, 13))
     options = {
         option.name: option.default_for(4) for option in spec.options if option.name != "delayed"
     }
+    options |= dict.fromkeys({"period", "fragments"} & options.keys(), 1)
     rounds = drawn(gj.pairing(4, 1.0) if spec.rounds == "peers" else ring(4), 1)
     whole, half = (
-        run((spec.make or spec.factory)(**options | {"wire_dtype": wire}), rounds, start, none)[0]
+        run((spec.make or spec.factory)(**options | {"wire_dtype": wire}), rounds, start, grads)[0]
         for wire in (None, "bfloat16")
     )
     assert 1e-4 < np.abs(half - whole).max() < 0.02

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 import jax
 
 from gossip_jax import training
-from gossip_jax.mixing import keeps_sum
+from gossip_jax.mixing import preserves_sum
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Setup
@@ -114,7 +114,7 @@ def _unequal_weights(setup: Setup) -> str | None:
     some_are_missing = len({*setup.config.faults.pace}) > 1 or not setup.are_all_there
     if spec.rounds != "graph" or spec.conserved or not some_are_missing:
         return None
-    if keeps_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=True):
+    if preserves_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=True):
         return None
     who = "with --pace, workers do not"
     if not setup.are_all_there:
