@@ -29,6 +29,7 @@ with Interrupts(Console(), "resume with: this") as received:
 """
 
 
+@pytest.mark.slow
 def test_a_second_ctrl_c_ends_at_once_although_the_first_ended_the_reader_of_the_output():
     """As with `| tee log`, which a terminal interrupts as well."""
     process = subprocess.Popen(

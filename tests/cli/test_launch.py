@@ -35,6 +35,7 @@ def test_output_carries_the_number_of_its_process(capfd):
     assert shown.index("[0] one") < shown.index("[0] two")
 
 
+@pytest.mark.slow
 def test_the_processes_outlive_the_reader_of_the_output(tmp_path):
     """As with `| tee log`, which a terminal interrupts as well."""
     says = "import time; print(1); time.sleep(0.5); print(2); print(3)"

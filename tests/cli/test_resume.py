@@ -207,6 +207,7 @@ def test_changing_a_fixed_setting_is_refused(arguments, words, stopped, train_cl
     assert {path: path.read_bytes() for path in out.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.slow
 def test_a_config_without_later_settings_resumes(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
@@ -289,6 +290,7 @@ def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, t
     assert json.loads((out / "config.json").read_text())["resumed"][0]["from_epoch"] == epoch
 
 
+@pytest.mark.slow
 def test_a_second_interrupt_does_not_wait(tmp_path):
     """An epoch of this run takes minutes."""
     out = tmp_path / "out"

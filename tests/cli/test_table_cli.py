@@ -80,7 +80,9 @@ def test_a_damaged_record_is_named_and_left_alone(fail, tmp_path):
     path.parent.mkdir(parents=True)
     path.write_text('{"format": 1, "res')
     length = ["--rows", ROW, "--epochs", "3", "--train-examples", str(EXAMPLES)]
-    assert f"{path} is damaged; move it elsewhere" in fail(tmp_path, *length)
+    message = fail(tmp_path, *length)
+    assert f"{path} is damaged" in message
+    assert "move it elsewhere" in message
     assert path.read_text() == '{"format": 1, "res'
 
 

@@ -64,6 +64,7 @@ def test_a_stored_state_loads(version, name, stored):
     np.testing.assert_array_equal(progress.state.params["Dense_0"]["kernel"], kernel)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("version", "name"),
     marked([*MIGRATED, ("0.2.0", "adamw_warmup"), ("0.3.0", "streaming_diloco")]),

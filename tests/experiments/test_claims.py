@@ -53,6 +53,7 @@ def test_the_interval_of_weighted_means_has_its_stated_coverage(rng):
     assert abs(covered - 900) < 4 * 9.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_rows", [2, 4])
 def test_judging_after_every_run_keeps_the_false_positive_rate(num_rows, rng):
     """Rows that are equal, from two seeds to five, one run after the other."""

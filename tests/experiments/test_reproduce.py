@@ -119,6 +119,7 @@ def test_bad_input_gets_a_message(arguments, message, run_command):
     assert message in line
 
 
+@pytest.mark.slow
 def test_it_runs_what_is_missing_and_shows_a_table_last(run_command, monkeypatch, tmp_path):
     (tmp_path / "tables").mkdir()
     (tmp_path / "tables" / "tiny.toml").write_text(

@@ -98,6 +98,7 @@ def epoch(backend, optimizer, rounds, absent, loss=toy.loss, state=None):
     return run(state, toy.shards(NUM_WORKERS), absence.mask_workers(rounds, absent), KEY, absent)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_an_inactive_workers_state_is_bit_identical(backend, rng):
     optimizer = ELASTIC.chain(optax.sgd(0.1, momentum=0.9))

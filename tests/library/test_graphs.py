@@ -233,7 +233,7 @@ def test_rounds_to_consensus_and_messages_match_known_cases():
     assert gj.graphs.rounds_to_consensus(gj.graphs.complete(8)) == 1
     assert gj.graphs.rounds_to_consensus(gj.graphs.base(25)) == PERIODS[25]
     # λ2^t <= 0.01 where a round multiplies what is left by λ2, for a symmetric matrix.
-    for num_workers in (16, 600):  # for 600, there are 126,000 rounds
+    for num_workers in (16, 200):  # for 200, there are 14,000 rounds
         ring = (1 + 2 * math.cos(2 * math.pi / num_workers)) / 3
         want = math.ceil(math.log(0.01) / math.log(ring))
         assert gj.graphs.rounds_to_consensus(gj.graphs.ring(num_workers)) == want

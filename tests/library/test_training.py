@@ -291,6 +291,7 @@ def test_a_protocol_that_refuses_a_graph_that_changes_does_so_for_each_route_too
         gj.place(NUM_WORKERS, "vmap").map(update, AXES)(state, batch, round, KEY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("draw", "small"),
     [

@@ -44,6 +44,7 @@ def test_example_learns_the_same_on_one_device_and_on_four():
     np.testing.assert_allclose(first, 1, atol=0.05)  # what the example's workers are to learn
 
 
+@pytest.mark.slow
 def test_example_runs_under_bare_jax_too():
     assert BARE.format("jax.vmap") in README
     shown, *bare = run_example(4, BARE.format("jax.vmap"), BARE.format("jax.pmap"))

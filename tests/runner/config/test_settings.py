@@ -208,6 +208,7 @@ assert len(jax.devices("cpu")) == 3
 """
 
 
+@pytest.mark.slow
 def test_settings_are_checked_before_jax_makes_its_devices():
     """Only then can there be as many as there are workers, and can a process train with others."""
     of_tests = {"XLA_FLAGS", "JAX_NUM_CPU_DEVICES"}

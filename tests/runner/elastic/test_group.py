@@ -96,6 +96,7 @@ def broadcast(group: ProcessGroup, _: str) -> None:
     jax.tree.map(lambda *pair: np.testing.assert_array_equal(*pair, strict=True), received, first)
 
 
+@pytest.mark.slow
 def test_broadcasts_work_if_hosts_have_different_numbers_of_devices(fork):
     for process in run_pair(fork, broadcast, devices=(1, 2)):
         assert process.wait() == 0, process.output

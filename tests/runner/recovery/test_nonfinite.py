@@ -195,6 +195,7 @@ def test_a_nan_that_does_not_recur_in_the_replay_is_reported(policy, digits, mon
         assert result(out) == result(tmp_path / "healthy")
 
 
+@pytest.mark.slow
 def test_protocols_that_refuse_masked_rounds_stop_too(poison, digits, tmp_path):
     """The replay must not mask their rounds."""
     poison((2, 10))
@@ -230,6 +231,7 @@ def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digit
     assert all(line["training_loss"] is not None for line in lines(tmp_path))
 
 
+@pytest.mark.slow
 def test_a_worker_that_only_received_the_nan_is_not_isolated(poison, digits, tmp_path):
     """Push-sum sends the replica after its step. Without workers 2 and 3, 0 would only send
     here, and be left without weight."""

@@ -60,6 +60,7 @@ def digits():
     return datasets.load("digits")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -71,7 +72,6 @@ def digits():
     ],
     ids=lambda settings: settings["protocol"],
 )
-@pytest.mark.slow_but_one
 def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits):
     """The replicas of all others, after an epoch of four and two of three workers."""
     config = Config(width=8, epochs=3, backend="vmap", **settings).checked()
@@ -128,6 +128,7 @@ def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors
     assert found.traffic.bytes_sent.tolist() == [*expected.traffic.bytes_sent, 0]
 
 
+@pytest.mark.slow
 def test_edges_that_are_no_longer_on_a_cycle_are_dropped(digits):
     """Each of these receives only from lower IDs, so worker 0 would give all its weight away."""
     config = Config(protocol="push_sum", workers=8, graph="exponential", width=8, backend="vmap")

@@ -196,6 +196,7 @@ def test_a_run_interrupted_after_every_epoch_equals_an_uninterrupted_one(
     assert not job.checkpoints(tmp_path).path.exists()
 
 
+@pytest.mark.slow
 def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     plain_outcome, monkeypatch, tmp_path
 ):
@@ -383,6 +384,7 @@ def whole(tmp_path_factory) -> Path:
     return tmp_path_factory.mktemp("whole")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["vmap", pytest.param("pmap", marks=pytest.mark.slow)])
 def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1, 2), backend=backend)
@@ -469,11 +471,12 @@ def test_a_damaged_record_stops_before_anything_is_trained(monkeypatch, tmp_path
     damage(wanted[1].record_path(tmp_path))
     before = contents(tmp_path)
     forbid_training(monkeypatch)
-    with pytest.raises(ValueError, match=r"elastic_gossip.*seed-0\.json is damaged; move it"):
+    with pytest.raises(ValueError, match=r"elastic_gossip.*seed-0\.json is damaged.*; move it"):
         finish(wanted, tmp_path)
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("damaged", "from_epoch"), [((2,), 1), ((1, 2), 0)])
 def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(
     damaged, from_epoch, plain_outcome, monkeypatch, tmp_path
@@ -506,7 +509,9 @@ def test_a_checkpoint_of_other_settings_is_refused_before_anything_is_trained(mo
     leave_checkpoints(jobs(*lines)[1], tmp_path, monkeypatch)
     before = contents(tmp_path)
     forbid_training(monkeypatch)
-    with pytest.raises(ValueError, match=r"seed-0/2 is of .*: learning_rate 0\.001 there, 0\.1 here"):
+    with pytest.raises(
+        ValueError, match=r"seed-0/2 .* other settings: learning_rate 0\.001 there, 0\.1 here"
+    ):
         finish(jobs(*lines, settings=SETTINGS + "\nlearning_rate = 0.1"), tmp_path)
     assert contents(tmp_path) == before
 
@@ -539,6 +544,7 @@ DIVERGING = "A = { learning_rate = 1e30 }"
 HEALTHY = 'B = { protocol = "no_communication" }'
 
 
+@pytest.mark.slow
 def test_a_run_that_diverged_has_no_record_and_the_others_finish(tmp_path):
     wanted, shown = jobs(DIVERGING, HEALTHY, seeds=(0, 1)), io.StringIO()
     with pytest.raises(Diverged, match="A seed 0, A seed 1 diverged, and has no record"):
@@ -562,11 +568,10 @@ def test_a_run_that_continued_after_diverging_records_that(tmp_path):
 def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, monkeypatch):
     monkeypatch.setattr(evaluation, "result", lambda *_: None)
     (job,) = jobs(HEALTHY, on_nan="stop")
-    journal: Any = SimpleNamespace(
-        setup=SimpleNamespace(config=job.config), faults=[{"action": action}], metrics=(), provenance=[]
-    )
+    journal = Journal(SimpleNamespace(config=job.config), checkpoints=None)
+    journal.faults.append({"action": action})
     progress: Any = SimpleNamespace(isolated={})
-    assert Journal.record(journal, progress).settings["on_nan"] == on_nan
+    assert journal.record(progress).settings["on_nan"] == on_nan
 
 
 def test_an_unsupported_on_nan_falls_back_to_the_row_s():
@@ -625,15 +630,14 @@ def test_a_healthy_run_s_record_serves_every_on_nan(monkeypatch, tmp_path):
     assert "1 of 1 runs are there already" in finish(jobs(HEALTHY), tmp_path)
 
 
+@pytest.mark.slow
 def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_path):
     """The other seed matches its own run up to rounding."""
     wanted = jobs(HEALTHY, seeds=(0, 1), on_nan="isolate")
-    treat = faults.NanRecovery._recover
+    find = faults._nonfinite_workers
 
-    def diverge(self: Any, journal: Any, epoch: loop.Epoch) -> loop.Epoch:
-        if (journal.setup.config.training.seed, epoch.progress.epoch) == (1, 2):
-            return faults._treat(journal, 2, self._say)
-        return treat(self, journal, epoch)
+    def diverged(setup: Any, progress: run.Progress) -> list[int]:
+        return [2] if (setup.config.training.seed, progress.epoch) == (1, 2) else find(setup, progress)
 
     watched = loop.watched_epoch
 
@@ -641,7 +645,7 @@ def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_pat
         after, sick_from = watched(setup, progress, *silent)
         return after, sick_from if progress.isolated else np.array([0, 0, 12, 0])
 
-    monkeypatch.setattr(faults.NanRecovery, "_recover", diverge)
+    monkeypatch.setattr(faults, "_nonfinite_workers", diverged)
     monkeypatch.setattr(loop, "watched_epoch", nonfinite_once)
     shown = finish(wanted, tmp_path / "together", together=2)
     assert "worker 2 became NaN or infinite at step 12, in epoch 2: isolated" in shown

@@ -97,6 +97,7 @@ def test_the_key_of_a_run_is_that_of_jax_without_settings(seed):
     assert jax.random.key_data(of_all).tolist() == [[0, seed], [0, 3]]
 
 
+@pytest.mark.slow
 def test_no_variable_of_the_environment_changes_a_round():
     program = (
         "import gossip_jax as gj, jax, numpy as np; from gossip_jax import training\n"

@@ -62,7 +62,7 @@ def test_the_command_line_offers_every_protocol_of_the_library():
         for name in gj.__all__
         if getattr(getattr(gj, name), "__module__", "").startswith(factories)
     }
-    assert set(SPECS) == set(get_args(ProtocolName)) == exported - {"ElasticAveragingState"}
+    assert set(SPECS) == set(get_args(ProtocolName)) == {name for name in exported if name.islower()}
 
 
 def test_the_mlp_has_the_thesis_s_parameters_and_initial_distributions():
