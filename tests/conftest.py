@@ -21,7 +21,7 @@ from tests.support.hlo import AS_IN_USE, NOT_OPTIMIZED, OLDER_EMITTERS
 
 os.environ["XLA_FLAGS"] = " ".join(
     [
-        # A collective that waits for a worker that never comes aborts the process after a minute.
+        # A deadlocked collective aborts the process after a minute.
         "--xla_cpu_collective_call_terminate_timeout_seconds=60",
         NOT_OPTIMIZED,
         OLDER_EMITTERS,
@@ -50,9 +50,9 @@ if "PYTEST_XDIST_WORKER" not in os.environ:
 jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
-# float32 meeting bfloat16 must be an error, not a wider parameter.
+# Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
-# A bias that meets a matrix by accident must be an error, too.
+# Accidental rank promotion must raise, too.
 jax.config.update("jax_numpy_rank_promotion", "raise")
 # Syncing is slow, and no test depends on it.
 os.fsync = lambda fd: None
@@ -189,7 +189,7 @@ def optimised(monkeypatch) -> None:
 
 @pytest.fixture
 def called(monkeypatch, capsys) -> Callable[..., tuple[int, str, str]]:
-    """Calls the `main` of a command here, with arguments: (exit code, stdout, stderr)."""
+    """Calls a command's `main` in this process; returns (exit code, stdout, stderr)."""
     monkeypatch.setenv("JAX_NUM_CPU_DEVICES", "8")  # as conftest.py has made them
 
     def call(main: Callable[[], Any], *arguments: Any) -> tuple[int, str, str]:

@@ -50,7 +50,7 @@ def test_absences_are_drawn_at_their_rate_and_independently():
     rate, num_updates = 0.3, 20_000
     absent = np.asarray(absence.draw_absences(KEY, 1, num_updates, NUM_WORKERS, rate))
     deviation = (rate * (1 - rate) / num_updates) ** 0.5
-    # Five standard deviations: all 4 + 6 figures stay within them but in one case of 100,000.
+    # Five standard deviations: one of the 4 + 6 estimates exceeds them with probability 1e-5.
     assert (abs(absent.mean(axis=0) - rate) < 5 * deviation).all()
     both = [(absent[:, i] & absent[:, k]).mean() for i in range(4) for k in range(i)]
     assert (abs(np.array(both) - rate**2) < 5 * (rate**2 * (1 - rate**2) / num_updates) ** 0.5).all()
@@ -81,7 +81,7 @@ def test_absences_are_independent_of_epoch_boundaries_and_rounds():
 
 
 def epoch(backend, optimizer, rounds, absent, loss=toy.loss, state=None):
-    """An epoch of the toy run in which workers sit out: the stacked state and losses."""
+    """An epoch of the toy run with inactive workers: the stacked state and losses."""
     placement = gj.place(NUM_WORKERS, backend)
     if state is None:
         first = jax.device_get(training.init_worker(toy.init_params(), {}, optimizer))

@@ -15,8 +15,8 @@ from tests.support import toy
 from tests.support.cases import BACKENDS, CASES, one_way_rounds
 from tests.support.commands import PATIENCE
 
-# Of parameters up to 1 after ten updates. What is compiled differs only in how loops are fused and sums
-# are ordered; the gossip step itself agrees to the bit, which test_the_gossip_step_... shows.
+# For parameters up to 1 after ten steps. The programs differ only in loop fusion and summation order;
+# the gossip step itself is bit-exact, as a test below shows.
 TOLERANCE = 1e-6
 
 
@@ -94,12 +94,12 @@ def run_processes(processes: int, folder: Path) -> dict[str, np.ndarray]:
     return {name: np.concatenate([result[name] for result in results]) for name in results[0]}
 
 
-PROCESSES = 3  # they tell a shift from its inverse, which no swap of two does
+PROCESSES = 3  # three can tell a shift from its inverse; two cannot
 
 
 @pytest.fixture(scope="module")
 def over_a_network(tmp_path_factory) -> dict[str, np.ndarray]:
-    """What the workers of several processes ended with: one job for all protocols."""
+    """The final values of workers in several processes, from one job for all protocols."""
     return run_processes(PROCESSES, tmp_path_factory.mktemp("processes"))
 
 

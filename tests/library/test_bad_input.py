@@ -33,7 +33,7 @@ def refused(error, *parts):
 
 @pytest.mark.parametrize("law", LAWS)
 @pytest.mark.parametrize("value", [0, -1, 1.5, "4", None])
-def test_a_number_of_workers_is_a_whole_number_of_one_or_more(law, value):
+def test_the_number_of_workers_must_be_a_positive_integer(law, value):
     with refused(ValueError, law.__name__, "num_workers", "whole number of 1 or more", repr(value)):
         law(value, 0.5)
     with refused(ValueError, "place", "num_workers", "whole number of 1 or more", repr(value)):
@@ -55,7 +55,7 @@ def test_a_moving_rate_is_above_zero_and_up_to_one(protocol, value):
 
 
 @pytest.mark.parametrize("value", [0, -2, 1.5, NAN, None])
-def test_a_period_is_a_whole_number_of_one_or_more(value):
+def test_a_period_must_be_a_positive_integer(value):
     for owner, make in (
         ("uniform_peers", lambda: gj.uniform_peers(4, 0.5, period=value)),
         ("pairing", lambda: gj.pairing(4, 0.5, period=value)),
@@ -89,14 +89,14 @@ def test_unknown_variants_and_backends_are_refused():
         gj.place(4, "tmap")  # pyright: ignore[reportArgumentType]
 
 
-def test_a_protocol_is_called_and_stands_beside_the_local_optimizer():
+def test_a_protocol_must_be_constructed_and_given_with_a_local_optimizer():
     with refused(TypeError, "delayed: call push_sum to make the protocol"):
         gj.delayed(gj.push_sum)  # pyright: ignore[reportArgumentType]
     with refused(TypeError, "must return both together", "it returned the protocol alone"):
         gj.decentralise(optax.sgd(0.1), lambda local: gj.elastic_gossip(0.5), gj.pairing(4, 0.5))
 
 
-def test_more_workers_than_devices_is_an_error_of_pmap_that_says_how_to_get_more():
+def test_pmap_with_too_few_devices_says_how_to_get_more():
     with refused(ValueError, "9 workers", "8 cpu device", "backend auto", "jax_num_cpu_devices", "9"):
         gj.place(9, "pmap")
 
@@ -137,7 +137,7 @@ def update(case: Case, backend: Any = "vmap", theta=None, round: Any = SILENT, w
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("case", NEED_ROUND, ids=lambda case: case.name)
 def test_an_update_needs_params_and_a_round_of_as_many_workers_as_the_axis(case, backend):
-    update(case, backend)  # nothing to object to
+    update(case, backend)  # this is valid
     with refused(ValueError, case.protocol, "update needs params"):
         update(case, backend, with_params=False)
     with refused(ValueError, case.protocol, "update needs round"):

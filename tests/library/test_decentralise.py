@@ -1,4 +1,4 @@
-"""`decentralise`: each protocol in its place, with rounds that the optimizer draws itself."""
+"""`decentralise` composes a protocol with a local optimizer, and draws the rounds itself."""
 
 import inspect
 import subprocess
@@ -35,8 +35,8 @@ def grads(rng) -> np.ndarray:
 
 
 @pytest.mark.slow
-def test_an_optimizer_can_be_made_before_jax_is_set_up():
-    """As `jax.distributed.initialize`, too, has to come before all that uses a device."""
+def test_creating_an_optimizer_does_not_initialise_the_backend():
+    """`jax.distributed.initialize` must run before anything uses a device."""
     program = """
 import gossip_jax as gj, jax, optax
 gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.5), gj.uniform_peers(3, p=0.5))
@@ -47,7 +47,7 @@ assert jax.device_count() == 3
 
 
 def train(optimizer, params, grads, rounds=None):
-    """One worker's parameters after an update for each row of grads."""
+    """One worker's parameters after a step for each row of grads."""
 
     def step(carry, row):
         params, state = carry
@@ -71,7 +71,7 @@ def drawn():
 
 
 @pytest.mark.parametrize("name", gj.protocols.SPECS)
-def test_a_protocol_of_its_spec_s_defaults_knows_its_place(name, params):
+def test_a_protocol_with_default_options_declares_its_position(name, params):
     spec = gj.protocols.SPECS[name]
     options = {option.name: option.default_for(W) for option in spec.options}
     assert spec.join(optax.sgd(0.1), **options).init(params) is not None
@@ -85,7 +85,7 @@ OF_ALL = [name for name, spec in gj.protocols.SPECS.items() if spec.rounds == "n
 
 
 @pytest.mark.parametrize("name", OF_ALL)
-def test_where_all_workers_meet_no_draw_is_needed(name, params, grads):
+def test_collective_protocols_need_no_schedule(name, params, grads):
     spec = gj.protocols.SPECS[name]
     options = {option.name: option.default_for(W) for option in spec.options}
     options |= {name: value for name, value in {"period": 4, "start": 2}.items() if name in options}
@@ -98,7 +98,7 @@ def test_where_all_workers_meet_no_draw_is_needed(name, params, grads):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_rounds_that_it_draws_are_those_of_the_key_and_the_step(backend, params, grads):
+def test_drawn_rounds_are_determined_by_key_and_step(backend, params, grads):
     local, gossip = optax.sgd(0.1, momentum=0.5), gj.elastic_gossip(0.3)
     told = mapped(backend, optax.chain(local, gossip), params, grads, drawn())
     itself = mapped(backend, gj.decentralise(local, gossip, DRAW, KEY), params, grads)
@@ -124,14 +124,14 @@ def test_with_explicit_rounds_the_state_has_no_step_counter(params):
         gj.decentralise(local, protocol, DRAW, explicit_rounds=True)
 
 
-def test_a_protocol_before_the_optimizer_is_put_before_it(params, grads):
+def test_a_gradient_protocol_is_applied_before_the_optimizer(params, grads):
     local = optax.rmsprop(0.1)  # not linear, so that the order shows
     want = mapped("vmap", optax.chain(gj.all_reduce(), local), params, grads)
     actual = mapped("vmap", gj.decentralise(local, gj.all_reduce(), DRAW), params, grads)
     np.testing.assert_array_equal(actual, want)
 
 
-def test_a_round_that_is_given_counts(params, grads):
+def test_an_explicit_round_overrides_the_schedule(params, grads):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.3), DRAW, KEY)
     silent = gj.Round(np.full((UPDATES, W), -1), np.arange(UPDATES) + 1)
     want = mapped("vmap", optax.sgd(0.1), params, grads)
@@ -148,8 +148,8 @@ def one_update(optimizer):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_nothing_is_exchanged_outside_a_conditional_though_each_worker_counts(backend):
-    """Also where the local optimizer has a counter of its own."""
+def test_exchanges_stay_conditional_with_per_worker_step_counters(backend):
+    """Also if the local optimizer has a counter of its own."""
     schedule = optax.linear_schedule(0.1, 0.0, 10)
     optimizer = gj.decentralise(optax.sgd(schedule), gj.elastic_gossip(0.3), DRAW)
     replicas = jnp.zeros((W, SIZE))
@@ -159,7 +159,7 @@ def test_nothing_is_exchanged_outside_a_conditional_though_each_worker_counts(ba
     assert exchanges_outside_conditionals(program, backend) == []
 
 
-def test_nothing_is_exchanged_outside_a_conditional_where_a_device_holds_several_workers():
+def test_exchanges_stay_conditional_with_several_workers_per_device():
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.3), gj.uniform_peers(8, p=0.5))
     replicas = jnp.zeros((8, SIZE))
     carry = (replicas, jax.vmap(optimizer.init)(replicas))
@@ -170,8 +170,8 @@ def test_nothing_is_exchanged_outside_a_conditional_where_a_device_holds_several
         assert exchanges_outside_conditionals(program or "", kind) == []
 
 
-def test_counters_that_each_worker_goes_by_itself_would_exchange_always():
-    """What is avoided: rounds drawn under vmap from a counter that vmap takes for a worker's own."""
+def test_rounds_drawn_from_batched_counters_would_always_exchange():
+    """The case to avoid: rounds drawn under vmap from a counter that vmap treats as per-worker."""
     gossip = gj.elastic_gossip(0.3)
 
     def update(carry, updates):
@@ -209,9 +209,10 @@ def test_it_draws_its_rounds_under_a_bare_shard_map(check_vma, params, grads):
 
 @pytest.mark.parametrize("further", [{}, {"model": 2}], ids=["workers", "workers and model"])
 @pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
-def test_a_bare_shard_map_takes_every_protocol(case, further):
-    """It asks both branches of a conditional for values that may differ between the same workers, of
-    parameters that are divided over a further axis and of those that are not.
+def test_every_protocol_runs_under_a_bare_shard_map(case, further):
+    """shard_map requires both branches of a conditional to vary over the same axes.
+
+    This must hold for parameters that are sharded over another axis, and for those that are not.
     """
     optimizer = gj.decentralise(optax.sgd(0.1), case.make())
     round, params = case.draw(W)(KEY, 1), {"a": jnp.ones((W, 2)), "b": jnp.ones((W, 6))}
@@ -260,7 +261,7 @@ def test_it_runs_on_stacked_values_in_a_jit_with_shardings(params, grads):
     np.testing.assert_allclose(params, want, rtol=0, atol=1e-6)
 
 
-decentralise: Any = gj.decentralise  # whatever is handed over
+decentralise: Any = gj.decentralise  # whatever is passed
 
 
 @pytest.mark.parametrize(
@@ -276,7 +277,7 @@ decentralise: Any = gj.decentralise  # whatever is handed over
         (lambda: decentralise(optax.sgd(0.1), gj.dpsgd), TypeError, "call dpsgd to make the protocol"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(make, error, message):
+def test_invalid_arguments_are_refused(make, error, message):
     with pytest.raises(error, match=message):
         make()
 
@@ -293,7 +294,7 @@ TAKES_BACK = {
 
 
 @pytest.mark.parametrize("name", KEEPS_A_COPY | TAKES_BACK)
-def test_an_optimizer_with_parameters_of_its_own_is_refused_wherever_it_is(name):
+def test_an_optimizer_with_its_own_parameter_copy_is_refused_at_any_depth(name):
     local = (KEEPS_A_COPY | TAKES_BACK)[name]()
     message = rf"{name}\(decentralise\(optimizer" if name in KEEPS_A_COPY else "undoes each exchange"
     for optimizer in (local, optax.chain(optax.clip(1.0), local)):
@@ -303,7 +304,7 @@ def test_an_optimizer_with_parameters_of_its_own_is_refused_wherever_it_is(name)
 
 
 @pytest.mark.parametrize("protocol", [gj.elastic_gossip(0.5), gj.all_reduce()])
-def test_an_optimizer_that_searches_along_a_line_is_refused(protocol):
+def test_a_line_search_optimizer_is_refused(protocol):
     backtracking = optax.chain(optax.sgd(1.0), optax.scale_by_backtracking_linesearch(10))
     for local in (optax.lbfgs(), backtracking):
         with pytest.raises(ValueError, match="line search"):
@@ -313,7 +314,7 @@ def test_an_optimizer_that_searches_along_a_line_is_refused(protocol):
 @pytest.mark.parametrize(
     "protocol", [gj.exact_diffusion(), gj.gradient_tracking(), gj.quasi_global_momentum()]
 )
-def test_gradients_are_not_accumulated_inside_what_adds_to_each_update(protocol):
+def test_accumulation_is_refused_inside_protocols_that_add_to_each_update(protocol):
     params, local = jnp.ones(3), optax.sgd(0.1)
     for accumulating in (optax.MultiSteps(local, 2), optax.chain(local, optax.apply_every(2))):
         with pytest.raises(ValueError, match="Accumulate around it"):
@@ -323,7 +324,7 @@ def test_gradients_are_not_accumulated_inside_what_adds_to_each_update(protocol)
 
 
 def test_the_state_of_another_optimizer_is_refused():
-    """As where a run goes over from All-reduce to gossip."""
+    """As when a run switches from All-reduce to gossip."""
     before = gj.decentralise(optax.adam(0.1), gj.all_reduce())
     after = gj.decentralise(optax.adam(0.1), gj.elastic_gossip(0.5), gj.uniform_peers(2, p=1.0))
     params = jnp.ones((2, 3))
@@ -333,7 +334,7 @@ def test_the_state_of_another_optimizer_is_refused():
 
 
 def test_two_models_are_exchanged_as_one():
-    """By what is written of actor and critic: each has an optimizer, and both one exchange."""
+    """The documented actor-critic recipe: an optimizer for each model, and one exchange for both."""
     local = optax.partition(
         {"actor": optax.sgd(0.0), "critic": optax.sgd(1.0)}, {"actor": "actor", "critic": "critic"}
     )
@@ -350,7 +351,7 @@ def test_two_models_are_exchanged_as_one():
 
 
 def test_parameters_without_an_update_are_named():
-    """Equinox has None there for layers that are frozen, and optimizers pass it on."""
+    """Equinox uses None for frozen layers, and optimizers pass it through."""
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.5), DRAW)
     params = {"frozen": jnp.ones((W, 2)), "head": jnp.ones((W, 2))}
     state = jax.vmap(optimizer.init)(params)
@@ -360,7 +361,7 @@ def test_parameters_without_an_update_are_named():
 
 
 def is_optimizer(make: Any) -> bool:
-    """Whether it needs a learning rate, and nothing else."""
+    """Whether the learning rate is its only required argument."""
     arguments = inspect.signature(make).parameters.values() if inspect.isfunction(make) else ()
     return [a.name for a in arguments if a.default is a.empty] == ["learning_rate"]
 
@@ -374,9 +375,9 @@ OF_OPTAX = {
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")  # those of optax
-def test_an_optimizer_of_optax_leaves_what_was_exchanged_or_is_refused():
-    """What an exchange moves a replica by, the next update must not take back."""
+@pytest.mark.filterwarnings("ignore")  # raised by optax
+def test_every_optax_optimizer_preserves_the_exchange_or_is_refused():
+    """The next update must not undo the change that an exchange made to a replica."""
     params, gradient, moved = jnp.ones((3, 2)), jnp.full((3, 2), 0.5), 0.25
     others = {"obj_fn": lambda x: jnp.sum(x**2)}  # which sophia asks for
     refused = set()
@@ -397,8 +398,8 @@ def test_an_optimizer_of_optax_leaves_what_was_exchanged_or_is_refused():
     assert len(OF_OPTAX) > len(refused) + 20
 
 
-def test_one_within_another_draws_its_own_rounds():
-    """As of the chips of a host, and the hosts: the rounds of one are not those of the other."""
+def test_nested_optimizers_draw_independent_rounds():
+    """As with gossip within and between hosts: the two levels have different rounds."""
     for p_of_chips, p_of_hosts, want in (
         (1.0, 0.0, [[0.5, 0.5, 2.5, 2.5], [4.5, 4.5, 6.5, 6.5]]),
         (0.0, 1.0, [[2, 3, 4, 5], [2, 3, 4, 5]]),
@@ -420,8 +421,8 @@ def test_one_within_another_draws_its_own_rounds():
             np.testing.assert_allclose(both(jnp.arange(8.0).reshape(2, 4)), want)
 
 
-def test_one_within_another_does_not_undo_what_that_does():
-    """As it would where hosts always talked at the same updates as the chips of each."""
+def test_nested_optimizers_do_not_undo_each_other():
+    """They would if both levels always communicated at the same steps."""
     draw = gj.uniform_peers(2, p=1 / 8)
     inner = gj.decentralise(optax.sgd(0.0), gj.elastic_gossip(0.5, axis_name="chips"), draw)
     both = gj.decentralise(inner, gj.elastic_gossip(0.5, axis_name="hosts"), draw)

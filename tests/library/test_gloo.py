@@ -1,5 +1,6 @@
-"""CPUs of several processes swap replicas by a sum over each pair. Forced here, in one process:
-test_backends_agree.py does it over several.
+"""Across CPU processes, replicas are swapped by an all-reduce over each pair.
+
+That path is forced here in one process; test_backends_agree.py runs it in several.
 """
 
 import itertools
@@ -36,8 +37,8 @@ def moved(case, num_workers, params, updates, peers):
     ids=lambda value: getattr(value, "name", value),
 )
 @pytest.mark.slow_but_one
-def test_a_sum_over_each_pair_swaps_replicas_to_the_bit(case, num_workers, rng, request):
-    """Also what no sum of floats would leave alone: infinite, NaN, and very unequal values."""
+def test_a_pairwise_sum_swaps_replicas_bit_exactly(case, num_workers, rng, request):
+    """Including values that a floating-point sum would change: inf, NaN, very different magnitudes."""
     params = {
         "large": rng.normal(size=(num_workers, 200, 201)).astype(np.float32),
         "small": rng.normal(size=(num_workers, 7)).astype(jnp.bfloat16),
@@ -53,7 +54,7 @@ def test_a_sum_over_each_pair_swaps_replicas_to_the_bit(case, num_workers, rng, 
 
 
 @pytest.mark.parametrize("num_workers", [4, 5])
-def test_each_sum_is_over_one_pair_or_a_whole_matching_in_bits(over_gloo, num_workers):
+def test_each_sum_is_an_integer_sum_over_one_pair_or_matching(over_gloo, num_workers):
     move: Any = gj.place(num_workers, "pmap").map(PAIRWISE[0].one_update(), AXES)
     replicas = jnp.zeros((num_workers, 200, 201))
     arguments = (replicas, ()), replicas, gj.Round([-1] * num_workers)
@@ -71,7 +72,7 @@ def test_each_sum_is_over_one_pair_or_a_whole_matching_in_bits(over_gloo, num_wo
 
 
 @pytest.mark.parametrize("num_devices", [1, 4, 5])
-def test_all_devices_are_put_in_contact_and_each_two(num_devices, monkeypatch):
+def test_warm_up_connects_all_devices_and_every_pair(num_devices, monkeypatch):
     devices, psum, talked = jax.devices()[:num_devices], jax.lax.psum, list[list[int]]()
 
     def sum_of(x, axis_name, axis_index_groups=None):

@@ -110,7 +110,7 @@ def test_a_torus_has_the_gap_of_its_longer_side():
         assert gj.graphs.spectral_gap(gj.graphs.torus(rows, columns)) == pytest.approx(gap, abs=1e-9)
 
 
-def test_neighbours_are_weighed_once_where_sides_are_short():
+def test_neighbours_are_not_counted_twice_on_short_sides():
     ring, torus = gj.graphs.ring, gj.graphs.torus
     assert (ring(1).num_routes, ring(2).num_routes, ring(3).num_routes) == (0, 1, 2)
     np.testing.assert_array_equal(ring(2).weights, [[0.5, 0.5]])
@@ -167,7 +167,7 @@ def test_one_peer_exponential_graphs_and_hypercubes_are_exact_for_powers_of_two_
 
 
 def check_edges(graph: gj.Graph, edges: set[tuple[int, int]]) -> None:
-    """Routes are matchings that hold each edge once, weighed by Metropolis-Hastings."""
+    """Routes are matchings that hold each edge once, weighted by Metropolis-Hastings."""
     degree = np.bincount(np.array([*edges], int).ravel(), minlength=graph.num_workers)
     assert graph.num_routes <= degree.max(initial=0) + 1
     np.testing.assert_array_equal(
@@ -195,7 +195,7 @@ def test_any_edges_become_few_matchings_with_metropolis_hastings_weights():
 
 
 class LikeNetworkx:
-    """What networkx offers, as far as it is used: a view of edges that is iterable and callable."""
+    """The part of networkx that is used: an edge view that is iterable and callable."""
 
     class Edges(list):
         def __call__(self):
@@ -204,7 +204,7 @@ class LikeNetworkx:
     edges = Edges([(0, 1), (1, 2), (3, 1)])
 
 
-def test_a_graph_of_networkx_is_read_by_its_edges():
+def test_a_networkx_like_graph_is_read_by_its_edges():
     check_edges(gj.graphs.from_edges(4, LikeNetworkx()), {(0, 1), (1, 2), (1, 3)})
 
 
@@ -238,7 +238,7 @@ def test_rounds_to_consensus_and_messages_match_known_cases():
         want = math.ceil(math.log(0.01) / math.log(ring))
         assert gj.graphs.rounds_to_consensus(gj.graphs.ring(num_workers)) == want
     assert gj.graphs.rounds_to_consensus(gj.graphs.from_edges(3, [(0, 1)])) is None, "not connected"
-    # Workers agree, though not on the mean, where they count unequally.
+    # With unequal weights, workers reach consensus, but not on the mean.
     left = gj.graphs.exponential(4).subgraph([0, 1, 2])
     mixing, rounds = measures.mixing_matrix_of(left, left.weights), gj.graphs.rounds_to_consensus(left)
     assert rounds is not None
@@ -258,7 +258,7 @@ def test_rounds_to_consensus_and_messages_match_known_cases():
             gj.graphs.rounds_to_consensus(gj.graphs.ring(3), share)
 
 
-def test_a_graph_that_is_used_in_turns_is_measured_by_its_turns():
+def test_a_time_varying_graph_is_measured_over_its_turns():
     """One-peer graphs: the exact mean after log2 W rounds where W is a power of two, and else never."""
     of_eight, of_five = gj.graphs.exponential(8), gj.graphs.exponential(5)
     assert gj.graphs.spectral_gap(of_eight) == pytest.approx(0.5)
@@ -269,7 +269,7 @@ def test_a_graph_that_is_used_in_turns_is_measured_by_its_turns():
     roots = np.exp(2j * np.pi * np.arange(1, 5) / 5)
     left = np.abs(np.prod([(1 + roots**shift) / 2 for shift in (1, 2, 4)], axis=0)).max()
     assert gj.graphs.spectral_gap(of_five, in_turn=True) == pytest.approx(1 - left)
-    # Two turns of a chain are no symmetric matrix: the gap is how fast disagreement falls in the end.
+    # The product of a chain's two turns is not symmetric: the gap is the asymptotic rate of consensus.
     even, odd = measures.mixing_matrices(gj.graphs.chain(6), in_turn=True)
     away = np.linalg.matrix_power(odd @ even, 30) - 1 / 6
     falls = np.linalg.norm(odd @ even @ away) / np.linalg.norm(away)
@@ -309,7 +309,7 @@ def test_graphs_with_the_same_content_are_equal_hashable_and_static():
     assert weighed != one, "weights count"
 
 
-def test_the_arrays_of_a_graph_cannot_be_written_to_nor_be_changed_from_outside():
+def test_graph_arrays_are_read_only_copies():
     sources = np.array([[1, 0]])
     graph = gj.Graph("swap", sources, [[0.5, 0.5]])
     sources[:] = 0
@@ -354,7 +354,7 @@ def test_malformed_graphs_are_refused(message):
 
 
 @pytest.mark.parametrize("turns", [[0, 2], [1, 1], [1, 0], [0]])
-def test_turns_go_up_from_zero_without_a_gap(turns):
+def test_turns_must_be_consecutive_from_zero(turns):
     with pytest.raises(ValueError, match="turns must be 2 numbers that go up from 0"):
         gj.Graph("wrong", [[1, 0], [1, 0]], np.full((2, 2), 0.25), turns)
     with pytest.raises(ValueError, match="has turns 0 to 1; got 2"):
@@ -388,7 +388,7 @@ def test_a_subgraph_drops_edges_from_removed_workers():
     assert not gj.graphs.matcha(left, 1.0).graph.receives.any()
 
 
-def test_the_gap_of_matcha_is_that_of_its_graph_where_all_matchings_are_used():
+def test_matcha_with_all_matchings_has_the_spectral_gap_of_its_graph():
     whole, half = (gj.graphs.matcha(gj.graphs.chain(8), budget) for budget in (1.0, 0.5))
     assert whole.gap == pytest.approx(gj.graphs.spectral_gap(whole.graph), abs=1e-6)
     assert half.gap < whole.gap / 2

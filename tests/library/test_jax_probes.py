@@ -17,7 +17,7 @@ def mesh() -> jax.sharding.Mesh:
 
 
 def seen_in_shard_map(mesh, probe, **options):
-    """What a probe says of one worker's values there."""
+    """The result of a probe on one worker's values."""
     said = []
 
     def block(own, shared):
@@ -37,7 +37,7 @@ def test_varying_axes_are_reported_only_with_check_vma(mesh):
     assert seen_in_shard_map(mesh, probe, check_vma=False) == (set(), set())
 
 
-def test_an_axis_of_shard_map_is_across_devices_and_one_of_vmap_within(mesh):
+def test_shard_map_axes_are_detected_as_device_axes_and_vmap_axes_are_not(mesh):
     def probe(own, shared):
         within = []
         jax.vmap(lambda x: within.append(axis.bound("inner")) or x, axis_name="inner")(shared)
@@ -52,7 +52,7 @@ def test_an_axis_of_shard_map_is_across_devices_and_one_of_vmap_within(mesh):
     assert (said[0].devices, said[0].replicas, said[0].size) == ("workers", None, 2)
 
 
-def test_a_mesh_with_further_axes_is_told_from_one_without():
+def test_extra_mesh_axes_are_detected():
     two = jax.make_mesh((2, 2), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
     one = jax.make_mesh((2, 1), ("workers", "data"), axis_types=(AxisType.Auto,) * 2)
 

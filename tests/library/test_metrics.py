@@ -15,7 +15,7 @@ def test_every_example_is_scored_once_whatever_the_batch_size(batch_size, rng):
     inputs, kernel = rng.normal(size=(23, 4)), rng.normal(size=(4, 3))
     inputs, kernel = jnp.asarray(inputs, jnp.float32), jnp.asarray(kernel, jnp.float32)
     labels = rng.integers(0, 3, 23)
-    # The last example is right: scored more than once, where a batch is filled up, it would count more.
+    # The last example is correct, so scoring its copies in a padded batch would raise the accuracy.
     labels[-1] = np.argmax(inputs[-1] @ kernel)
     want = (np.argmax(inputs @ kernel, axis=1) == labels).sum()
     score = jax.jit(lambda x, y: metrics.num_correct(lambda x: x @ kernel, x, y, batch_size))
@@ -24,7 +24,7 @@ def test_every_example_is_scored_once_whatever_the_batch_size(batch_size, rng):
 
 
 def test_labels_may_be_of_any_integer_type():
-    """As datasets have them: uint8, with which JAX's strict promotion would not compare int32."""
+    """Datasets use uint8, which JAX's strict promotion would not compare with int32."""
     for dtype in (jnp.uint8, jnp.int16, jnp.int32):
         found = metrics.num_correct(lambda x: x, jnp.eye(3), jnp.array([0, 1, 1], dtype))
         assert found == 2
@@ -35,7 +35,7 @@ def test_a_test_set_may_be_numpy_arrays():
 
 
 @pytest.mark.parametrize("shape", [(3, 1), (2,), (6,)])
-def test_there_is_a_label_for_each_input(shape):
+def test_inputs_and_labels_must_have_the_same_length(shape):
     with pytest.raises(ValueError, match=r"num_correct: labels must be integers \[3\], one for each"):
         metrics.num_correct(lambda x: x, jnp.eye(3), jnp.zeros(shape, int))
 
@@ -86,7 +86,7 @@ def test_only_floating_point_leaves_are_averaged(kind):
         "key": jax.random.split(jax.random.key(0)),
         "none": None,
     }
-    if kind is not None:  # divided over two devices
+    if kind is not None:  # sharded over two devices
         mesh = jax.make_mesh((2,), ("workers",), axis_types=(kind,))
         params = jax.device_put(params, jax.NamedSharding(mesh, jax.P("workers")))
     mean = metrics.mean_replica(params)
@@ -116,7 +116,7 @@ def test_a_module_with_static_fields_and_functions_has_a_mean_that_can_be_called
     assert metrics.consensus_distance(params) > 0.1
 
 
-def test_complex_replicas_are_as_far_apart_as_their_parts(rng):
+def test_consensus_distance_of_complex_replicas_counts_both_parts(rng):
     parts = rng.normal(size=(3, 5, 2)).astype(np.float32)
     whole = jnp.asarray(parts[..., 0] + 1j * parts[..., 1])
     np.testing.assert_allclose(metrics.mean_replica(whole), whole.mean(axis=0), rtol=1e-6)

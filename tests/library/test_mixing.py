@@ -1,4 +1,4 @@
-"""Property 2 for graphs: an update is `mixing_matrix(round) @ x + u`, wherever workers are."""
+"""On a graph, a step computes `mixing_matrix(round) @ x + u`, in every placement."""
 
 import itertools
 from typing import Any
@@ -25,8 +25,8 @@ REPEATED = (
     "peers over matchings",
 )
 
-# A law on a graph each, where to run it, and the order of mixing: the properties do not depend on each
-# other, so that every graph, law and place is there, and not every combination of them.
+# Each case is a schedule on a graph, a placement, and an order of mixing. These are independent, so
+# every graph, schedule and placement occurs, but not every combination.
 SITUATIONS = {
     "a ring, all at once": (lambda: gj.every(graphs.ring(5)), "pmap", "awc"),
     "a ring of two": (lambda: gj.every(graphs.ring(2)), "pmap", "atc"),
@@ -103,7 +103,7 @@ def check(draw: gj.Draw, where: Any, order: Any, rng: np.random.Generator, updat
     "name", [pytest.param(n, marks=pytest.mark.slow) if n in REPEATED else n for n in SITUATIONS]
 )
 @pytest.mark.slow_but_one
-def test_an_update_is_the_mixing_matrix_times_the_replicas_and_those_that_agree_stay_so(name, rng):
+def test_an_update_applies_the_mixing_matrix_and_preserves_consensus(name, rng):
     make, where, order = SITUATIONS[name]
     check(make(), where, order, rng)
 
@@ -112,7 +112,7 @@ def test_an_update_is_the_mixing_matrix_times_the_replicas_and_those_that_agree_
 @pytest.mark.parametrize("where", PLACEMENTS)
 @pytest.mark.parametrize("num_workers", [2, 3, 4, 8])
 def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_workers, where, rng):
-    """The product of what `SITUATIONS` has one combination each of."""
+    """All combinations of the factors that `SITUATIONS` samples."""
     if where == "two a device" and num_workers % 2:
         pytest.skip("an odd number of workers cannot be two a device")
     families = (
@@ -152,8 +152,8 @@ def by_hand(graph: gj.Graph, used: np.ndarray, away: np.ndarray) -> np.ndarray:
     ids=str,
 )
 @pytest.mark.slow_but_one
-def test_the_mixing_matrix_is_made_of_the_weights_of_routes_in_use_by_those_who_are_there(graph, rng):
-    """Who is missing leaves its weight to who would have heard from it, so that rows still sum to 1."""
+def test_the_mixing_matrix_has_the_weights_of_active_routes_and_workers(graph, rng):
+    """An inactive worker's weight goes to its receivers' self-weights, so rows still sum to 1."""
     used = rng.random((12, graph.num_routes)) < 0.5
     used[:2] = [[False], [True]]
     away = rng.random((12, graph.num_workers)) < 0.3
@@ -175,8 +175,8 @@ def test_peers_are_mixed_with_metropolis_hastings_weights():
 
 
 @pytest.mark.parametrize("where", ["vmap", "pmap", "two a device"])
-def test_nobody_takes_the_replica_of_a_worker_that_sits_out_on_a_graph(where, rng):
-    """Nor does it move, and who is absent may be anything, NaN too. On one-way routes as well."""
+def test_an_inactive_workers_replica_reaches_no_neighbour(where, rng):
+    """It is also unchanged, and may hold anything, even NaN. The same holds on directed routes."""
     graph = graphs.exponential(4)
     absent = np.array([False, True, False, False])
     params, updates = rng.uniform(-1, 1, (2, 4, 9)).astype(np.float32)
@@ -186,7 +186,7 @@ def test_nobody_takes_the_replica_of_a_worker_that_sits_out_on_a_graph(where, rn
         found = np.asarray(communicate(make(), placement(where, 4))(params, updates, round))
         assert np.isnan(found[1]).all()
         assert np.isfinite(found[[0, 2, 3]]).all()
-        # 3 hears from 0 only, 0 from 2, 2 from 3 and 0: i hears from i + 1 and i + 2.
+        # 3 receives from 0 only, 0 from 2, 2 from 3 and 0: i receives from i + 1 and i + 2.
         if make is gj.dpsgd:
             want = np.nan_to_num(params) + updates
             for i, source in ((3, 0), (0, 2), (2, 3), (2, 0)):
@@ -195,8 +195,8 @@ def test_nobody_takes_the_replica_of_a_worker_that_sits_out_on_a_graph(where, rn
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_elastic_gossip_goes_both_ways_on_a_graph_and_is_refused_on_one_way_routes(backend, rng):
-    """One direction of a ring in use is both: the two of a pair move, by opposite amounts."""
+def test_elastic_gossip_is_symmetric_on_a_graph_and_refuses_directed_routes(backend, rng):
+    """Using one direction of a ring uses both: the workers of a pair move by opposite amounts."""
     theta = rng.uniform(-1, 1, (5, 8)).astype(np.float32)
     move = communicate(gj.elastic_gossip(0.3), gj.place(5, backend))
     for graph, used in ((graphs.ring(5), [True, False]), (graphs.star(5), [False, True, True, False])):
@@ -212,11 +212,11 @@ def test_elastic_gossip_goes_both_ways_on_a_graph_and_is_refused_on_one_way_rout
         move(theta, 0 * theta, gj.every(graphs.exponential(5))(KEY, 1))
 
 
-def test_elastic_gossip_refuses_a_rate_at_which_replicas_would_move_apart(rng):
-    """By the largest eigenvalue of the Laplacian of who hears whom at once."""
+def test_elastic_gossip_refuses_a_rate_at_which_replicas_diverge(rng):
+    """The bound follows from the largest eigenvalue of the Laplacian of a round's contacts."""
     rates = [
         (0.5, gj.every(graphs.ring(8))),
-        (0.5, gj.in_turn(graphs.ring(8))),  # whoever hears from one side answers the other
+        (0.5, gj.in_turn(graphs.ring(8))),  # each direction implies its reverse
         (1 / 3, gj.every(graphs.hypercube(8))),
         (0.5, gj.at_random(graphs.torus(4, 4), 1.0)),
     ]
@@ -226,7 +226,7 @@ def test_elastic_gossip_refuses_a_rate_at_which_replicas_would_move_apart(rng):
         with pytest.raises(ValueError, match=f"alpha must be less than {bound:.3g} on"):
             communicate(gj.elastic_gossip(bound), place)(theta, 0 * theta, round)
         communicate(gj.elastic_gossip(bound - 0.01), place)(theta, 0 * theta, round)
-    # Two matchings that are drawn by themselves seldom are in use together.
+    # Two independently drawn matchings are rarely active together.
     ring = graphs.from_edges(4, [(0, 1), (1, 2), (2, 3), (3, 0)])
     both = gj.independently(ring, [0.1, 0.1])(KEY, 1).replace(num_routes=range(2, 3))
     theta = rng.normal(size=(4, 3))
@@ -266,7 +266,7 @@ def test_elastic_gossip_at_half_rate_on_a_full_matching_is_one_peer_dpsgd(rng):
 
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
-def test_dpsgd_keeps_sum_and_agreement_with_a_narrow_wire(wire_dtype, rng):
+def test_dpsgd_preserves_sum_and_consensus_with_a_narrow_wire_dtype(wire_dtype, rng):
     theta, updates = rng.uniform(-1, 1, (2, 5, 8)).astype(np.float32)
     round = gj.every(graphs.ring(5))(KEY, 1)
     move = communicate(gj.dpsgd(wire_dtype=wire_dtype), gj.place(5, "pmap"))
@@ -276,7 +276,7 @@ def test_dpsgd_keeps_sum_and_agreement_with_a_narrow_wire(wire_dtype, rng):
     np.testing.assert_array_equal(move(alike, updates, round), alike + updates)
 
 
-def test_a_round_of_another_graph_than_the_axis_has_workers_is_refused():
+def test_a_round_for_another_number_of_workers_is_refused():
     protocol = gj.dpsgd()
     x = jnp.zeros((4, 3))
     with pytest.raises(

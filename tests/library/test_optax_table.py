@@ -1,4 +1,4 @@
-"""The table of docs/optax.md: optax's wrappers around and beside a protocol, each cell run."""
+"""Runs every row of the table in docs/optax.md, which combines optax's wrappers with a protocol."""
 
 from pathlib import Path
 
@@ -23,9 +23,9 @@ NAMES = {
 
 
 def apart(optimizer: optax.GradientTransformation) -> float:
-    """How far replicas end apart whose workers have optima of their own.
+    """The final distance between the replicas of workers with different optima.
 
-    The round is not handed over, which several of the wrappers could not pass on.
+    No round is passed, because several of the wrappers could not forward it.
     """
     optima = np.random.default_rng(0).normal(size=(NUM_WORKERS, 5)).astype(np.float32)
 

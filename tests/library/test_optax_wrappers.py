@@ -19,7 +19,7 @@ oracle = elastic_gossip(ALPHA)
 
 
 def run(optimizer: Any, backend: Any, params: Any, grads: Any) -> Any:
-    """The replicas [W, ...] after one update for each row of `grads` [T, W, ...]."""
+    """The replicas [W, ...] after one step for each row of `grads` [T, W, ...]."""
 
     grads = jax.tree.map(lambda leaf: leaf.swapaxes(0, 1), grads)
     rounds = gj.Round(PEERS, np.arange(1, len(PEERS) + 1))
@@ -28,7 +28,7 @@ def run(optimizer: Any, backend: Any, params: Any, grads: Any) -> Any:
 
 
 def expected(params: np.ndarray, updates: np.ndarray) -> np.ndarray:
-    """By the reference, from the local updates [T, W, ...]."""
+    """The reference result for the local updates [T, W, ...]."""
     for peer, u in zip(PEERS, updates, strict=True):
         params, _ = oracle(peer, 1, params, u, None)
     return params
@@ -45,13 +45,11 @@ def grads(rng) -> np.ndarray:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_apply_if_finite_around_the_local_optimizer_keeps_a_sick_workers_update_out(
-    backend, params, grads
-):
-    """A worker without a finite gradient makes no local update, and still takes part in gossip.
+def test_apply_if_finite_around_the_local_optimizer_skips_a_nonfinite_update(backend, params, grads):
+    """A worker with a non-finite gradient skips its local update, and still takes part in gossip.
 
-    Around the whole chain it would put the exchange under a predicate of each worker's own, and
-    workers that disagree would wait for each other for ever.
+    Around the whole chain, the wrapper would put the exchange under a per-worker predicate, and workers
+    that disagree would deadlock.
     """
     grads[0, 1], grads[2, 3, 0] = np.nan, np.inf
     local = optax.apply_if_finite(optax.sgd(RATE), max_consecutive_errors=5)
@@ -61,8 +59,8 @@ def test_apply_if_finite_around_the_local_optimizer_keeps_a_sick_workers_update_
     np.testing.assert_allclose(actual, want, rtol=0, atol=1e-6)
 
 
-def test_tracked_gradients_go_on_after_one_that_is_not_finite(rng):
-    """As with float16, whose loss scale is found by trying. The mean of the targets is reached."""
+def test_gradient_tracking_recovers_from_a_nonfinite_gradient(rng):
+    """As with dynamic loss scaling in float16. The workers reach the mean of the targets."""
     draw = gj.every(gj.graphs.ring(NUM_WORKERS))
     local = optax.apply_if_finite(optax.sgd(RATE), max_consecutive_errors=5)
     optimizer = gj.decentralise(local, gj.gradient_tracking("gradients"), draw)
@@ -85,9 +83,7 @@ def test_tracked_gradients_go_on_after_one_that_is_not_finite(rng):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.slow_but_one
-def test_multi_steps_around_the_local_optimizer_gathers_gradients_and_gossips_at_each(
-    backend, params, grads
-):
+def test_multi_steps_around_the_local_optimizer_gossips_at_each_micro_step(backend, params, grads):
     local = optax.MultiSteps(optax.sgd(RATE), every_k_schedule=2).gradient_transformation()
     updates = np.zeros_like(grads)
     updates[1::2] = -RATE * grads.reshape(2, 2, NUM_WORKERS, 3).mean(axis=1)
@@ -96,7 +92,7 @@ def test_multi_steps_around_the_local_optimizer_gathers_gradients_and_gossips_at
     np.testing.assert_allclose(actual, expected(params, updates), rtol=0, atol=1e-6)
 
 
-def test_multi_steps_hand_on_what_the_local_optimizer_asks_for():
+def test_multi_steps_forwards_extra_arguments_to_the_local_optimizer():
     plateau = optax.chain(optax.sgd(RATE), optax.contrib.reduce_on_plateau())
     draw = gj.uniform_peers(NUM_WORKERS, 0.5)
     optimizer = gj.decentralise(optax.MultiSteps(plateau, 2), gj.elastic_gossip(ALPHA), draw)
@@ -111,7 +107,7 @@ def test_multi_steps_hand_on_what_the_local_optimizer_asks_for():
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.slow_but_one
-def test_named_chain_hands_the_round_on(backend, params, grads):
+def test_named_chain_forwards_the_round(backend, params, grads):
     optimizer = optax.named_chain(("sgd", optax.sgd(RATE)), ("gossip", gj.elastic_gossip(ALPHA)))
     actual = run(optimizer, backend, params, grads)
     np.testing.assert_allclose(actual, expected(params, -RATE * grads), rtol=0, atol=1e-6)
@@ -119,7 +115,7 @@ def test_named_chain_hands_the_round_on(backend, params, grads):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.slow_but_one
-def test_inject_hyperparams_hands_over_a_moving_rate_that_is_an_array(backend, params, grads):
+def test_inject_hyperparams_passes_the_moving_rate_as_an_array(backend, params, grads):
     gossip = optax.inject_hyperparams(gj.elastic_gossip, static_args=("axis_name",))(alpha=ALPHA)
     actual = run(optax.chain(optax.sgd(RATE), gossip), backend, params, grads)
     np.testing.assert_allclose(actual, expected(params, -RATE * grads), rtol=0, atol=1e-6)

@@ -1,7 +1,7 @@
-"""XLA on CPU keeps messages in order, but not conditionals and loops that hold several of them.
+"""XLA on CPU orders collectives, but not conditionals and loops that contain several of them.
 
-Where two such are side by side, one device may be in the one while another is in the other: they then
-read each other's memory beyond its end, or wait for ever.
+If two of those are independent, one device may run the first while another runs the second. They then
+read past the end of each other's buffers, or deadlock.
 """
 
 from typing import Any
@@ -21,7 +21,7 @@ W = 4
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_no_two_conditionals_that_hold_messages_are_side_by_side(case):
+def test_no_two_conditionals_with_collectives_can_run_concurrently(case):
     """Whatever the number of leaves, small and large."""
     replicas = {name: jnp.zeros((W, 200, 201)) for name in "abc"} | {"small": jnp.zeros((W, 3))}
     arguments = (replicas, case.state(replicas)), replicas, gj.Round([-1] * W)
@@ -31,8 +31,8 @@ def test_no_two_conditionals_that_hold_messages_are_side_by_side(case):
     assert all(len(side_by_side) == 1 for side_by_side in found)
 
 
-def test_nor_are_loops_where_devices_have_many_workers():
-    """All send to the other device, in eight hops; in a loop, each part of a replica would have one."""
+def test_no_two_loops_with_collectives_can_run_concurrently():
+    """All workers send to the other device, in eight hops; each part of a replica could get a loop."""
     halves = gj.Graph("halves", [np.arange(16) ^ 8], np.full((1, 16), 0.5))
     replicas = {name: jnp.zeros((16, 200, 201)) for name in "abc"}
 
@@ -49,7 +49,7 @@ def test_nor_are_loops_where_devices_have_many_workers():
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_a_replica_in_parts_arrives_as_one_that_is_sent_at_once(case, monkeypatch, rng):
+def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, rng):
     """As on a GPU or TPU. Leaves are small here, so that a CPU does keep the order."""
     values = {name: rng.normal(size=(W, 2, 3)).astype(np.float32) for name in "abcd"}
     arguments = (values, case.state(values)), values, gj.Round([1, -1, 3, -1])

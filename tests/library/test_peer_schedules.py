@@ -32,7 +32,7 @@ def sample(draw: gj.Draw, num_rounds: int = SAMPLES, seed: int = 0) -> np.ndarra
 
 
 def assert_drawn_from(law: Law, peers: np.ndarray) -> None:
-    """Pearson's chi-square test of whole rounds: each worker's law, and that all are independent."""
+    """Pearson's chi-square test of whole rounds: each worker's distribution, and independence."""
     counts = Counter(map(tuple, peers.tolist()))
     assert sum(law.values()) == pytest.approx(1)
     assert counts.keys() <= {round for round, probability in law.items() if probability > 0}
@@ -57,7 +57,7 @@ def law_of_uniform_peers(num_workers: int, p: float, weights: np.ndarray | None 
 
 
 def matchings_of(workers: tuple[int, ...]) -> list[dict[int, int]]:
-    """All perfect matchings of some workers; where they are odd, all that leave one out."""
+    """All perfect matchings of the workers; for an odd number, all that leave one out."""
     if len(workers) % 2:
         return [m for one in workers for m in matchings_of(tuple(w for w in workers if w != one))]
     if not workers:
@@ -192,7 +192,7 @@ def test_contact_probability_matches_the_distribution(num_workers, p):
         np.testing.assert_allclose(draw.contact_probability(), want, atol=1e-12)
 
 
-def test_draws_are_pinned():
+def test_drawn_peers_match_golden_values():
     """Golden values, drawn with jax 0.10.2: a change breaks the reproduction of every run before it."""
     golden = {
         "uniform": (gj.uniform_peers(4, 0.5), GOLDEN_UNIFORM),
@@ -217,6 +217,6 @@ def test_draws_are_the_same_with_64_bit_types_enabled(law):
     np.testing.assert_array_equal(wide, rounds)
 
 
-def test_a_step_that_is_not_a_whole_number_is_refused():
+def test_a_non_integer_step_is_refused():
     with pytest.raises(TypeError, match="step must hold integers"):
         gj.uniform_peers(4, p=0.5)(gj.keys.run_key(0), 1.5)

@@ -80,7 +80,7 @@ def test_only_workers_on_different_devices_send_replicas(case):
 
 
 @pytest.mark.slow
-def test_expected_traffic_of_several_workers_a_device_is_the_mean_of_what_is_counted():
+def test_expected_traffic_with_several_workers_per_device_is_the_mean_count():
     draw, key = gj.in_turn(gj.graphs.exponential(8)), gj.keys.run_key(0)
     params = jnp.zeros(5)
     period = jax.vmap(draw, (None, 0))(key, jnp.arange(1, 4))
@@ -327,7 +327,7 @@ def test_worker_index_is_right_in_every_placement():
         gj.worker_index()
 
 
-def test_a_silent_round_of_several_workers_a_device_leaves_nothing_in_the_program():
+def test_a_silent_round_with_several_workers_per_device_compiles_to_no_communication():
     case = next(case for case in CASES if case.name == "elastic_gossip")
     update = case.one_update()
     place = gj.place(8, devices=jax.devices()[:4])

@@ -1,4 +1,4 @@
-"""Property 8, and memory: a program holds one exchange a route and part, and few replicas."""
+"""Program size and memory: one exchange per route and message, and few copies of a replica."""
 
 import math
 import re
@@ -17,8 +17,8 @@ from tests.support.cases import AXES
 from tests.support.hlo import AS_IN_USE, collectives, computations
 
 KEY = gj.keys.run_key(0)
-LARGE = (200, 300)  # of a leaf: 240 kB, beyond what is packed with others
-PARTS = 3  # leaves of that size; each travels by itself
+LARGE = (200, 300)  # of a leaf: 240 kB, too large to be packed
+PARTS = 3  # leaves of that size; each is sent separately
 MESSAGES = PARTS + 1  # and the small ones together
 
 DRAWS = {
@@ -39,7 +39,7 @@ def update(params: Any, updates: Any, round: gj.Round) -> Any:
 
 
 def tree(num_workers: int) -> Any:
-    """Three leaves that travel by themselves, and three that are packed with one another."""
+    """Three leaves that are sent separately, and three that are packed together."""
     large = {
         f"large {i}": jax.ShapeDtypeStruct((num_workers, *LARGE), jnp.float32) for i in range(PARTS)
     }
@@ -64,8 +64,8 @@ def test_a_compiled_program_has_each_route_once_for_each_message(name):
     ("name", "routes"), [("peers over matchings", 15), ("pairing", 15), ("a ring, all at once", 2)]
 )
 @pytest.mark.slow_but_one
-def test_sixteen_workers_have_a_program_of_as_many_exchanges_as_routes(name, routes):
-    """Lowered for sixteen devices that are not there; by default the routes of K_16 are matchings."""
+def test_sixteen_workers_compile_to_one_exchange_per_route(name, routes):
+    """Lowered for sixteen abstract devices; by default the routes of K_16 are matchings."""
     mesh = AbstractMesh((16,), ("workers",), axis_types=(AxisType.Auto,))
     draw = {
         "peers over matchings": lambda w: gj.uniform_peers(w, 0.5),
@@ -84,8 +84,8 @@ def test_sixteen_workers_have_a_program_of_as_many_exchanges_as_routes(name, rou
     assert permutes == MESSAGES * routes
 
 
-def test_many_workers_on_few_devices_have_a_program_of_as_many_exchanges_as_permutations_of_these():
-    """Not of as many as routes, times the workers of a device."""
+def test_many_workers_on_few_devices_compile_to_one_exchange_per_device_permutation():
+    """Not one for each route and each worker of a device."""
     found = []
     for num_workers in (16, 64):
         draw = gj.uniform_peers(num_workers, 0.5)
@@ -98,14 +98,14 @@ def test_many_workers_on_few_devices_have_a_program_of_as_many_exchanges_as_perm
     assert max(found) <= MESSAGES * math.factorial(4)
 
 
-def test_under_vmap_a_program_is_as_large_for_many_workers_as_for_few():
-    """A source is looked up by its index: the graph is data there."""
+def test_program_size_under_vmap_is_independent_of_the_number_of_workers():
+    """Under vmap the graph is data, and a source is looked up by its index."""
     few, many = (num_operations(number) for number in (4, 64))
     assert few == many
 
 
 def num_operations(num_workers: int) -> int:
-    """Of an exchange under vmap, without constants, of which JAX (0.12.1) makes arguments if large."""
+    """The size of an exchange under vmap, without constants: JAX 0.12.1 makes large ones arguments."""
     round = gj.uniform_peers(num_workers, 0.5, routes="matchings")(KEY, 1)
     placed = gj.place(num_workers, "vmap").map(update, AXES)
     lowered = placed.lower(tree(num_workers), tree(num_workers), round).as_text()
@@ -113,7 +113,7 @@ def num_operations(num_workers: int) -> int:
 
 
 def replicas_held(protocol: Any, round: gj.Round, num_leaves: int = 4, width: int = 256) -> float:
-    """What a training step needs on one device, in replicas, with its state donated."""
+    """The memory of a training step on one device, in replicas, with its state donated."""
     optimizer = optax.chain(optax.sgd(0.1), protocol)
 
     def step(params, state, batch, round):
@@ -136,8 +136,8 @@ def replicas_held(protocol: Any, round: gj.Round, num_leaves: int = 4, width: in
     return (sizes - memory.alias_size_in_bytes) / (num_leaves * width * width * 4)
 
 
-def test_an_exchange_needs_less_than_a_replica_and_a_half_of_memory_and_no_more_in_a_narrow_type():
-    """The bound of the project's issue 11, on what it was 3 of."""
+def test_an_exchange_needs_under_one_and_a_half_replicas_of_memory_in_any_wire_dtype():
+    """Guards against temporary copies of the whole replica."""
     round = gj.Round([-1] * 4)
     without = replicas_held(gj.no_communication(), round)
     gossip, narrow = (

@@ -1,4 +1,4 @@
-"""What docs/rounds.md says of rounds that are doubled, missing, or out of order."""
+"""Duplicated, missing and reordered rounds behave as docs/rounds.md says."""
 
 import functools
 
@@ -27,7 +27,7 @@ def update_of(case):
 
 
 def after(case, theta, *rounds, updates=None) -> np.ndarray:
-    """The parameters after exchanges, without local updates where none are given."""
+    """The parameters after exchanges, without local updates by default."""
     update = update_of(case)
     state = case.state(np.zeros_like(theta))
     for round in rounds:
@@ -42,7 +42,7 @@ def only(*contacts: tuple[int, int]) -> gj.Round:
     return gj.Round(peer)
 
 
-def test_two_that_pick_each_other_exchange_once(theta):
+def test_workers_that_pick_each_other_exchange_once(theta):
     mutual, one_sided, other_side = only((1, 4), (4, 1)), only((1, 4)), only((4, 1))
     once = after(ELASTIC, theta, one_sided)
     np.testing.assert_array_equal(after(ELASTIC, theta, mutual), once)
@@ -62,19 +62,19 @@ def test_a_round_that_is_applied_twice_is_two_exchanges(theta):
         np.testing.assert_array_equal(moved[[1, 2, 4, 5]], theta[[1, 2, 4, 5]])
 
 
-def test_at_half_rate_a_second_exchange_finds_the_two_equal(theta):
+def test_a_repeated_exchange_at_half_rate_changes_nothing(theta):
     half = gj.elastic_gossip(alpha=0.5)
     move = gj.place(NUM_WORKERS, "vmap").map(
         lambda theta, round: theta + half.update(0 * theta, (), theta, round=round)[0], (0, None)
     )
     once = np.asarray(move(theta, only((2, 5))))
-    # Where the two ends of an exchange differ by a rounding, the second one moves them by as much.
+    # If the two replicas differ by a rounding error, the second exchange moves them by that much.
     np.testing.assert_allclose(move(once, only((2, 5))), once, rtol=0, atol=1e-7)
 
 
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_rounds_without_a_worker_in_common_can_be_swapped_and_others_cannot(case, theta):
+def test_only_rounds_of_disjoint_workers_commute(case, theta):
     first, apart, touching = only((0, 1)), only((2, 3), (4, 5)), only((1, 2), (2, 1))
     np.testing.assert_array_equal(after(case, theta, first, apart), after(case, theta, apart, first))
     together = after(case, theta, only((0, 1), (2, 3), (4, 5)))
@@ -83,24 +83,24 @@ def test_rounds_without_a_worker_in_common_can_be_swapped_and_others_cannot(case
     assert (one_way != other_way).any()
 
 
-def test_in_whatever_order_and_however_often_the_sum_is_kept(theta, rng):
+def test_the_sum_is_conserved_under_reordered_and_repeated_rounds(theta, rng):
     rounds = [gj.Round(random_peers(rng, NUM_WORKERS)) for _ in range(4)]
     for _ in range(5):
-        order = rng.integers(0, len(rounds), 6)  # some are doubled, some are missing
+        order = rng.integers(0, len(rounds), 6)  # some are duplicated, some are missing
         moved = after(ELASTIC, theta, *(rounds[index] for index in order))
         size = np.abs(moved).max()  # α |K_i| may be above 1: replicas then grow
         np.testing.assert_allclose(moved.sum(axis=0), theta.sum(axis=0), rtol=0, atol=1e-5 * size)
 
 
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_the_step_of_a_round_does_not_matter_to_protocols_of_pairs(case, theta):
+def test_pairwise_protocols_ignore_the_step_of_a_round(case, theta):
     peer = [1, 0, 0, -1, 3, -1]
     moved = [after(case, theta, gj.Round(peer, step)) for step in (1, 7, 2**31 - 1)]
     for other in moved[1:]:
         np.testing.assert_array_equal(other, moved[0])
 
 
-def test_the_centre_is_pulled_again_wherever_the_period_divides_the_step(theta):
+def test_the_centre_is_updated_whenever_the_period_divides_the_step(theta):
     case = next(case for case in CASES if case.name == "elastic_averaging")
     assert case.period == 2
     once, again = gj.Round([-1] * NUM_WORKERS, 2), gj.Round([-1] * NUM_WORKERS, 4)
@@ -111,13 +111,13 @@ def test_the_centre_is_pulled_again_wherever_the_period_divides_the_step(theta):
 
 
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_a_round_that_is_missing_leaves_the_local_update(case, theta, rng):
+def test_a_missing_round_leaves_only_the_local_update(case, theta, rng):
     updates = rng.normal(size=theta.shape).astype(np.float32)
     np.testing.assert_array_equal(after(case, theta, only(), updates=updates), theta + updates)
 
 
-def test_a_contact_that_one_of_the_two_misses_moves_the_other_alone(theta):
-    """Under vmap, with a round for each worker; elsewhere they would wait for ever."""
+def test_a_one_sided_contact_moves_only_one_worker(theta):
+    """Under vmap, with a round for each worker; other backends would deadlock."""
     seen_by_each = np.full((NUM_WORKERS, NUM_WORKERS), -1)
     seen_by_each[0, 0] = 1  # worker 0 knows that it picked 1; worker 1 does not
     stacked = gj.Round(seen_by_each, jnp.ones(NUM_WORKERS, jnp.int32))

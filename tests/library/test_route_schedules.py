@@ -58,7 +58,7 @@ DRAWS = {
 
 @functools.cache
 def sample(draw: gj.Draw, num_rounds: int = SAMPLES) -> gj.Round:
-    """Rounds at updates at which workers may talk."""
+    """Rounds at the steps at which workers may communicate."""
     steps = draw.period * jnp.arange(1, num_rounds + 1)
     return jax.jit(jax.vmap(draw, (None, 0)))(gj.keys.run_key(0), steps)
 
@@ -190,7 +190,7 @@ def test_a_route_schedule_gives_the_same_bits_eagerly_jitted_vmapped_and_in_x64(
         assert eager.step == step
 
 
-def test_routes_that_are_drawn_are_pinned():
+def test_drawn_routes_match_golden_values():
     """Golden values, drawn with jax 0.10.2: a change breaks the reproduction of every run before it."""
     key = gj.keys.run_key(0)
     at_random = gj.at_random(gj.graphs.exponential(8), 0.7)
@@ -204,7 +204,7 @@ GOLDEN_COMPILED = [[8, 7, 6, 5, -1, -1, -1, -1, 0], [3, 2, 1, 0, 8, -1, -1, 5, 4
 
 
 @pytest.mark.parametrize("graph", [gj.graphs.base(6), gj.graphs.base(3)])
-def test_a_graph_that_is_made_for_turns_is_not_used_all_at_once(graph):
+def test_a_time_varying_graph_cannot_use_all_routes_at_once(graph):
     with pytest.raises(ValueError, match=r"with all routes of base.* at once.*use in_turn"):
         gj.every(graph)
 

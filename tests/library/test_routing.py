@@ -15,13 +15,13 @@ from tests.support.cases import PLACEMENTS, placement
 
 
 def shift(num_workers: int, by: int) -> gj.Graph:
-    """Everybody receives from `by` workers before it."""
+    """Each worker receives from the one `by` places before it."""
     sources = (np.arange(num_workers) - by) % num_workers
     return gj.Graph(f"shift({num_workers}, {by})", [sources], np.ones((1, num_workers)))
 
 
 def received(tree: Any, round: gj.Round, place: gj.Placement) -> Any:
-    """What each worker is handed on the last route in use; NaN where nothing is."""
+    """The message that each worker receives on the last active route, or NaN if there is none."""
 
     def theirs(tree: Any, round: gj.Round) -> Any:
         nothing = jax.tree.map(lambda leaf: jnp.full_like(leaf, jnp.nan), tree)
@@ -71,8 +71,8 @@ def test_three_workers_receive_from_the_one_before_over_gloo(rng, monkeypatch):
 
 @pytest.mark.parametrize("where", PLACEMENTS)
 @pytest.mark.slow_but_one
-def test_sources_are_handed_over_in_the_order_of_the_routes(where, rng):
-    """A combination that depends on the order, over all routes, some, and one: digits of a number."""
+def test_messages_are_delivered_in_route_order(where, rng):
+    """Combines messages as the digits of a number, which shows their order; for all routes or some."""
     graph = gj.graphs.exponential(4)
     own = 1.0 + np.arange(4, dtype=np.float32)[:, None]
 

@@ -1,4 +1,4 @@
-"""The shapes that annotations say are those of what comes out, and of what objects hold."""
+"""Results and attributes have the shapes that their annotations state."""
 
 import dataclasses
 from typing import get_type_hints
@@ -39,21 +39,21 @@ CALLS = [
 
 
 @pytest.mark.parametrize(("function", "arguments"), [(call[0], call[1:]) for call in CALLS])
-def test_what_comes_out_is_as_annotated(function, arguments):
+def test_results_have_their_annotated_shapes(function, arguments):
     hint = get_type_hints(getattr(function, "__wrapped__", function))["return"]
     assert isinstance(function(*arguments), hint), hint
-    # It is a statement about shapes, and one that can be wrong.
+    # The check must be able to fail.
     assert not isinstance(np.zeros((1, 1, 1, 1), np.complex64), hint)
 
 
 @pytest.mark.parametrize("law", [DRAW, gj.pairing(5, 0.5), gj.every(RING), gj.in_turn(CHAIN)])
-def test_probabilities_of_a_law_are_as_annotated(law):
+def test_schedule_probabilities_have_their_annotated_shapes(law):
     for method in (law.route_probability, law.contact_probability):
         assert isinstance(method(), get_type_hints(getattr(gj.Draw, method.__name__))["return"])
 
 
 @pytest.mark.parametrize("graph", [RING, CHAIN, gj.graphs.base(6), gj.graphs.complete(1)])
-def test_what_a_graph_holds_is_as_annotated(graph):
+def test_graph_fields_have_their_annotated_shapes(graph):
     for name, hint in get_type_hints(gj.Graph).items():
         assert isinstance(getattr(graph, name), hint), name
     for name in ("carries", "inverse"):
@@ -62,7 +62,7 @@ def test_what_a_graph_holds_is_as_annotated(graph):
 
 
 @pytest.mark.parametrize("rounds", [ROUND, ROUNDS])
-def test_what_a_round_holds_is_as_annotated(rounds):
+def test_round_fields_have_their_annotated_shapes(rounds):
     hints = get_type_hints(gj.Round)
     held = [field.name for field in dataclasses.fields(gj.Round)]
     found = {name: getattr(rounds, name) for name in held if getattr(rounds, name) is not None}
@@ -70,11 +70,11 @@ def test_what_a_round_holds_is_as_annotated(rounds):
     assert all(isinstance(value, hints[name]) for name, value in found.items())
 
 
-def test_what_matcha_finds_is_as_annotated():
+def test_matcha_results_have_their_annotated_shapes():
     hints, found = get_type_hints(Matcha), gj.graphs.matcha(CHAIN, 0.5)
     assert all(isinstance(value, hints[name]) for name, value in found._asdict().items())
 
 
-def test_traffic_is_as_annotated():
+def test_traffic_has_its_annotated_shapes():
     counted = gj.traffic.point_to_point(ROUNDS, jax.eval_shape(lambda: STATES))
     assert isinstance(counted.bytes_sent, get_type_hints(gj.traffic.Traffic)["bytes_sent"])

@@ -43,7 +43,7 @@ def problem() -> tuple[Any, np.ndarray, Any]:
     return params, batches, jax.device_get(replicas)
 
 
-# shape and axes of the mesh, their kind, whether it is set or given, and how replicas are divided
+# shape and axes of the mesh, their kind, whether it is set or given, and how replicas are sharded
 WAYS = {
     "auto, given": ((4,), AxisType.Auto, "given", P("workers")),
     "auto, set": ((4,), AxisType.Auto, "set", P("workers")),
@@ -89,7 +89,7 @@ def test_stacked_replicas_train_as_under_vmap_and_gather_nothing(way, problem):
     assert permutes, "the checker must see what is sent"
     always = [i for i in unconditional(program) if i in permutes]
     assert always == [], "only where the round says so"
-    # Who holds a part of a replica gathers, for its gradient, its own at most; never those of others.
+    # A device may gather its own worker's replica for the gradient, but never another worker's.
     gathered = [re.findall(r"f32\[([\d,]+)\]", i.shape) for i in sent if i.opcode == "all-gather"]
     extents = {tuple(map(int, shape.split(","))) for of in gathered for shape in of}
     if "data" not in axes:

@@ -20,7 +20,7 @@ def test_the_size_of_a_replica_counts_each_leaf_at_its_width():
 
 
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
-def test_counted_traffic_is_that_of_each_exchange_in_turn(num_workers, rng):
+def test_counted_traffic_is_the_sum_over_exchanges(num_workers, rng):
     peers = np.stack([random_peers(rng, num_workers) for _ in range(30)])
     exchanges, sent = 0, np.zeros(num_workers)
     for peer in peers:
@@ -43,17 +43,17 @@ def test_counted_traffic_is_that_of_each_exchange_in_turn(num_workers, rng):
 @pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
 def test_expected_traffic_is_the_mean_of_counted_traffic(law, num_workers):
     draw, updates, runs = law(num_workers, p=0.3, period=2), 5, 4000
-    rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 2, runs * 2)  # each run as 2 x 2 updates
+    rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 2, runs * 2)  # each run as 2 x 2 steps
     expected = traffic.expected_point_to_point(draw, PARAMS, updates)
     per_run = np.asarray(gj.in_contact(rounds)).reshape(runs // 2, 4, num_workers, num_workers)
-    sent = per_run.sum(axis=(1, 3)) * BYTES  # [runs / 2, W], of two updates that may communicate each
+    sent = per_run.sum(axis=(1, 3)) * BYTES  # [runs / 2, W], each of two steps that may communicate
     spread = sent.std(axis=0) / np.sqrt(len(sent))
     # Five standard errors: an error probability of 6e-7 a worker.
     assert (np.abs(sent.mean(axis=0) - expected.bytes_sent) < 5 * spread).all()
     assert expected.exchanges == pytest.approx(expected.bytes_sent.sum() / BYTES / 2)
 
 
-def test_a_worker_is_in_about_2p_exchanges_per_update():
+def test_a_worker_is_in_about_2p_exchanges_per_step():
     """The thesis: on average about 2p; exactly 2p - p²/(W - 1), since mutual picks count once."""
     p, num_workers = 1 / 32, 8
     expected = traffic.expected_point_to_point(
@@ -64,8 +64,8 @@ def test_a_worker_is_in_about_2p_exchanges_per_update():
 
 
 @pytest.mark.parametrize("num_workers", range(1, 9))
-def test_collective_traffic_is_that_of_a_ring(num_workers):
-    """Each worker sends a W-th of the replica W - 1 times to sum it up, and as often to spread it."""
+def test_collective_traffic_is_that_of_a_ring_all_reduce(num_workers):
+    """Each worker sends 1/W of the replica W - 1 times to reduce-scatter, and as often to gather."""
     for updates, period, exchanges in ((12, 1, 12), (12, 5, 2), (4, 5, 0)):
         rounds = gj.Round(np.full((updates, num_workers), -1), np.arange(1, updates + 1))
         chunk = BYTES / num_workers
@@ -78,7 +78,7 @@ def test_collective_traffic_is_that_of_a_ring(num_workers):
             assert actual.exchanges == (exchanges if num_workers > 1 else 0)
 
 
-def test_silence_sends_nothing():
+def test_silent_rounds_send_nothing():
     assert traffic.Traffic.zero(3).exchanges == 0
     assert traffic.Traffic.zero(3).bytes_sent.tolist() == [0, 0, 0]
     silent = traffic.point_to_point(gj.Round([-1, -1, -1]), PARAMS)
@@ -130,12 +130,12 @@ def test_with_matching_routes_a_contact_costs_its_whole_matching():
     ],
     ids=["matchings", "compiled pairing", "in turn", "at random", "every"],
 )
-def test_expected_traffic_over_routes_is_the_mean_of_what_is_counted(draw):
+def test_expected_traffic_over_routes_is_the_mean_of_counted_traffic(draw):
     updates = 3000 * draw.period  # a whole number of turns of each of these
     drawn = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
     counted = traffic.point_to_point(drawn, PARAMS)
     expected = traffic.expected_point_to_point(draw, PARAMS, updates)
-    # A worker sends in a round at most E replicas: five standard errors of 3000 rounds of such.
+    # A worker sends at most E replicas a round; the tolerance is five standard errors of 3000 rounds.
     limit = 5 * draw.graph.num_routes * BYTES / 2 * 3000**0.5
     assert (np.abs(counted.bytes_sent - expected.bytes_sent) < limit).all()
     of_round = np.asarray(gj.in_contact(drawn)).sum(axis=(1, 2)) / 2

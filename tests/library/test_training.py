@@ -1,4 +1,4 @@
-"""An epoch is what a Python loop of its updates is, and goes through each shard once, shuffled."""
+"""An epoch equals a Python loop of its steps, and makes one shuffled pass over each shard."""
 
 from typing import Any
 
@@ -22,7 +22,7 @@ AXES = (0, 0, None, None)  # of an epoch: the rounds and the key are shared
 
 
 def recording(params: Any, model_state: Any, batch: Any, key: jax.Array) -> tuple[jax.Array, Any]:
-    """A loss that notes in its model state which examples it saw, and a number drawn from its key."""
+    """A loss that records in its model state the examples it saw, and a number drawn from its key."""
     inputs, ids = batch
     seen, noise, count = model_state
     seen = seen.at[count].set(ids)
@@ -51,8 +51,8 @@ def recorded_epochs(case: Any, backend: Any, epochs: int, num_updates: int = 5, 
 
 
 @pytest.mark.parametrize("case", mostly_slow(CASES, "all_reduce", "elastic_gossip"))
-def test_an_epoch_is_a_loop_of_updates(case):
-    """Two epochs against a Python loop over the batches that they say they used."""
+def test_an_epoch_equals_a_loop_of_steps(case):
+    """Compares two epochs with a Python loop over the batches that they recorded."""
     state, (inputs, ids), losses = recorded_epochs(case, "vmap", epochs=2)
     seen = np.asarray(state.model_state[0])  # [W, T, B]
 
@@ -67,7 +67,7 @@ def test_an_epoch_is_a_loop_of_updates(case):
         round = jax.tree.map(lambda leaf, t=t: leaf[t], rounds)
         looped, loss = update(looped, (inputs[rows], ids[rows]), round, KEY)
         loop_losses.append(np.asarray(loss))
-    # Ten updates of float32 parameters up to 1, compiled as a scan and one by one.
+    # Ten steps of float32 parameters up to 1, compiled as a scan and one by one.
     np.testing.assert_allclose(state.params, looped.params, rtol=0, atol=1e-6)
     for actual, want in zip(
         jax.tree.leaves(state.opt_state), jax.tree.leaves(looped.opt_state), strict=True
@@ -78,7 +78,7 @@ def test_an_epoch_is_a_loop_of_updates(case):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_an_epoch_uses_no_example_twice_and_is_shuffled_anew_for_each_worker(backend):
+def test_an_epoch_samples_without_replacement_and_reshuffles_for_each_worker(backend):
     state, _, _ = recorded_epochs(ALONE, backend, epochs=2)
     seen, noise, count = jax.device_get(state.model_state)
     assert (count == 10).all(), "one update for each round"
@@ -90,13 +90,13 @@ def test_an_epoch_uses_no_example_twice_and_is_shuffled_anew_for_each_worker(bac
     assert len(set(noise.ravel())) == NUM_WORKERS * 10, "each worker and update has a key of its own"
 
 
-def test_examples_left_over_in_one_epoch_come_in_another():
+def test_examples_left_over_in_one_epoch_are_used_in_another():
     state, _, _ = recorded_epochs(ALONE, "vmap", epochs=4)
     for worker in np.asarray(state.model_state[0]):
         assert set(worker.ravel()) == set(range(toy.EXAMPLES))
 
 
-def test_the_rounds_of_a_run_do_not_depend_on_how_it_is_cut_into_epochs():
+def test_rounds_are_independent_of_epoch_boundaries():
     whole = training.draw_rounds(DRAW, KEY, 1, 10)
     first, second = training.draw_rounds(DRAW, KEY, 1, 4), training.draw_rounds(DRAW, KEY, 5, 6)
     np.testing.assert_array_equal(whole.peer, np.concatenate([first.peer, second.peer]))
@@ -105,7 +105,7 @@ def test_the_rounds_of_a_run_do_not_depend_on_how_it_is_cut_into_epochs():
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_run_gives_its_state_up_so_that_it_is_held_once(backend):
+def test_an_epoch_donates_its_state(backend):
     case = next(case for case in CASES if case.name == "elastic_averaging")  # its centre is a copy
     optimizer = case.chain(optax.sgd(0.05, momentum=0.9))
     placement = gj.place(NUM_WORKERS, backend)
@@ -120,7 +120,7 @@ def test_a_run_gives_its_state_up_so_that_it_is_held_once(backend):
 
 
 def test_the_centre_of_elastic_averaging_can_be_donated_beside_the_parameters():
-    """JAX refuses to be given one buffer twice: the centre must be a copy, also outside jit."""
+    """JAX cannot donate one buffer twice, so the centre must be a copy, also outside jit."""
     params = jnp.ones((NUM_WORKERS, 3))
     state = gj.elastic_averaging(0.1).init(params)
     add_one = jax.jit(lambda *trees: jax.tree.map(lambda leaf: leaf + 1, trees), donate_argnums=(0, 1))
@@ -135,8 +135,8 @@ def test_a_shard_too_small_for_the_rounds_is_an_error(backend):
 
 
 def test_arrays_of_different_numbers_of_examples_are_refused():
-    """Divided among workers, images and labels would no longer belong together."""
-    loss: Any = None  # it does not come to that
+    """After sharding, images and labels would be misaligned."""
+    loss: Any = None  # never reached
     epoch: Any = training.train_epoch(loss, optax.sgd(0.1), batch_size=2)
     key, shard = gj.keys.run_key(0), {"images": jnp.ones((250, 3)), "labels": jnp.ones(249)}
     rounds = training.draw_rounds(gj.every(gj.graphs.ring(4)), key, 1, 3)
@@ -173,7 +173,7 @@ def toy_epoch(**options: Any):
     return training.train_epoch(loss, optimizer, 4, **options), state, inputs, rounds
 
 
-def test_runs_in_lockstep_are_what_each_is_alone():
+def test_runs_in_lockstep_equal_separate_runs():
     """Two runs with rounds of their own, under vmap inside each worker."""
     together, state, inputs, rounds = toy_epoch(lockstep="runs")
     alone, *_ = toy_epoch()
@@ -207,7 +207,7 @@ def test_a_protocol_that_refuses_silent_rounds_trains_in_lockstep():
     assert jax.tree.structure(after) == jax.tree.structure(state)
 
 
-def test_an_epoch_runs_where_shard_map_checks_what_varies():
+def test_an_epoch_runs_under_shard_map_with_check_vma():
     epoch, state, inputs, rounds = toy_epoch()
     expected = gj.place(NUM_WORKERS, "vmap").map(epoch, AXES)(state, inputs, rounds, KEY)
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:NUM_WORKERS]), ("workers",))
@@ -226,8 +226,8 @@ def test_an_epoch_runs_where_shard_map_checks_what_varies():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
-def test_an_update_compiled_for_each_route_is_the_same_update(backend):
-    """Of a one-peer graph, whose one route in use is then known; and of one whose routes are not."""
+def test_specialising_a_step_per_route_gives_the_same_result(backend):
+    """On a one-peer graph, whose active route is then static, and on a graph whose routes are not."""
     optimizer = optax.chain(optax.sgd(0.05, momentum=0.9), gj.dpsgd())
     plain = training.train_update(toy.loss, optimizer)
     by_route = training.by_route(plain)
@@ -248,13 +248,13 @@ def test_an_update_compiled_for_each_route_is_the_same_update(backend):
         gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1),
     ):
         want, found = one(state, batch, round, KEY), other(state, batch, round, KEY)
-        # The same operations, fused otherwise.
+        # The same operations, fused differently.
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-6), found, want)
         assert (found[0].params["hidden"] != params["hidden"]).any()
 
 
-def test_an_update_compiled_for_each_route_has_each_route_once_and_by_itself():
-    """Each in its branch, without a conditional of its own around what is sent."""
+def test_a_step_specialised_per_route_contains_each_route_once():
+    """Each route is in its own branch, without a further conditional around the collective."""
     optimizer = optax.chain(optax.sgd(0.05), gj.dpsgd())
     update = training.by_route(training.train_update(toy.loss, optimizer))
     state = toy.stack(
@@ -270,7 +270,7 @@ def test_an_update_compiled_for_each_route_has_each_route_once_and_by_itself():
     assert len(conditionals) == 1
 
 
-def test_an_update_is_not_compiled_for_a_route_whose_answer_is_on_another():
+def test_a_step_is_not_specialised_to_a_route_whose_reverse_is_another_route():
     """By itself, each of the two would be a directed graph, which Elastic Gossip refuses."""
     optimizer = optax.chain(optax.sgd(0.05), gj.elastic_gossip(0.3))
     update = training.by_route(training.train_update(toy.loss, optimizer))
@@ -281,7 +281,7 @@ def test_an_update_is_not_compiled_for_a_route_whose_answer_is_on_another():
 
 
 @pytest.mark.parametrize("protocol", [gj.choco(gj.compression.sign(), 0.3), gj.exact_diffusion()])
-def test_a_protocol_that_refuses_a_graph_that_changes_does_so_for_each_route_too(protocol):
+def test_time_varying_graphs_are_also_refused_when_specialising_per_route(protocol):
     optimizer = optax.chain(optax.sgd(0.05), protocol)
     update = training.by_route(training.train_update(toy.loss, optimizer))
     state = toy.stack(training.init_worker(toy.init_params(), {}, optimizer), NUM_WORKERS)
@@ -309,8 +309,8 @@ def test_a_protocol_that_refuses_a_graph_that_changes_does_so_for_each_route_too
         "peers, of a large state",
     ],
 )
-def test_an_epoch_on_a_graph_is_a_loop_of_updates(draw, small, monkeypatch):
-    """Rounds of which it is known that none is silent, that some are, and how many routes they have."""
+def test_an_epoch_on_a_graph_equals_a_loop_of_steps(draw, small, monkeypatch):
+    """Covers rounds that are statically never silent, sometimes silent, and bounded in their routes."""
     monkeypatch.setattr(training, "_SMALL", small)
     optimizer = optax.chain(optax.sgd(0.05, momentum=0.9), gj.dpsgd())
 

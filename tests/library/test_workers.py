@@ -13,7 +13,7 @@ from gossip_jax import axis
 from tests.support.cases import BACKENDS
 
 
-def test_auto_has_as_many_devices_as_can_share_the_workers_equally():
+def test_auto_uses_the_most_devices_that_divide_the_workers_evenly():
     """pmap with one worker a device, shard_map with several, and vmap with all on one."""
     assert len(jax.devices()) == 8
     for num_workers, backend, devices in (
@@ -100,12 +100,12 @@ def test_a_gathered_copy_is_freed_independently_of_the_array(backend):
     np.testing.assert_array_equal(gathered, np.ones((4, 100)))
     is_held = weakref.ref(gathered)
     del gathered
-    gc.collect()  # jax 0.12.1 lets go of it then, or at its next operation
+    gc.collect()  # jax 0.12.1 frees it then, or at its next operation
     assert is_held() is None
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_donated_arguments_are_used_up_and_others_are_not(backend):
+def test_only_donated_arguments_are_deleted(backend):
     placement = gj.place(4, backend)
     add = placement.map(lambda state, batch: state + batch, in_axes=(0, 0), donate_argnums=(0,))
     state, batch = (placement.scatter(np.ones((4, 100), np.float32)) for _ in range(2))

@@ -1,4 +1,4 @@
-"""Each protocol is exported, documented, and has an oracle; none is left out."""
+"""Every protocol is exported, documented, and has an oracle."""
 
 import dataclasses
 import importlib
@@ -52,12 +52,12 @@ def test_a_protocol_is_exported(protocol):
     assert re.search(rf"^\| `{protocol}\b", table, re.MULTILINE), "docs/protocols.md has a table of all"
 
 
-def test_a_protocol_has_a_spec_by_which_it_is_found(protocol):
+def test_a_protocol_is_registered_with_a_spec(protocol):
     spec = gj.protocols.SPECS[protocol]
     assert spec is importlib.import_module(f"{protocols.__name__}.{protocol}").SPEC
     assert spec.factory is getattr(gj, protocol)
-    # All but the axis are options: a factory can read nothing that its program is not known by.
-    # The learning rate and the key are the run's.
+    # Every argument but the axis must be an option, so that it is part of the compilation key. The
+    # learning rate and the random key come from the run.
     given = {"axis_name", *(["learning_rate"] if spec.follows_learning_rate else [])}
     given |= {"key"} if spec.needs_key else set()
     arguments = set(inspect.signature(spec.make or spec.factory).parameters) - given
@@ -70,8 +70,8 @@ GIVEN = {"alpha": 0.1, "period": 4, "start": 1, "global_period": 4, "gamma": 0.5
 GIVEN |= {"compressor": gj.compression.identity()}
 
 
-def test_a_protocol_begins_where_an_optimizer_does():
-    """Also with a number of Python's among the parameters."""
+def test_a_protocol_initialises_on_any_parameters_that_optax_accepts():
+    """Including a Python scalar among the parameters."""
     params = {"weights": jnp.ones(3), "scale": 1.0}
     for spec in SPECS.values():
         given = {
@@ -81,7 +81,7 @@ def test_a_protocol_begins_where_an_optimizer_does():
 
 
 @pytest.mark.parametrize("protocol", sorted({*SPECS} - {"no_communication"}))
-def test_a_protocol_talks_over_the_axis_that_it_is_given(protocol):
+def test_a_protocol_communicates_over_the_given_axis(protocol):
     factory = SPECS[protocol].factory
     given = {name: GIVEN[name] for name in inspect.signature(factory).parameters if name in GIVEN}
     made, params = factory(**given, axis_name="here"), jnp.ones((2, 3))
@@ -92,8 +92,8 @@ def test_a_protocol_talks_over_the_axis_that_it_is_given(protocol):
 
 
 @pytest.mark.parametrize("name", [name for name, spec in SPECS.items() if spec.needs_schedule])
-def test_a_protocol_without_a_draw_asks_for_its_rounds(name):
-    """Else it would train alone, without a word."""
+def test_a_protocol_without_a_schedule_requires_a_round(name):
+    """Otherwise it would silently train without communication."""
     spec = SPECS[name]
     options = {o.name: o.default_for(4) for o in spec.options if o.name != "delayed"}
     optimizer = gj.decentralise(optax.sgd(0.1), (spec.make or spec.factory)(**options))
@@ -127,10 +127,10 @@ SENT = {
     "exact_diffusion": 2 * P * 500,
     "choco": 2 * TOP_K * 500,
 }
-"""By each of four workers in 500 updates, on a ring or in pairs, as docs/protocols.md has it."""
+"""Per worker, for four workers and 500 steps, on a ring or in pairs, as in docs/protocols.md."""
 
 
-def test_what_a_protocol_sends_is_counted_without_making_it(protocol):
+def test_traffic_is_counted_from_the_spec_alone(protocol):
     is_of_pairs = SPECS[protocol].rounds in ("peers", "pairs")
     draw = gj.pairing(4, 1.0) if is_of_pairs else gj.every(gj.graphs.ring(4))
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 500)
@@ -148,20 +148,20 @@ def test_what_a_protocol_sends_is_counted_without_making_it(protocol):
         ("choco", "compressor"),
     ],
 )
-def test_what_a_protocol_sends_is_not_counted_with_options_that_nobody_gave(name, missing):
-    """The defaults of a command line are not those of `diloco()`."""
+def test_counting_traffic_requires_the_protocols_options(name, missing):
+    """The command-line defaults differ from those of `diloco()`."""
     rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     with pytest.raises(ValueError, match=f"{name}: what it sends depends on {missing}, which must"):
         SPECS[name].count(rounds, jnp.zeros(256))
 
 
-def test_what_a_protocol_sends_is_not_counted_with_an_option_that_it_has_not():
+def test_counting_traffic_refuses_unknown_options():
     rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     with pytest.raises(ValueError, match="gossip_pga has no option period; it has global_period, wire"):
         SPECS["gossip_pga"].count(rounds, jnp.zeros(256), period=8)
 
 
-def test_what_a_protocol_sends_is_counted_with_the_options_that_it_was_given():
+def test_counted_traffic_follows_the_given_options():
     rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     found = SPECS["choco"].count(
         rounds, jnp.zeros(256), compressor=gj.compression.top_k(0.1), gamma=0.2
@@ -171,10 +171,10 @@ def test_what_a_protocol_sends_is_counted_with_the_options_that_it_was_given():
     assert SPECS["elastic_gossip"].count(rounds, jnp.zeros(256), alpha=0.5).busiest == P * 500
 
 
-def test_what_depends_on_the_update_is_counted_by_it():
+def test_step_dependent_traffic_is_counted_by_step():
     rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     for name, given, times in (
-        ("elastic_averaging", {"phase": "staggered", "period": 10}, 200),  # four turns in ten updates
+        ("elastic_averaging", {"phase": "staggered", "period": 10}, 200),  # four turns in ten steps
         ("post_local_sgd", {"start": 100, "period": 10}, 100 + 40),
     ):
         assert SPECS[name].count(rounds, jnp.zeros(256), **given).busiest == OF_ALL * times
@@ -186,7 +186,7 @@ SIZES = {
     "ui16": 2,
     "i32": 4,
     "ui32": 4,
-}  # bytes, by their names in a program
+}  # bytes, by HLO type name
 SENDS = re.compile(
     r'stablehlo\.(collective_permute|all_reduce|all_gather|all_to_all)"\(.*?: \(tensor<([^>]*)>\) -> ',
     re.DOTALL,
@@ -200,10 +200,10 @@ REPLICAS = {
 AT_EACH = {"period": 1, "global_period": 1, "fragments": 1, "start": 1, "variant": "push", "alpha": 0.3}
 
 
-def test_what_is_counted_is_what_the_program_sends(protocol):
+def test_counted_traffic_equals_the_bytes_that_the_program_sends(protocol):
     spec, draw, params = SPECS[protocol], gj.every(gj.graphs.ring(4)), jnp.zeros((4, 256))
     options = {o.name: AT_EACH.get(o.name, o.default_for(4)) for o in spec.options}
-    # Of two phases, a program has both.
+    # The program of a two-phase protocol contains both phases.
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 1 + (protocol == "post_local_sgd"))
     for wire in ({}, {"wire_dtype": "bfloat16"}) if "wire_dtype" in options else ({},):
         given = options | wire
@@ -211,7 +211,7 @@ def test_what_is_counted_is_what_the_program_sends(protocol):
 
 
 def sent(spec: Spec, draw: gj.Draw, params: jax.Array, options: dict[str, Any]) -> float:
-    """By each worker, by what is in the program of an update."""
+    """Bytes sent per worker, read from the program of one step."""
     optimizer = spec.join(optax.sgd(0.1), **options)
 
     def update(gradient: Any, state: Any, params: Any, round: gj.Round) -> Any:
@@ -231,12 +231,12 @@ def test_a_protocol_says_when_to_use_it(protocol):
     assert gj.protocols.SPECS[protocol].when.endswith(".")
 
 
-def test_protocols_are_told_apart_in_figures():
+def test_protocols_have_distinct_plot_styles():
     for name in ("label", "color"):
         assert len({getattr(spec, name) for spec in gj.protocols.SPECS.values()}) == len(discovered())
 
 
-def test_a_spec_names_arguments_that_there_are():
+def test_a_spec_names_only_existing_arguments():
     spec = gj.protocols.SPECS["all_reduce"]
     with pytest.raises(ValueError, match="all_reduce has no argument 'alpha'; it has axis_name"):
         dataclasses.replace(spec, options=(gj.spec.moving_rate(0.5),))
@@ -269,7 +269,7 @@ def test_the_docstring_of_a_protocol_has_arguments_result_and_a_runnable_example
         assert f"  {argument}: " in documentation
 
 
-def test_the_index_names_what_there_is_in_order():
+def test_the_public_index_is_sorted_and_its_names_exist():
     assert gj.__all__ == sorted(gj.__all__)
     for name in gj.__all__:
         assert hasattr(gj, name)

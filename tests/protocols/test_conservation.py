@@ -1,4 +1,4 @@
-"""Property 6: exchanges conserve the sum over workers; who talks to nobody keeps every bit."""
+"""Exchanges conserve the sum over workers, and leave workers without a contact bit-identical."""
 
 import functools
 from typing import Any
@@ -24,8 +24,8 @@ CONSERVING = [case for case in CASES if case.conserves_sum]
 
 @pytest.mark.parametrize("num_workers", [2, 3, 5, 8])
 @pytest.mark.parametrize("case", CONSERVING, ids=lambda case: case.name)
-def test_communication_keeps_the_sum_over_workers(case, num_workers, rng):
-    """Of parameters, with the centre where there is one; the local updates add to it what they are."""
+def test_communication_conserves_the_sum_over_workers(case, num_workers, rng):
+    """The sum of the parameters and any centre changes only by the local updates."""
     update = gj.place(num_workers, "vmap").map(case.one_update(), in_axes=AXES)
     params, updates, center = rng.uniform(-1, 1, (3, num_workers, 40)).astype(np.float32)
     center[:] = center[0]
@@ -44,7 +44,7 @@ def test_communication_keeps_the_sum_over_workers(case, num_workers, rng):
 
 @functools.cache
 def elastic_move(backend: Any) -> gj.Mapped:
-    """Of six workers. The moving rate is an argument: one program serves all."""
+    """For six workers. The moving rate is an argument, so it is compiled once."""
 
     def move(theta, round, alpha):
         return theta + gj.elastic_gossip(alpha).update(0 * theta, (), theta, round=round)[0]
@@ -54,7 +54,7 @@ def elastic_move(backend: Any) -> gj.Mapped:
 
 @pytest.mark.parametrize("alpha", [1e-3, 0.5, 0.95, 1.0])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_elastic_gossip_keeps_the_sum_for_any_moving_rate(alpha, backend, rng):
+def test_elastic_gossip_conserves_the_sum_for_any_moving_rate(alpha, backend, rng):
     theta = rng.uniform(-1, 1, (6, 40)).astype(np.float32)
     for peer in telling_peers(rng, 6):
         moved = np.asarray(elastic_move(backend)(theta, gj.Round(peer), alpha), np.float64)
@@ -62,7 +62,7 @@ def test_elastic_gossip_keeps_the_sum_for_any_moving_rate(alpha, backend, rng):
         assert (moved != theta).any() == (peer >= 0).any()
 
 
-def test_a_round_on_a_graph_of_more_routes_than_workers_keeps_the_sum(rng):
+def test_the_sum_is_conserved_with_more_routes_than_workers(rng):
     """Here two contacts take four routes, and there are three workers."""
     few = gj.graphs.torus(3, 3).subgraph([0, 1, 3])
     theta = rng.uniform(-1, 1, (3, 40)).astype(np.float32)
@@ -73,7 +73,7 @@ def test_a_round_on_a_graph_of_more_routes_than_workers_keeps_the_sum(rng):
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_a_worker_outside_every_contact_gets_its_local_update_to_the_bit(case, backend, rng):
+def test_a_worker_without_contacts_gets_exactly_its_local_update(case, backend, rng):
     num_workers = 5
     update = gj.place(num_workers, backend).map(case.one_update(), in_axes=AXES)
     params, updates = rng.normal(size=(2, num_workers, 9)).astype(np.float32)
@@ -88,8 +88,8 @@ def test_a_worker_outside_every_contact_gets_its_local_update_to_the_bit(case, b
 
 
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_no_worker_is_special(case, rng):
-    """Workers renamed in the round and in the stack give the same replicas, renamed."""
+def test_updates_are_permutation_equivariant(case, rng):
+    """Permuting the workers in the round and in the stack permutes the resulting replicas."""
     num_workers = 6
     update = gj.place(num_workers, "vmap").map(case.one_update(), in_axes=AXES)
     params, updates = rng.uniform(-1, 1, (2, num_workers, 4)).astype(np.float32)
@@ -102,13 +102,13 @@ def test_no_worker_is_special(case, rng):
         state = case.state(params)
         plain, _ = update((params, state), updates, gj.Round(peer))
         other, _ = update((renamed, state), renamed_updates, gj.Round(renamed_peer))
-        # Peers are added up in another order: equal to rounding.
+        # Peers are summed in a different order, so results are equal up to rounding.
         np.testing.assert_allclose(np.asarray(other)[new_name], plain, rtol=0, atol=2e-6)
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_mix_adds_the_weighted_differences_for_any_weights(backend, rng):
-    """What the protocols are made of, in one line of NumPy; on routes that go one way, too."""
+    """The primitive behind the protocols, against one line of NumPy; also on directed routes."""
     for graph in (gj.graphs.complete(2), gj.graphs.complete(5), gj.graphs.exponential(5)):
         num_routes, num_workers = graph.sources.shape
         weights = rng.uniform(-1, 1, graph.sources.shape).astype(np.float32)

@@ -1,4 +1,4 @@
-"""Protocols that are one another's special cases: `local_sgd(1)` is All-reduce SGD, and the rest."""
+"""Protocols that are special cases of one another, such as `local_sgd(1)` and All-reduce SGD."""
 
 from typing import Any
 
@@ -20,7 +20,7 @@ MIXED_BY_ALL = gj.every(
 
 
 def same(make: Any, other: Any, draw: Any, other_draw: Any = None, local: Any = None, workers: int = 4):
-    """Both take the same course."""
+    """Asserts that both have the same trajectory."""
     start, gradients = values(np.random.default_rng(0), workers)
     rounds = drawn(draw(workers))
     of_other = rounds if other_draw is None else drawn(other_draw(workers))
@@ -51,7 +51,7 @@ def test_diloco_with_plain_sgd_of_rate_one_is_local_sgd():
     same(gj.diloco(optax.sgd(1.0), 3), gj.local_sgd(3), peers)
 
 
-def test_streaming_diloco_in_one_part_without_delay_is_diloco():
+def test_streaming_diloco_with_one_fragment_and_no_delay_is_diloco():
     same(gj.streaming_diloco(period=3, fragments=1), gj.diloco(period=3), peers)
 
 
@@ -59,19 +59,19 @@ def test_slowmo_without_momentum_is_local_sgd():
     same(gj.slowmo(3, beta=0.0, alpha=1.0), gj.local_sgd(3), peers)
 
 
-def test_slowmo_is_diloco_with_a_heavy_ball():
+def test_slowmo_is_diloco_with_heavy_ball_momentum():
     same(gj.slowmo(3, 0.6, 0.7), gj.diloco(optax.sgd(0.7, momentum=0.6), 3), peers)
 
 
-def test_slowmo_at_a_constant_rate_does_not_depend_on_it():
+def test_slowmo_is_independent_of_a_constant_learning_rate():
     same(gj.slowmo(3, 0.6, 0.7, learning_rate=0.01), gj.slowmo(3, 0.6, 0.7), peers)
 
 
-def test_sparse_loco_that_sends_all_and_keeps_nothing_is_local_sgd():
+def test_sparse_loco_without_compression_or_error_feedback_is_local_sgd():
     same(gj.sparse_loco(compression.identity(), 3, beta=0.0), gj.local_sgd(3), peers)
 
 
-def test_choco_with_everything_sent_is_dpsgd_atc():
+def test_choco_without_compression_is_dpsgd_atc():
     same(gj.choco(compression.identity(), 1.0), gj.dpsgd("atc"), ring)
 
 
@@ -89,15 +89,15 @@ def test_quasi_global_momentum_without_momentum_is_dpsgd_atc():
     [gj.gradient_tracking, lambda: gj.exact_diffusion("whole")],
     ids=["gradient_tracking", "D²"],
 )
-def test_tracking_on_a_graph_that_means_at_once_is_the_mean_gradient_on_all(make):
+def test_gradient_tracking_with_exact_averaging_applies_the_mean_gradient(make):
     start, gradients = values(np.random.default_rng(0), 4)
     found, _ = run(make(), drawn(MIXED_BY_ALL), start, gradients, local=PLAIN)
-    # After the first update, by which workers know of each other.
+    # From the second step on, when the workers have communicated once.
     wanted = start[0] - oracles.RATE * np.cumsum(gradients.mean(axis=1), axis=0)
     np.testing.assert_allclose(found, np.broadcast_to(wanted[:, None], found.shape), atol=1e-5)
 
 
-def test_noloco_of_two_workers_that_follow_all_the_way_come_to_the_mean():
+def test_noloco_with_two_workers_and_full_steps_reaches_their_mean():
     start, gradients = values(np.random.default_rng(0), 2)
     found, _ = run(gj.noloco(1, 0.0, 1.0, 1.0), drawn(pairs(1)(2)), start, gradients)
     mean, _ = run(gj.local_sgd(1), drawn(peers(2)), start, gradients)
@@ -108,11 +108,11 @@ def test_gossip_pga_of_period_one_is_local_sgd_of_period_one():
     same(gj.gossip_pga(1), gj.local_sgd(1), ring)
 
 
-def test_staggered_easgd_of_period_one_is_all_together():
+def test_staggered_easgd_of_period_one_is_synchronous_easgd():
     same(gj.elastic_averaging(0.1, 1, phase="staggered"), gj.elastic_averaging(0.1, 1), peers)
 
 
-def test_matcha_with_the_whole_budget_is_dpsgd_with_its_weight():
+def test_matcha_with_full_budget_is_dpsgd_with_the_same_weight():
     found = graphs.matcha(graphs.chain(4), 1.0)
     same(
         gj.dpsgd("atc"),
@@ -123,15 +123,15 @@ def test_matcha_with_the_whole_budget_is_dpsgd_with_its_weight():
 
 
 @pytest.mark.parametrize("order", ["awc", "atc"])
-def test_dpsgd_of_one_worker_is_the_local_optimizer_to_the_bit(order):
+def test_dpsgd_with_one_worker_is_exactly_the_local_optimizer(order):
     start, gradients = values(np.random.default_rng(0), 1)
     one, _ = run(gj.dpsgd(order), drawn(ring(1)), start, gradients)
     two, _ = run(gj.no_communication(), drawn(ring(1)), start, gradients)
     np.testing.assert_array_equal(one, two)
 
 
-def test_consensus_by_push_sum_on_any_directed_graph():
-    """Without updates all come to the mean, however many a worker sends to and hears from."""
+def test_push_sum_reaches_consensus_on_any_directed_graph():
+    """Without local updates all replicas converge to the mean, whatever the in- and out-degrees."""
     rows = [[1, 2, 0, 3, 4], [0, 3, 2, 4, 1], [4, 1, 2, 3, 0]]
     draw = gj.every(gj.Graph("directed", rows, np.full((3, 5), 0.2)))
     start = np.random.default_rng(0).normal(size=(5, 13))

@@ -65,7 +65,7 @@ def test_a_mean_neither_overflows_nor_underflows(where, num_workers):
 @pytest.mark.parametrize("protocol", [gj.elastic_gossip(0.5), gj.push_sum(), gj.local_sgd(1)])
 @pytest.mark.parametrize("backend", cases.BACKENDS)
 @pytest.mark.slow_but_one
-def test_opposite_extremes_meet_at_zero(protocol, backend):
+def test_opposite_extremes_average_to_zero(protocol, backend):
     params = {d: np.array([[jnp.finfo(d).max], [jnp.finfo(d).min]], jnp.dtype(d)) for d in DTYPES}
     grads = jax.tree.map(lambda p: np.zeros((2, 1, 1), p.dtype), params)
     optimizer = gj.decentralise(optax.set_to_zero(), protocol, gj.every(gj.graphs.ring(2)))

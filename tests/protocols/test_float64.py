@@ -1,4 +1,4 @@
-"""Parameters of float64 stay what they are, to its rounding, where 64-bit types are enabled."""
+"""With 64-bit types enabled, float64 parameters keep their dtype and precision."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ def wide() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("where", ["vmap", "pmap", "two a device"])
-def test_a_moving_rate_is_exact_to_the_rounding_of_float64(where, rng):
+def test_the_moving_rate_has_float64_precision(where, rng):
     """0.1 in float32 is 1.5e-9 off."""
     theta = rng.uniform(-1, 1, (4, 40))
     move = communicate(gj.elastic_gossip(0.1), placement(where, 4))
@@ -33,8 +33,8 @@ def test_a_moving_rate_is_exact_to_the_rounding_of_float64(where, rng):
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_an_update_of_float64_is_exact_to_its_rounding(case, rng):
-    """Thirds, a tenth and three tenths among the weights: none of them is a float32."""
+def test_an_update_has_float64_precision(case, rng):
+    """The weights include 1/3, 0.1 and 0.3, none of which float32 represents exactly."""
     params, updates, center = rng.uniform(-1, 1, (3, 5, 8))
     center[:] = center[0]
     update = gj.place(5, "vmap").map(case.one_update(), AXES)
@@ -48,7 +48,7 @@ def test_an_update_of_float64_is_exact_to_its_rounding(case, rng):
 
 
 @pytest.mark.slow
-def test_weights_of_a_graph_are_exact_to_the_rounding_of_float64(rng):
+def test_graph_weights_have_float64_precision(rng):
     theta = rng.uniform(-1, 1, (5, 8))
     round = gj.every(gj.graphs.ring(5))(gj.keys.run_key(0), 1)
     matrix = np.asarray(gj.mixing_matrix(round))
@@ -59,8 +59,8 @@ def test_weights_of_a_graph_are_exact_to_the_rounding_of_float64(rng):
     np.testing.assert_allclose(found, want, rtol=0, atol=2e-15)
 
 
-def test_the_mean_replica_and_the_distance_are_taken_in_float64(rng):
-    """1e300 has no float32, and the difference of 1 and 1 + 1e-12 none either."""
+def test_mean_replica_and_consensus_distance_are_computed_in_float64(rng):
+    """1e300 overflows float32, and 1 + 1e-12 rounds to 1 in it."""
     large = {"a": jnp.full((4, 3), 1e300), "b": jnp.full((4, 2), 1.0, jnp.float32)}
     mean = metrics.mean_replica(large)
     np.testing.assert_array_equal(mean["a"], np.full(3, 1e300))
@@ -70,4 +70,4 @@ def test_the_mean_replica_and_the_distance_are_taken_in_float64(rng):
     want = np.sqrt(((flat - flat.mean(axis=0)) ** 2).sum(axis=1).mean())
     distance = metrics.consensus_distance({"w": near})
     assert distance.dtype == jnp.float64
-    np.testing.assert_allclose(distance, want, rtol=1e-3)  # of 1e-12, where values are to 1e-16
+    np.testing.assert_allclose(distance, want, rtol=1e-3)  # of 1e-12, at a precision of 1e-16

@@ -1,7 +1,7 @@
-"""An exchange can be differentiated, in forward and reverse mode, however replicas travel.
+"""An exchange is differentiable in forward and reverse mode, in every backend.
 
-Elastic Gossip's exchange is linear, θ' = A θ with A = I - α L; so the derivative along v is A v, and
-the gradient of c·θ' is Aᵀ c. With α = ¼ and small whole numbers all of it is exact in every type.
+Elastic Gossip's exchange is linear, θ' = A θ with A = I - α L, so the derivative along v is A v, and
+the gradient of c·θ' is Aᵀ c. With α = ¼ and small integers, all of it is exact in every dtype.
 """
 
 from typing import Any
@@ -34,7 +34,7 @@ def of_types(array: np.ndarray) -> Any:
 
 
 def check_derivatives(function: Any, matrix: np.ndarray, rng: np.random.Generator) -> None:
-    """Of a function of stacked trees [W, 3] that multiplies by a matrix, worker by worker."""
+    """Checks the derivatives of a function that multiplies stacked trees [W, 3] by a matrix."""
     shape = (len(matrix), 3)
     theta, tangent, cotangent = rng.integers(-4, 5, (3, *shape)).astype(np.float64)
     _, moved = jax.jvp(function, (of_types(theta),), (of_types(tangent),))
@@ -73,8 +73,8 @@ def test_derivatives_of_elastic_gossip_are_those_of_its_matrix(where, wire_dtype
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
 @pytest.mark.slow_but_one
-def test_the_gradient_of_the_sum_after_a_pairs_exchange_is_three_quarters_and_a_quarter(backend):
-    """As issue trackers of neighbouring projects have it: [0.75, 0] where what is sent is cut off."""
+def test_the_gradient_through_a_pairwise_exchange_reaches_both_workers(backend):
+    """A stop-gradient on the message would give [0.75, 0] instead of [0.75, 0.25]."""
     move = moving(communicate(gj.elastic_gossip(ALPHA), gj.place(2, backend)), gj.Round([1, -1]))
     gradient = jax.grad(lambda theta: move(theta)["wide"][0].sum().astype(jnp.float32))
     found = gradient(of_types(np.ones((2, 3))))
@@ -83,8 +83,8 @@ def test_the_gradient_of_the_sum_after_a_pairs_exchange_is_three_quarters_and_a_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["vmap", "pmap", "two a device", "over gloo"])
-def test_derivatives_over_one_way_routes_go_back_the_other_way(where, rng, monkeypatch):
-    """D-PSGD with weights ½ and ¼, on routes that are known to be in use, and on a chosen one."""
+def test_gradients_flow_backwards_along_directed_routes(where, rng, monkeypatch):
+    """D-PSGD with weights ½ and ¼, on static routes and on a dynamically selected one."""
     if where == "over gloo":
         monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)
     workers = np.arange(4)

@@ -1,4 +1,4 @@
-"""What protocols keep, whatever they learn; and what they survive."""
+"""Invariants of the protocols, and their behaviour in edge cases."""
 
 import functools
 
@@ -45,7 +45,7 @@ def test_corrections_sum_to_zero(name, rng):
 
 
 @pytest.mark.parametrize("make", [gj.gradient_tracking, gj.exact_diffusion])
-def test_corrections_of_parameters_in_bfloat16_sum_to_zero_too(make, rng):
+def test_corrections_sum_to_zero_with_bfloat16_parameters(make, rng):
     """Rounded to bfloat16, they would drift away, and the parameters with them."""
     many = gj.place(4, "vmap").map(updates_of(gj.decentralise(optax.sgd(0.01), make())), (0, 0, None))
     gradients = jnp.asarray(rng.normal(size=(4, 500, 9)), jnp.bfloat16)
@@ -54,7 +54,7 @@ def test_corrections_of_parameters_in_bfloat16_sum_to_zero_too(make, rng):
     np.testing.assert_allclose(np.asarray(correction, np.float64).sum(axis=0), 0, atol=1e-5)
 
 
-def test_entries_at_random_are_the_same_ones_whatever_jax_says_of_threefry(rng):
+def test_random_sparsification_is_independent_of_the_threefry_setting(rng):
     start, rounds = rng.normal(size=(4, 13)), drawn(ring(4), 2)
     found = []
     for is_partitionable in (True, False):
@@ -66,7 +66,7 @@ def test_entries_at_random_are_the_same_ones_whatever_jax_says_of_threefry(rng):
     assert (moved[1] & ~moved[0]).any(), "at each update others"
 
 
-def test_choco_pulls_towards_what_neighbours_have_made_public(rng):
+def test_choco_pulls_towards_the_neighbours_public_copies(rng):
     start, gradients = values(rng, 5)
     rounds = drawn(ring(5))
     _, state = run(gj.choco(compression.top_k(0.3), 0.3), rounds, start, gradients)
@@ -80,7 +80,7 @@ def test_choco_pulls_towards_what_neighbours_have_made_public(rng):
     "case", {case.protocol: case for case in TRAJECTORIES}.values(), ids=lambda case: case.name
 )
 @pytest.mark.slow_but_one
-def test_a_learning_rate_of_zero_at_first_does_no_harm(case, rng):
+def test_an_initial_learning_rate_of_zero_is_harmless(case, rng):
     def warm_up(count):
         return jnp.where(count < 5, 0.0, 0.1)
 
@@ -104,13 +104,13 @@ def test_a_learning_rate_of_zero_at_first_does_no_harm(case, rng):
         (lambda: gj.choco(compression.sign(), 0.3), lambda w: gj.at_random(graphs.ring(w), 0.5)),
     ],
 )
-def test_graphs_that_change_are_refused_where_they_must_not(make, draw, rng):
+def test_protocols_for_static_graphs_refuse_time_varying_ones(make, draw, rng):
     start, gradients = values(rng, 4)
     with pytest.raises(ValueError, match=r"one and the same graph.*schedules\.static\(graph\)"):
         run(make(), drawn(draw(4)), start, gradients)
 
 
-def test_weights_that_would_not_do_are_refused(rng):
+def test_unsuitable_mixing_weights_are_refused(rng):
     start, gradients = values(rng, 4)
     with pytest.raises(ValueError, match=r"eigenvalue of -1/3 or below.*-0\.3333; use weights='half'"):
         run(gj.exact_diffusion("whole"), drawn(ring(4)), start, gradients)
@@ -127,7 +127,7 @@ def test_weights_that_would_not_do_are_refused(rng):
         run(gj.gradient_tracking(), away, start, gradients)
 
 
-def test_gradient_tracking_keeps_the_sum_where_workers_are_away(rng):
+def test_gradient_tracking_conserves_the_sum_under_worker_dropout(rng):
     apart, absent = rng.normal(size=(4, 13)), rng.random((UPDATES, 4)) < 0.3
     rounds = absence.mask_workers(drawn(ring(4)), absent)
     mixed, _ = run(gj.gradient_tracking(), rounds, apart, np.zeros((UPDATES, 4, 13)))
@@ -135,20 +135,20 @@ def test_gradient_tracking_keeps_the_sum_where_workers_are_away(rng):
     assert np.abs(mixed[-1] - apart).max() > 0.1
 
 
-def test_protocols_that_cannot_be_late_are_refused():
+def test_protocols_that_cannot_be_delayed_are_refused():
     for protocol in (gj.dpsgd("atc"), gj.all_reduce(), optax.sgd(0.1)):
         with pytest.raises(ValueError, match="protocol must be push_sum, gosgd"):
             gj.delayed(protocol)
 
 
-def test_those_that_go_around_the_optimizer_say_so():
+def test_protocols_that_wrap_the_optimizer_refuse_to_be_chained():
     for protocol in (gj.post_local_sgd(3, 2), gj.gradient_tracking("gradients")):
         with pytest.raises(ValueError, match="cannot be chained with an optimizer"):
             protocol.update({}, protocol.init({}), {}, round=None)
 
 
-def test_push_sum_comes_to_the_mean_of_those_who_are_there(rng):
-    """Absent workers neither send nor receive; the others lose nothing to them."""
+def test_push_sum_converges_to_the_mean_of_the_active_workers(rng):
+    """Inactive workers neither send nor receive, so no mass is lost to them."""
     start, rounds = rng.normal(size=(5, 13)), drawn(gj.every(graphs.exponential(5)), 40)
     away = np.zeros((40, 5), bool)
     away[:, 3] = True
@@ -164,9 +164,9 @@ def test_push_sum_comes_to_the_mean_of_those_who_are_there(rng):
 
 
 @pytest.mark.parametrize("late", [lambda protocol: protocol, gj.delayed])
-def test_a_worker_that_gosgd_has_left_without_weight_trains_alone(late, rng):
-    """Until somebody picks it: then it has what it is sent."""
-    peers = np.tile([1, 2, 1, -1], (400, 1))  # 0 sends at each update, and nobody sends to it
+def test_a_gosgd_worker_with_zero_weight_trains_alone(late, rng):
+    """Until another worker picks it: then it adopts the replica that it receives."""
+    peers = np.tile([1, 2, 1, -1], (400, 1))  # worker 0 always sends, and never receives
     peers[-2:] = [[-1, 0, -1, -1], [-1] * 4]
     start, updates = rng.normal(size=(4, 13)), np.zeros((400, 4, 13))
     found, _ = run(late(gj.gosgd()), gj.Round(peers, np.arange(1, 401)), start, updates)
@@ -175,7 +175,7 @@ def test_a_worker_that_gosgd_has_left_without_weight_trains_alone(late, rng):
 
 
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd])
-def test_no_mass_is_lost_where_a_pair_meets_in_several_turns(make, rng):
+def test_mass_is_conserved_if_a_pair_occurs_in_several_turns(make, rng):
     """Base graphs have such pairs, unless W is a power of two."""
     start, rounds = rng.normal(size=(5, 13)), drawn(gj.in_turn(graphs.base(5)), 8)
     found, state = run(make(), rounds, start, np.zeros((8, 5, 13)))
@@ -184,7 +184,7 @@ def test_no_mass_is_lost_where_a_pair_meets_in_several_turns(make, rng):
     np.testing.assert_allclose(weight @ found[-1], start.sum(axis=0), rtol=0, atol=1e-5)
 
 
-def test_a_pair_that_meets_in_several_turns_meets_half_way_in_each(rng):
+def test_a_pair_that_occurs_in_several_turns_averages_in_each(rng):
     graph, start = graphs.base(3), rng.normal(size=(3, 13))
     found, _ = run(gj.elastic_gossip(0.5), drawn(gj.in_turn(graph), 3), start, np.zeros((3, 3, 13)))
     for route, (before, after) in enumerate(zip([start, *found], found, strict=False)):
@@ -192,8 +192,8 @@ def test_a_pair_that_meets_in_several_turns_meets_half_way_in_each(rng):
             np.testing.assert_allclose(after[[*pair]], [before[[*pair]].mean(axis=0)] * 2, atol=1e-6)
 
 
-def test_two_that_are_left_of_a_ring_both_move(rng):
-    """Each hears from the other on a route of its own."""
+def test_the_last_two_workers_of_a_ring_both_move(rng):
+    """Each receives from the other on a separate route."""
     start, rounds = rng.normal(size=(2, 13)), drawn(gj.in_turn(graphs.ring(3)), 1)
     rounds = gj.absence.restrict_to(rounds, [0, 1])
     found, _ = run(gj.elastic_gossip(0.5), rounds, start, np.zeros((1, 2, 13)))
@@ -202,7 +202,7 @@ def test_two_that_are_left_of_a_ring_both_move(rng):
 
 @pytest.mark.parametrize("name", [n for n, spec in SPECS.items() if WIRE_DTYPE in spec.options])
 @pytest.mark.slow_but_one
-def test_what_is_sent_in_a_narrower_type_is_rounded(name, rng):
+def test_messages_are_rounded_to_the_wire_dtype(name, rng):
     spec, start, grads = SPECS[name], rng.normal(size=(4, 13)), 5 * rng.normal(size=(1, 4, 13))
     options = {
         option.name: option.default_for(4) for option in spec.options if option.name != "delayed"
@@ -217,8 +217,8 @@ def test_what_is_sent_in_a_narrower_type_is_rounded(name, rng):
 
 
 @pytest.mark.parametrize("make", [gj.elastic_gossip, gj.push_sum])
-def test_what_is_late_and_rounded_on_the_wire_does_not_take_back_small_updates(make, rng):
-    """A thousandth part of what bfloat16 tells apart, 400 times."""
+def test_delayed_rounded_messages_do_not_cancel_small_updates(make, rng):
+    """400 updates, each a thousandth of bfloat16's resolution."""
     settings = {"alpha": 0.5} if make is gj.elastic_gossip else {}
     rounds, gradients = drawn(gj.pairing(2, 1.0), 400), np.full((400, 2, 13), -1e-4)
     whole, half = (
@@ -242,8 +242,8 @@ def test_what_is_late_and_rounded_on_the_wire_does_not_take_back_small_updates(m
     ids=["diloco", "streaming_diloco", "noloco", "sparse_loco"],
 )
 @pytest.mark.slow_but_one
-def test_outer_parameters_take_steps_that_bfloat16_does_not_hold(make):
-    """One of four workers moves by the least that its parameters can."""
+def test_outer_parameters_accumulate_steps_below_bfloat16_resolution(make):
+    """One of four workers moves by one unit in the last place."""
     optimizer = gj.decentralise(optax.sgd(1.0), make())
     many = gj.place(4, "vmap").map(updates_of(optimizer), in_axes=(0, 0, None))
     rounds, ends = drawn(gj.pairing(4, 1.0), 100), []
@@ -255,8 +255,8 @@ def test_outer_parameters_take_steps_that_bfloat16_does_not_hold(make):
     assert ends[1] == pytest.approx(ends[0], rel=0.03)
 
 
-def test_what_changes_slowly_is_held_finer_than_bfloat16_tells_apart():
-    """The momentum of equal gradients, u / (1 - β), and a centre whose workers are a little off."""
+def test_slowly_changing_state_has_more_precision_than_bfloat16():
+    """The momentum of constant gradients, u / (1 - β), and a centre close to its workers."""
     momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9))
     centre = gj.elastic_averaging(0.05, period=4, phase="staggered")
 
@@ -282,7 +282,7 @@ def test_what_changes_slowly_is_held_finer_than_bfloat16_tells_apart():
 
 
 @pytest.mark.slow
-def test_all_draws_are_the_same_whatever_jax_says_of_threefry():
+def test_all_random_draws_are_independent_of_the_threefry_setting():
     key = gj.keys.run_key(1)
     chain = graphs.chain(4)
     for draw in (
@@ -302,7 +302,7 @@ def test_all_draws_are_the_same_whatever_jax_says_of_threefry():
 
 
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd, lambda: gj.elastic_gossip(0.3)])
-def test_late_replicas_that_agree_stay_as_they_are_in_bfloat16(make, rng):
+def test_delayed_mixing_leaves_equal_bfloat16_replicas_unchanged(make, rng):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.delayed(make()), gj.uniform_peers(4, p=0.5))
     start = jnp.broadcast_to(jnp.asarray(rng.uniform(1, 2, 50), jnp.bfloat16), (4, 50))
 

@@ -1,4 +1,4 @@
-"""Property 5: a sick worker infects only those who take its replica, and nobody else by a bit."""
+"""A non-finite replica affects only the workers that receive it; all others are bit-identical."""
 
 import jax
 import jax.numpy as jnp
@@ -14,8 +14,8 @@ from tests.support.cases import AXES, BACKENDS, BACKENDS_AND_WORKERS, CASES, ran
 )
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_a_sick_replica_reaches_only_those_who_take_it(case, backend, num_workers, rng):
-    """Who takes whose replica is read off the reference, which adds what is exchanged and no zeros."""
+def test_a_nonfinite_replica_affects_only_its_receivers(case, backend, num_workers, rng):
+    """The receivers are read from the reference, which adds only the terms that are exchanged."""
     update = gj.place(num_workers, backend).map(case.one_update(), in_axes=AXES)
     healthy, updates = rng.uniform(-1, 1, (2, num_workers, 6)).astype(np.float32)
     center = np.zeros_like(healthy)
@@ -35,7 +35,7 @@ def test_a_sick_replica_reaches_only_those_who_take_it(case, backend, num_worker
                 )
             taken = ~np.isfinite(want).all(axis=1)
             assert taken[sick]
-            # A replica that is all NaN or infinite must not come back to life.
+            # A replica that is all NaN or infinite must not become finite again.
             assert not np.isfinite(actual[taken]).any()
             np.testing.assert_array_equal(actual[~taken], well[~taken])
             for held in jax.tree.leaves(state):  # EASGD's centre, which every worker holds
@@ -47,10 +47,10 @@ def test_a_sick_replica_reaches_only_those_who_take_it(case, backend, num_worker
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_pulled_worker_is_not_infected_by_who_pulls_and_a_pushed_one_is(backend):
-    """Gossiping SGD is one-way, though each contact moves a replica in each direction."""
+def test_nan_spreads_to_the_picked_worker_by_push_but_not_by_pull(backend):
+    """Gossiping SGD is one-way, although each contact sends a replica in both directions."""
     params = jnp.array([[jnp.nan], [1.0], [2.0]])
-    round = gj.Round([1, -1, -1])  # the sick worker 0 picks 1
+    round = gj.Round([1, -1, -1])  # the non-finite worker 0 picks 1
 
     def infected(variant):
         protocol = gj.gossiping_sgd(variant)

@@ -1,4 +1,4 @@
-"""Laws that hold for any number of workers, tree of parameters, type, round and moving rate."""
+"""Properties that hold for any number of workers, parameter tree, dtype, round and moving rate."""
 
 import functools
 from typing import Any
@@ -57,7 +57,7 @@ alphas = st.floats(0, 1, exclude_min=True, width=32)
 
 @functools.cache
 def placed(num_workers: int, protocol: Any) -> Any:
-    """One exchange: `(params, updates, round, alpha) -> params`; compiled for each type of tree."""
+    """One exchange: `(params, updates, round, alpha) -> params`; compiled for each tree type."""
 
     def update(params: Any, updates: Any, round: gj.Round, alpha: jax.Array) -> Any:
         moved, _ = protocol(alpha).update(updates, (), params, round=round)
@@ -98,7 +98,7 @@ def contacts(peer: np.ndarray) -> np.ndarray:
 
 @given(situations(), alphas)
 @pytest.mark.slow
-def test_elastic_gossip_keeps_the_sum_over_workers(situation, alpha):
+def test_elastic_gossip_conserves_the_sum_over_workers(situation, alpha):
     params, updates, peer, dtype = situation
     moved = exchange(elastic, params, updates, peer, alpha)
     num_workers = len(peer)
@@ -112,7 +112,7 @@ def test_elastic_gossip_keeps_the_sum_over_workers(situation, alpha):
 
 @pytest.mark.slow
 @given(situations(), alphas, st.sampled_from([elastic, pull, push]))
-def test_idle_workers_keep_every_bit_of_their_local_update(situation, alpha, protocol):
+def test_idle_workers_get_exactly_their_local_update(situation, alpha, protocol):
     params, updates, peer, _ = situation
     idle = ~contacts(peer).any(axis=1)
     moved = exchange(protocol, params, updates, peer, alpha)
@@ -121,9 +121,9 @@ def test_idle_workers_keep_every_bit_of_their_local_update(situation, alpha, pro
 
 @pytest.mark.slow
 @given(situations(fewest=2), alphas, st.sampled_from([elastic, pull, push]), st.randoms())
-def test_workers_renamed_give_the_same_replicas_renamed(situation, alpha, protocol, random):
+def test_permuting_the_workers_permutes_the_replicas(situation, alpha, protocol, random):
     params, updates, peer, dtype = situation
-    name = np.array(random.sample(range(len(peer)), len(peer)))  # i's new name
+    name = np.array(random.sample(range(len(peer)), len(peer)))  # i's new index
     renamed_peer = np.empty_like(peer)
     renamed_peer[name] = np.where(peer >= 0, name[peer], -1)
     old = np.argsort(name)
@@ -133,7 +133,7 @@ def test_workers_renamed_give_the_same_replicas_renamed(situation, alpha, protoc
     plain = exchange(protocol, params, updates, peer, alpha)
     other = exchange(protocol, renamed, renamed_updates, renamed_peer, alpha)
     for a, b in zip(as_float64(plain), as_float64(other), strict=True):
-        # Peers are added up in another order.
+        # Peers are summed in a different order.
         np.testing.assert_allclose(b[name], a, rtol=0, atol=8 * len(peer) * EPSILON[dtype])
 
 
@@ -169,8 +169,8 @@ def one_to_one(draw, num_workers: int) -> np.ndarray:
 
 @given(situations(round=one_to_one))
 @pytest.mark.slow
-def test_push_is_pull_the_other_way_round(situation):
-    """Whoever is sent a replica does what it would, had it fetched it."""
+def test_push_is_pull_with_the_picks_reversed(situation):
+    """A worker that is sent a replica updates as if it had pulled it."""
     params, updates, peer, _ = situation
     turned = np.full_like(peer, -1)
     turned[peer[peer >= 0]] = np.nonzero(peer >= 0)[0]
@@ -187,7 +187,7 @@ def test_push_is_pull_the_other_way_round(situation):
     st.integers(1, 2**31 - 1),
 )
 @pytest.mark.slow
-def test_draws_are_lawful(law, num_workers, p, period, seed, step):
+def test_schedules_draw_valid_rounds(law, num_workers, p, period, seed, step):
     draw = law(num_workers, p, period)
     round = draw(gj.keys.run_key(seed), step)
     peer, workers = np.asarray(round.peer), np.arange(num_workers)
@@ -206,7 +206,7 @@ def test_draws_are_lawful(law, num_workers, p, period, seed, step):
 
 
 @given(st.sampled_from([1, 2, 3, 5, 8]).flatmap(rounds))
-def test_contacts_are_symmetric_and_never_with_oneself(peer):
+def test_contacts_are_symmetric_and_irreflexive(peer):
     contact, picked = contacts(peer), np.asarray(gj.initiated(gj.Round(peer)))
     np.testing.assert_array_equal(contact, contact.T)
     assert not contact.diagonal().any()

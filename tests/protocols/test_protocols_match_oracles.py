@@ -1,6 +1,6 @@
-"""Every protocol after the thesis is what its equations say, update after update, in every backend.
+"""Every protocol beyond the thesis follows its equations, step by step, in every backend.
 
-And what it keeps: one compiled program is run on several inputs.
+Its invariants are checked in the same test, which runs one compiled program on several inputs.
 """
 
 from typing import Any
@@ -25,7 +25,7 @@ from tests.support.cases import (
 IN_SHORT = [("vmap", 5)]
 IN_LONG = [("vmap", 1), ("vmap", 2), ("vmap", 8), ("pmap", 3)]
 
-# Each has its own turn, its own weight for an update, or what others were an update ago.
+# In these, workers differ in their turn, in the weight of an update, or by a one-step delay.
 OF_THEIR_OWN = (
     "elastic_averaging, staggered",
     "push_sum, peers",
@@ -53,7 +53,7 @@ CONSTANT_SUM = (
     [*IN_SHORT, *(pytest.param(*both, marks=pytest.mark.slow) for both in IN_LONG)],
 )
 @pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
-def test_updates_match_the_oracle_and_keep_what_they_should(case, backend, num_workers, rng):
+def test_updates_match_the_oracle_and_preserve_invariants(case, backend, num_workers, rng):
     start, gradients = values(rng, num_workers)
     rounds = drawn(case.draw(num_workers))
     local = local_optimizer(nesterov=case.nesterov)
@@ -62,7 +62,7 @@ def test_updates_match_the_oracle_and_keep_what_they_should(case, backend, num_w
     wanted = case.oracle(start, gradients, as_matrices(rounds))
     np.testing.assert_allclose(found, wanted, rtol=0, atol=2e-5)
 
-    # Equal gradients on equal replicas: nothing that is sent makes a difference.
+    # With equal gradients on equal replicas, communication has no effect.
     if case.name not in OF_THEIR_OWN:
         alike, _ = run(start, np.broadcast_to(gradients[:, :1], gradients.shape))
         np.testing.assert_array_equal(alike, np.broadcast_to(alike[:, :1], alike.shape))
@@ -77,7 +77,7 @@ def test_updates_match_the_oracle_and_keep_what_they_should(case, backend, num_w
 
 
 def kept(name: str, replicas: np.ndarray, state: Any) -> tuple[float, np.ndarray]:
-    """Σ w and Σ w z, with what is in flight; all weights are 1, but for those who push."""
+    """Σ w and Σ w z, including messages in flight. Weights are 1, except in push-sum protocols."""
     if not name.startswith(("push_sum", "gosgd")):
         return len(replicas), replicas.sum(axis=0)
     weight = of_type(state, PushState).weight

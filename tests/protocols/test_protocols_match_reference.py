@@ -1,4 +1,4 @@
-"""Every protocol does what the thesis's table of updates says, in every backend, W and dtype."""
+"""Every protocol follows the thesis's table of updates, for every backend, W and dtype."""
 
 import functools
 from typing import Any
@@ -101,9 +101,7 @@ def test_an_update_matches_the_reference(case, backend, num_workers, rng):
 )
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
-def test_all_leaves_can_be_of_one_dtype_and_the_updates_of_another(
-    case, backend, num_workers, dtype, rng
-):
+def test_updates_may_have_another_dtype_than_the_parameters(case, backend, num_workers, dtype, rng):
     check(case, backend, num_workers, dtype, rng)
 
 
@@ -117,7 +115,7 @@ SGD = optax.sgd(0.1, momentum=0.9, nesterov=True)
 
 
 def trained_alone(optimizer: Any, backend: Any) -> np.ndarray:
-    """The parameters of a single worker after some updates."""
+    """The parameters of a single worker after some steps."""
     rng = np.random.default_rng(0)
     params = rng.normal(size=(1, 5)).astype(np.float32)
     grads = rng.normal(size=(1, 6, 5)).astype(np.float32)
@@ -134,7 +132,7 @@ def trained_by_sgd(backend: Any) -> np.ndarray:
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_one_worker_is_plain_sgd_to_the_bit(case, backend):
+def test_one_worker_is_exactly_plain_sgd(case, backend):
     np.testing.assert_array_equal(trained_alone(case.chain(SGD), backend), trained_by_sgd(backend))
 
 
@@ -142,7 +140,7 @@ def test_one_worker_is_plain_sgd_to_the_bit(case, backend):
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
 def test_an_update_runs_inside_scan_and_cond(case, backend, rng):
-    """Every second update of a scan is left out, by a conditional that all workers agree on."""
+    """Every second step of a scan is skipped, by a predicate that all workers share."""
     num_workers, num_updates = 4, 6
     update = case.one_update()
 
@@ -165,7 +163,7 @@ def test_an_update_runs_inside_scan_and_cond(case, backend, rng):
     want, want_center = params.astype(np.float64), center[0].astype(np.float64)
     for step in range(2, num_updates + 1, 2):
         want, want_center = case.oracle(peers[step - 1], step, want, updates[step - 1], want_center)
-    # Three updates of each up to 1 more: the values, and with them the roundings, are larger.
+    # Three updates add up to 1 each, so the values and their rounding errors are larger.
     np.testing.assert_allclose(actual, want, rtol=0, atol=1e-5)
 
 

@@ -1,6 +1,6 @@
-"""Workers with different quadratics: who comes to the optimum of their sum at a constant step size.
+"""Heterogeneous quadratics: which protocols reach the global optimum at a constant step size.
 
-`python tests/test_quadratics.py PATH` draws the figure of docs/protocols.md.
+`python -m tests.protocols.test_quadratics PATH` draws the figure of docs/protocols.md.
 """
 
 import sys
@@ -28,7 +28,7 @@ BIASED = {
 
 
 def problems() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Of each worker, A [W, n, n] and b [W, n] of the loss ½ x A x - b x; and the optimum of all."""
+    """Each worker's A [W, n, n] and b [W, n] of the loss ½ x A x - b x, and the global optimum."""
     rng = np.random.default_rng(0)
     root = rng.normal(size=(W, SIZE, SIZE)) / SIZE**0.5
     curvature = root @ root.swapaxes(1, 2) + 0.5 * np.eye(SIZE)
@@ -37,7 +37,7 @@ def problems() -> tuple[np.ndarray, np.ndarray, np.ndarray]:
 
 
 def distances(protocol, step_size: float, updates: int = 6000) -> np.ndarray:
-    """The worst worker's distance to the optimum after each update, in float64."""
+    """The worst worker's distance to the optimum after each step, in float64."""
     with jax.enable_x64(True):
         curvature, linear, optimum = (jnp.asarray(value) for value in problems())
         optimizer = gj.decentralise(optax.sgd(step_size), protocol)
@@ -60,13 +60,13 @@ def distances(protocol, step_size: float, updates: int = 6000) -> np.ndarray:
 
 
 @pytest.mark.parametrize("name", EXACT)
-def test_it_reaches_the_optimum_at_a_constant_step_size(name):
+def test_exact_protocols_reach_the_optimum_at_a_constant_step_size(name):
     assert distances(EXACT[name](), 0.1)[-1] < 1e-6
 
 
 @pytest.mark.parametrize("name", BIASED)
 @pytest.mark.slow_but_one
-def test_it_has_a_bias_that_falls_with_the_step_size(name):
+def test_the_bias_of_inexact_protocols_falls_with_the_step_size(name):
     large, small = (distances(BIASED[name](), step_size)[-1] for step_size in (0.1, 0.025))
     assert large > 1e-2
     assert 2 < large / small < 8
@@ -77,7 +77,7 @@ def draw_figure(path: str) -> None:
 
     figure, axes = plt.subplots(figsize=(7, 4))
     for index, (name, make) in enumerate({**EXACT, **BIASED}.items()):
-        width = 5 - index % 3 * 2  # lines that lie on each other are all seen
+        width = 5 - index % 3 * 2  # keeps overlapping lines visible
         axes.semilogy(distances(make(), 0.1, 600), label=name, linewidth=width)
     axes.semilogy(distances(gj.dpsgd(), 0.025, 600), ":", label="dpsgd, awc, a quarter of the step")
     axes.set_xlabel("update")

@@ -1,6 +1,6 @@
-"""Property 1: training runs recorded from the thesis author's code are reproduced to 1e-5.
+"""Training runs recorded from the thesis author's code are reproduced to 1e-5.
 
-Through the public contract alone: a protocol in an optax chain, under bare jax.vmap, jax.pmap and
+Only the public API is used: a protocol in an optax chain, under plain jax.vmap, jax.pmap and
 jax.shard_map.
 """
 
@@ -41,7 +41,7 @@ def loss(params: dict[str, Any], inputs: Any, labels: Any) -> Any:
 
 
 def bare(backend: str, function: Callable[..., Any], num_workers: int) -> Callable[..., Any]:
-    """One worker's function for all workers, as a user would; its last argument is shared."""
+    """Maps a per-worker function over all workers, as a user would. Its last argument is shared."""
     if backend == "vmap":
         return jax.jit(jax.vmap(function, in_axes=(0, 0, 0, 0, None), axis_name="workers"))
     if backend == "pmap":
@@ -88,7 +88,7 @@ def assert_replayed(params: Any, trace: dict[str, Any], rows: slice | int) -> No
 
 @pytest.mark.parametrize("backend", BARE)
 @pytest.mark.slow_but_one
-def test_each_update_of_a_trace_is_replayed(trace, backend):
+def test_each_step_of_a_trace_is_replayed(trace, backend):
     optimizer = optimizer_of(trace["meta"])
     step = bare(backend, step_of(optimizer), trace["meta"]["num_workers"])
     params = jax.tree.map(lambda rows: jnp.asarray(rows[0]), trace["params"])

@@ -1,4 +1,4 @@
-"""Properties 3 and 4: silence is free, and only the two who talk pay. Shown on the compiled program."""
+"""In the compiled program, silent rounds send nothing, and only workers in contact communicate."""
 
 import functools
 import re
@@ -16,7 +16,7 @@ from gossip_jax import rounds
 from tests.support.cases import AXES, BACKENDS, CASES, PAIRWISE, mostly_slow, possible_exchanges
 from tests.support.hlo import AS_IN_USE, Instruction, collectives, computations, mixing, unconditional
 
-SIZE = 1237  # of a replica: a prime, so that no other array of the program has it as an extent
+SIZE = 1237  # of a replica: a prime, so that no other array has a dimension of this size
 
 
 def compiled(function: Any, backend: Any, num_workers: int, arguments: Any, in_axes: Any = AXES) -> str:
@@ -32,7 +32,7 @@ def update_arguments(case: Any, num_workers: int) -> tuple[Any, ...]:
 
 @functools.cache
 def program_of(case, backend: str, num_workers: int) -> str:
-    """Of an update."""
+    """The compiled program of one step."""
     return compiled(case.one_update(), backend, num_workers, update_arguments(case, num_workers))
 
 
@@ -66,7 +66,7 @@ def test_nothing_is_exchanged_outside_a_conditional(case, backend, num_workers):
     [("pmap", 4), *(pytest.param("pmap", number, marks=pytest.mark.slow) for number in (5, 8))],
 )
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_each_exchange_swaps_one_pair_or_a_whole_matching_by_itself(case, backend, num_workers):
+def test_each_collective_swaps_one_pair_or_one_matching(case, backend, num_workers):
     program = program_of(case, backend, num_workers)
     seen = Counter()
     for part in computations(program)[0].values():
@@ -117,13 +117,13 @@ def test_nothing_is_exchanged_outside_a_conditional_of_an_epoch(case, backend):
     program = compiled(epoch, backend, num_workers, arguments, (0, 0, None, None))
     if backend != "vmap":
         assert collectives(unconditional(program)) == []
-    # Under vmap batches are gathered at every update, which the checker cannot tell from replicas.
+    # Under vmap, batches are gathered at every step, and the checker cannot tell them from replicas.
     assert [i for i in unconditional(program) if i.opcode == "conditional"]
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_silence_is_free_also_where_the_moving_rate_is_in_each_workers_state(backend):
-    """Whether to talk follows from the round alone, not from what each worker holds."""
+def test_silent_rounds_send_nothing_with_a_per_worker_moving_rate(backend):
+    """Whether to communicate depends only on the round, not on per-worker state."""
     gossip = optax.inject_hyperparams(gj.elastic_gossip)(alpha=0.5)
 
     def update(carry, updates, round):
@@ -139,7 +139,7 @@ def test_silence_is_free_also_where_the_moving_rate_is_in_each_workers_state(bac
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_a_round_known_to_be_silent_leaves_nothing_in_the_program(case, backend):
+def test_a_statically_silent_round_compiles_to_no_communication(case, backend):
     update = case.one_update()
 
     def silent_update(carry, updates, step):
@@ -153,7 +153,7 @@ def test_a_round_known_to_be_silent_leaves_nothing_in_the_program(case, backend)
 
 
 def always_exchanging(params: Any, updates: Any, round: Any) -> Any:
-    """The exchange as it must not be: at every update, and multiplied by zero where nobody talks."""
+    """A wasteful exchange: it runs at every step, and is multiplied by zero in silent rounds."""
     theta, state = params
     theirs = jax.lax.ppermute(theta, "workers", [(0, 1), (1, 0), (2, 2), (3, 3)])
     active = (round.peer[0] == 1).astype(jnp.float32)
@@ -161,13 +161,13 @@ def always_exchanging(params: Any, updates: Any, round: Any) -> Any:
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_the_checker_sees_an_exchange_outside_a_conditional(backend):
+def test_the_checker_detects_an_exchange_outside_a_conditional(backend):
     program = compiled(always_exchanging, backend, 4, update_arguments(PAIRWISE[0], 4))
     assert exchanges_outside_conditionals(program, backend)
 
 
-def test_the_checker_sees_that_a_stacked_round_makes_a_conditional_a_select():
-    """Under vmap, where each worker has a predicate of its own, all branches run: so share rounds."""
+def test_the_checker_detects_that_a_stacked_round_turns_cond_into_select():
+    """Under vmap, a per-worker predicate runs all branches, which is why rounds are shared."""
     case = PAIRWISE[0]
     carry, updates, round = update_arguments(case, 4)
     stacked = jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (4, *leaf.shape)), round)

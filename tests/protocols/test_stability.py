@@ -1,4 +1,4 @@
-"""A moving rate is refused where replicas leave, however long they talk, and not much earlier."""
+"""Moving rates at which replicas diverge are refused, and the bound is nearly tight."""
 
 from typing import Any
 
@@ -28,12 +28,12 @@ BOUNDS = [
 
 
 @pytest.mark.parametrize(("name", "given", "draw", "bound"), BOUNDS)
-def test_replicas_leave_beyond_the_bound_and_not_below(name, given, draw, bound, rng):
+def test_replicas_diverge_above_the_bound_and_not_below(name, given, draw, bound, rng):
     spec, key = SPECS[name], gj.keys.run_key(0)
     options = {option.name: option.default for option in spec.options} | given
 
     def largest(alpha: Any, theta: Any) -> Any:
-        """Of all parameters, after many updates that learn next to nothing."""
+        """The largest absolute parameter after many steps with a negligible learning rate."""
         optimizer = gj.decentralise(
             optax.sgd(1e-4), lambda local: spec.join(local, **options | {"alpha": alpha}), draw
         )
@@ -55,8 +55,8 @@ def test_replicas_leave_beyond_the_bound_and_not_below(name, given, draw, bound,
         spec.check(draw(key, 1), **options | {"alpha": 1.01 * bound})
 
 
-def test_of_unequal_groups_of_workers_the_largest_decides():
-    """Three and two of five meet the centre in turns: with 0.65, they move apart without end."""
+def test_the_largest_group_of_workers_determines_the_bound():
+    """Groups of three and two workers synchronise with the centre in turn; at 0.65 they diverge."""
     options = {"period": 2, "phase": "staggered"}
     round = gj.every(graphs.ring(5))(gj.keys.run_key(0), 1)
     SPECS["elastic_averaging"].check(round, alpha=0.49, **options)
@@ -64,8 +64,8 @@ def test_of_unequal_groups_of_workers_the_largest_decides():
         SPECS["elastic_averaging"].check(round, alpha=0.65, **options)
 
 
-def test_a_step_that_diverges_with_entries_at_random_is_refused():
-    """CHOCO's default is one for the largest entries."""
+def test_a_step_size_that_diverges_with_random_sparsification_is_refused():
+    """CHOCO's default step size is meant for top-k sparsification."""
     options = {"compressor": "random_k", "fraction": 0.1, "bits": 4}
     with pytest.raises(ValueError, match=r"gamma with random_k must be a number in \(0, 0\.1\]"):
         SPECS["choco"].check(None, **options, gamma=0.2)

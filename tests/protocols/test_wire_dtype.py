@@ -1,4 +1,4 @@
-"""What is sent in a narrower type: half the bytes, moves that stay opposite, and what it costs."""
+"""Narrow wire dtypes: half the bytes, a conserved sum, and the cost in accuracy."""
 
 import dataclasses
 import re
@@ -30,7 +30,7 @@ PROTOCOLS = {
 
 
 def communicate(protocol: Any, backend: Any, num_workers: int) -> Any:
-    """From stacked parameters and a round to the parameters moved, without local updates."""
+    """Maps stacked parameters and a round to the mixed parameters, without local updates."""
 
     def move(theta, round):
         updates = jax.tree.map(jnp.zeros_like, theta)
@@ -41,7 +41,7 @@ def communicate(protocol: Any, backend: Any, num_workers: int) -> Any:
 
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
-def test_what_is_sent_is_what_the_type_holds(wire_dtype, rng):
+def test_messages_equal_a_cast_to_the_wire_dtype(wire_dtype, rng):
     """Down to the smallest numbers, which are subnormal in float16."""
     dtype = jnp.dtype(wire_dtype)
     numbers = np.float32(rng.normal(size=5000) * 10.0 ** rng.uniform(-9, 4, 5000))
@@ -54,8 +54,8 @@ def test_what_is_sent_is_what_the_type_holds(wire_dtype, rng):
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_elastic_gossip_keeps_the_sum_to_rounding_of_the_parameters(backend, wire_dtype, rng):
-    """And not only of the wire type, which is a thousand times coarser: both go by what was sent."""
+def test_elastic_gossip_conserves_the_sum_to_the_precision_of_the_parameters(backend, wire_dtype, rng):
+    """The wire dtype is a thousand times coarser, but both peers use the same rounded values."""
     move = communicate(gj.elastic_gossip(0.5, wire_dtype=wire_dtype), backend, 5)
     theta = rng.uniform(-1, 1, (5, 40)).astype(np.float32)
     for peer in telling_peers(rng, 5):
@@ -66,7 +66,7 @@ def test_elastic_gossip_keeps_the_sum_to_rounding_of_the_parameters(backend, wir
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_moves_are_those_of_the_rounded_replicas(name, backend, rng):
+def test_the_exchange_is_computed_from_the_rounded_replicas(name, backend, rng):
     make, oracle = PROTOCOLS[name]
     move = communicate(make("bfloat16"), backend, 4)
     theta = rng.normal(size=(4, 30)).astype(np.float32)
@@ -79,15 +79,15 @@ def test_moves_are_those_of_the_rounded_replicas(name, backend, rng):
 
 
 @pytest.mark.parametrize("name", PROTOCOLS)
-def test_replicas_that_agree_stay_as_they_are_to_the_bit(name, rng):
+def test_equal_replicas_stay_bit_identical(name, rng):
     move = communicate(PROTOCOLS[name][0]("bfloat16"), "vmap", 4)
     theta = np.broadcast_to(rng.normal(size=30).astype(np.float32), (4, 30))
     for peer in telling_peers(rng, 4):
         np.testing.assert_array_equal(move(theta, gj.Round(peer)), theta)
 
 
-def test_all_that_travels_is_as_wide_as_the_wire_type():
-    """Also the small leaves, which travel together, and one whose own type is narrow already."""
+def test_all_messages_have_the_width_of_the_wire_dtype():
+    """Including small leaves, which are packed together, and a leaf that is already narrow."""
     move = communicate(gj.elastic_gossip(0.5, wire_dtype="bfloat16"), "pmap", 4)
     theta = {
         "large": jnp.zeros((4, 300, 301)),
@@ -101,7 +101,7 @@ def test_all_that_travels_is_as_wide_as_the_wire_type():
     assert sizes == {"u16[300,301]", "u16[10]", "u16[5]"}
 
 
-def test_half_as_wide_is_half_the_bytes():
+def test_half_the_width_sends_half_the_bytes():
     params = {"kernel": jnp.zeros((3, 5)), "bias": jnp.zeros(5)}
     rounds = gj.Round([[1, -1], [-1, -1], [1, 0]])
     whole, half = (traffic.point_to_point(rounds, params, wire) for wire in (None, "bfloat16"))
@@ -119,8 +119,8 @@ def test_half_as_wide_is_half_the_bytes():
     ["int8", "fp99", 3, jnp.int32, "float64", *NARROWER],
     ids=str,
 )
-def test_a_type_that_replicas_cannot_be_sent_in_is_refused_by_the_factory(wire_dtype):
-    """No integers; and no floats of 8 bits and fewer, which make NaN of 500 or of what is negative."""
+def test_the_factory_refuses_unsupported_wire_dtypes(wire_dtype):
+    """Integers, and floats of 8 bits or fewer, which turn 500 or negative values into NaN."""
     for make in (*(make for make, _ in PROTOCOLS.values()), lambda wire: gj.dpsgd(wire_dtype=wire)):
         with pytest.raises(
             ValueError, match=r"wire_dtype must be one of bfloat16, float16, float32, or None; got"
@@ -133,14 +133,14 @@ def test_a_wire_type_can_be_given_by_name_or_as_a_type(wire_dtype):
     gj.elastic_gossip(0.5, wire_dtype=wire_dtype)
 
 
-# What a float32 can be, finite: its largest (3.4e38), what float16 has no room for, its smallest ones.
+# Finite float32 values: the largest (3.4e38), some that overflow float16, and the smallest.
 FINITE = [70_000.0, -65_520.0, 3.4e38, -3.4e38, 1e-45, -1e-40, 6e-8, 0.0, -0.0, 1.0, -300.0]
 
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16", "float32", None])
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
-def test_no_finite_replica_becomes_infinite_or_nan_by_being_sent(backend, wire_dtype):
-    """α = ¼ of the difference of two, which is finite itself: beyond the wire type is its largest."""
+def test_finite_replicas_stay_finite_on_the_wire(backend, wire_dtype):
+    """The move is α = ¼ of a finite difference; values beyond the wire dtype's range saturate."""
     theta = np.stack([np.array(FINITE, np.float32) / 2, np.array(FINITE, np.float32)[::-1] / 4])
     moved = communicate(gj.elastic_gossip(0.25, wire_dtype=wire_dtype), backend, 2)(
         theta, gj.Round([1, -1])
@@ -151,20 +151,20 @@ def test_no_finite_replica_becomes_infinite_or_nan_by_being_sent(backend, wire_d
     want = theta + 0.25 * (sent[::-1] - sent)
     if wire_dtype in (None, "float32"):
         np.testing.assert_allclose(moved, want, rtol=1e-6, atol=1e-38)
-    else:  # 8 significant bits of the larger of the two, and what float16 has no normal number for
+    else:  # 8 significant bits of the larger value, plus float16's subnormals
         size = np.abs(sent).max(axis=0, keepdims=True)
         assert (np.abs(moved - want) <= 2**-8 * size + 2**-14).all()
 
 
 @pytest.mark.parametrize("own", ["float16", "bfloat16", "float32"])
 @pytest.mark.parametrize("other", ["float16", "bfloat16", "float32"])
-def test_the_largest_number_of_each_type_is_sent_in_every_other_as_a_finite_one(own, other):
+def test_the_maximum_of_each_dtype_stays_finite_in_every_wire_dtype(own, other):
     largest = jnp.full(1, jnp.finfo(own).max, own)
     sent = wire.round_to(largest, jnp.dtype(other))
     assert 0.99 * min(float(jnp.finfo(kind).max) for kind in (own, other)) < sent[0] < jnp.inf
 
 
-def test_what_is_infinite_or_nan_stays_so_in_the_wire_type():
+def test_infinity_and_nan_are_preserved_on_the_wire():
     theta = np.array([[np.inf, -np.inf, np.nan], [1, 1, 1]], np.float32)
     for wire_dtype in ("bfloat16", "float16"):
         move = communicate(gj.elastic_gossip(0.5, wire_dtype=wire_dtype), "vmap", 2)

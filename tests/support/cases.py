@@ -21,7 +21,7 @@ from tests.support import oracles
 
 BACKENDS = ("vmap", "pmap")  # with one worker a device, shard_map is the same program as pmap
 PLACEMENTS = (*BACKENDS, "two a device")
-# Of the product, each backend has few workers and many; most are slow.
+# A subset of all combinations, in which each backend has few workers and many. Most are slow.
 IN_SHORT = {("vmap", 5), ("pmap", 3)}
 IN_LONG = {
     ("vmap", 1),
@@ -45,18 +45,18 @@ class Case:
     protocol: str  # its public name
     make: Callable[[], optax.GradientTransformationExtraArgs]
     oracle: oracles.Update
-    before_optimizer: bool = False  # where it stands in the chain
+    before_optimizer: bool = False  # its position in the chain
     needs_round: bool = True
     pairwise: bool = False  # exchanges between two workers, chosen by the round
     conserves_sum: bool = False  # of the parameters over workers, and the centre where it has one
-    period: int = 1  # between updates at which it may communicate
+    period: int = 1  # between steps that may communicate
 
     def chain(self, optimizer: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
         parts = (self.make(), optimizer) if self.before_optimizer else (optimizer, self.make())
         return optax.chain(*parts)
 
     def one_update(self) -> Callable[..., Any]:
-        """One worker's update, the local one being given: `((params, state), updates, round)`."""
+        """One worker's step for a given local update: `((params, state), updates, round)`."""
         protocol = self.make()
 
         def update(carry: tuple[Any, Any], updates: Any, round: gj.Round) -> tuple[Any, Any]:
@@ -71,7 +71,7 @@ class Case:
         return self.make().init(center)
 
 
-CASES = (  # where all but the first are slow, that one exchanges something
+CASES = (  # only the first is not slow, so it must communicate
     Case(
         "elastic_gossip",
         "elastic_gossip",
@@ -140,7 +140,7 @@ PAIRWISE = tuple(case for case in CASES if case.pairwise)
 
 
 def mostly_slow(cases: Iterable[Case], *quick: str) -> list[Any]:
-    """Cases as parameters: where one or two tell what is to be known, the others are slow."""
+    """Cases as pytest parameters. If one or two suffice to check a property, the rest are slow."""
     return [
         pytest.param(case, id=case.name, marks=[] if case.name in quick else pytest.mark.slow)
         for case in cases
@@ -156,7 +156,7 @@ def placement(name: Any, num_workers: int) -> gj.Placement:
 
 
 def communicate(protocol: Any, place: gj.Placement) -> Callable[..., Any]:
-    """One update of all workers, the local one being given: `(params, updates, round) -> params`."""
+    """One step of all workers for given local updates: `(params, updates, round) -> params`."""
 
     def move(params: Any, updates: Any, round: gj.Round) -> Any:
         updates, _ = protocol.update(updates, protocol.init(params), params, round=round)
@@ -166,7 +166,7 @@ def communicate(protocol: Any, place: gj.Placement) -> Callable[..., Any]:
 
 
 def one_way_rounds(num_workers: int) -> dict[str, gj.Round]:
-    """Rounds of routes that are no swaps, known to be in use and not, by name."""
+    """Named rounds whose routes are not swaps, both static and dynamic."""
     key = gj.keys.run_key(0)
     sources = (np.arange(num_workers) - 1) % num_workers
     shift = gj.Graph(f"shift({num_workers})", [sources], np.ones((1, num_workers)))
@@ -179,7 +179,7 @@ def one_way_rounds(num_workers: int) -> dict[str, gj.Round]:
 
 
 def possible_exchanges(num_workers: int) -> set[frozenset[tuple[int, int]]]:
-    """The pairs that swap at once: each by itself for up to 8 workers, and else all of a matching."""
+    """The pairs that swap together: single pairs for up to 8 workers, and otherwise whole matchings."""
     if num_workers <= 8:
         return {frozenset([pair]) for pair in itertools.combinations(range(num_workers), 2)}
     rows = matchings(num_workers).tolist()
@@ -196,7 +196,7 @@ def random_peers(rng: np.random.Generator, num_workers: int, p: float = 0.6) -> 
 
 
 def telling_peers(rng: np.random.Generator, num_workers: int) -> list[np.ndarray]:
-    """Rounds in which protocols could go wrong: nobody, everybody to one, one another, a ring."""
+    """Edge cases: no picks, all pick one worker, mutual picks, and a ring."""
     nobody = np.full(num_workers, -1, np.int32)
     rounds = [nobody]
     if num_workers > 1:
@@ -418,12 +418,12 @@ TRAJECTORIES = (
 
 
 def drawn(draw: gj.Draw, num_updates: int = UPDATES) -> gj.Round:
-    """Stacked rounds of the updates 1 to T."""
+    """Stacked rounds of the steps 1 to T."""
     return gj.training.draw_rounds(draw, gj.keys.run_key(1), 1, num_updates)
 
 
 def as_matrices(rounds: gj.Round) -> oracles.Rounds:
-    """What an oracle needs of rounds, by loops over their plain values."""
+    """Converts rounds to an oracle's input, with plain loops."""
     graph, found = rounds.graph, oracles.Rounds(np.asarray(rounds.step).tolist(), [], [])
     for number in range(len(found.steps)):
         workers = graph.num_workers
@@ -460,7 +460,7 @@ def split(x: np.ndarray) -> dict[str, np.ndarray]:
 
 
 def joined(tree: Any) -> np.ndarray:
-    """What was `split`."""
+    """The inverse of `split`."""
     first, second = np.asarray(tree["first"]), np.asarray(tree["second"])
     return np.concatenate([first, second.reshape(*first.shape[:-1], -1)], axis=-1)
 
@@ -470,7 +470,7 @@ def local_optimizer(momentum: float = oracles.MOMENTUM, nesterov: bool = False) 
 
 
 def updates_of(optimizer: Any) -> Any:
-    """One worker's parameters after each update, and its last state: `(params, grads, rounds)`."""
+    """One worker's parameters after each step, and its last state: `(params, grads, rounds)`."""
 
     def many(params: Any, grads: Any, rounds: gj.Round) -> Any:
         def step(carry, inputs):
@@ -489,14 +489,14 @@ def updates_of(optimizer: Any) -> Any:
 def run(
     protocol: Any, rounds: gj.Round, start: np.ndarray, gradients: np.ndarray, local: Any = None
 ) -> tuple[np.ndarray, Any]:
-    """Parameters after each update, [T, W, n], and the stacked state at the end, under vmap."""
+    """Parameters after each step, [T, W, n], and the stacked state at the end, under vmap."""
     return runner(protocol, rounds, len(start), "vmap", local)(start, gradients)
 
 
 def runner(
     protocol: Any, rounds: gj.Round, num_workers: int, backend: Any, local: Any = None
 ) -> Callable[[np.ndarray, np.ndarray], tuple[np.ndarray, Any]]:
-    """From parameters and gradients to what `run` returns; compiled once."""
+    """A function from parameters and gradients to the result of `run`, compiled once."""
     place = gj.place(num_workers, backend)
     optimizer = gj.decentralise(local_optimizer() if local is None else local, protocol)
     mapped = place.map(updates_of(optimizer), in_axes=(0, 0, None))

@@ -1,4 +1,4 @@
-"""Runs the commands of the experiments as processes of their own, and stops them."""
+"""Runs commands in subprocesses, and interrupts them."""
 
 import os
 import subprocess
@@ -38,7 +38,7 @@ def start_module(module: str, *arguments: str) -> subprocess.Popen[str]:
 def stop_module(
     module: str, *arguments: str, signals: tuple[int, ...], when: Callable[[], bool]
 ) -> tuple[int, str, str]:
-    """Starts it, and sends it signals in turn once it is time: its exit code and what it showed."""
+    """Starts a command and sends it signals when it is ready; returns its exit code and output."""
     started = start_module(module, *arguments)
     try:
         wait_for(lambda: when() or started.poll() is not None)

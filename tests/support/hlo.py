@@ -1,4 +1,4 @@
-"""Reads compiled programs: what runs at every update, and what only where a conditional chose it."""
+"""Inspects compiled programs: which instructions always run, and which only in a conditional."""
 
 import re
 from typing import Any, NamedTuple
@@ -6,14 +6,14 @@ from typing import Any, NamedTuple
 import jaxlib.version
 
 AS_IN_USE: dict[str, Any] = {"xla_backend_optimization_level": 3}
-"""Options to compile a program as users do, whatever `conftest.py` has the tests compiled with."""
+"""Compiler options that restore the defaults, overriding the fast ones of `conftest.py`."""
 NOT_OPTIMIZED = "--xla_backend_optimization_level=0"
-"""Of `XLA_FLAGS`: programs that compute little take half the time, most of it to compile."""
+"""For `XLA_FLAGS`: halves the time of small programs, which is mostly compilation."""
 OLDER_EMITTERS = ""
-"""Of `XLA_FLAGS`: a third less time to compile, but a large program may take all memory."""
+"""For `XLA_FLAGS`: compiles a third faster, but a large program may exhaust memory."""
 NEWER_EMITTERS: dict[str, Any] = {}
 """Options to compile such a large program."""
-if jaxlib.version.__version_info__ < (0, 12):  # later ones have no other emitters, nor the option
+if jaxlib.version.__version_info__ < (0, 12):  # later versions lack these emitters and the option
     OLDER_EMITTERS = "--xla_cpu_use_fusion_emitters=false"
     NEWER_EMITTERS["xla_cpu_use_fusion_emitters"] = True
     AS_IN_USE |= NEWER_EMITTERS
@@ -23,11 +23,11 @@ COLLECTIVES = re.compile(
     r"|collective-(permute|broadcast)|send|recv)(-start|-done)?"
 )
 
-# What cannot move values between the workers of a stacked array, [W, ...].
+# Opcodes that cannot move values between the workers of a stacked array, [W, ...].
 WORKER_BY_WORKER = re.compile(
     r"parameter|constant|get-tuple-element|tuple|copy|bitcast|broadcast|convert|compare|select"
     r"|add|subtract|multiply|divide|negate|maximum|minimum|and|or|not"
-    r"|conditional|fusion|call|while"  # what these call is looked at by itself
+    r"|conditional|fusion|call|while"  # their callees are inspected separately
 )
 
 
@@ -40,7 +40,7 @@ class Instruction(NamedTuple):
 
 
 def computations(program: str) -> tuple[dict[str, list[Instruction]], str]:
-    """The computations of an HLO text by name, and the name of the one that is run."""
+    """The computations of an HLO text by name, and the name of the entry computation."""
     found: dict[str, list[Instruction]] = {}
     entry = name = ""
     for line in program.splitlines():
@@ -55,13 +55,13 @@ def computations(program: str) -> tuple[dict[str, list[Instruction]], str]:
 
 
 def unconditional(program: str) -> list[Instruction]:
-    """Every instruction that runs whatever the values: reached without passing a conditional."""
+    """The instructions that always run: those reached without entering a conditional."""
     found, entry = computations(program)
     return reached(found, entry, "conditional")
 
 
 def turns(program: str) -> list[list[Instruction]]:
-    """What runs in each turn of each loop, without loops within it; and what runs in no loop."""
+    """The instructions of each loop body, without nested loops, and those outside all loops."""
     found, entry = computations(program)
     loops = [i.line for part in found.values() for i in part if i.opcode == "while"]
     bodies = {name for line in loops for name in re.findall(r"body=%?([\w.\-]+)", line)}
@@ -69,7 +69,7 @@ def turns(program: str) -> list[list[Instruction]]:
 
 
 def reached(found: dict[str, list[Instruction]], start: str, stop_at: str) -> list[Instruction]:
-    """All instructions from a computation on, and from those it calls, but for one opcode."""
+    """The instructions of a computation and its callees, not descending into one opcode."""
     seen, pending = {start}, [start]
     while pending:
         for instruction in found[pending.pop()]:
@@ -81,7 +81,7 @@ def reached(found: dict[str, list[Instruction]], start: str, stop_at: str) -> li
 
 
 def called(found: dict[str, list[Instruction]], instruction: Instruction) -> set[str]:
-    """The computations that an instruction names."""
+    """The computations that an instruction calls."""
     return set(re.findall(r"%?([\w.\-]+)", instruction.line)) & found.keys()
 
 
@@ -98,12 +98,12 @@ def holders(program: str) -> list[list[Instruction]]:
 
 
 def collectives(instructions: list[Instruction]) -> list[Instruction]:
-    """Those that talk to another device."""
+    """The instructions that communicate with another device."""
     return [i for i in instructions if COLLECTIVES.fullmatch(i.opcode)]
 
 
 def mixing(instructions: list[Instruction], size: int) -> list[Instruction]:
-    """Those that could mix the workers of a stacked array: all that know it as more than rows.
+    """The instructions that could move values between the workers (rows) of a stacked array.
 
     Args:
       instructions: of a program in which nothing but replicas has an extent of `size`.

@@ -1,8 +1,7 @@
-"""One of several processes, each with one CPU device, that train together: `test_backends_agree.py`.
+"""One process of the multi-process run in `test_backends_agree.py`, with one CPU device.
 
-Run as `python -m tests.support.multiprocess_worker PROCESS PROCESSES PORT OUT`;
-writes the parameters of its worker,
-after a run with each of the protocols and what it receives over routes of graphs, to the file OUT.
+Run as `python -m tests.support.multiprocess_worker PROCESS PROCESSES PORT OUT`. It writes to OUT its
+worker's parameters after a run with each protocol, and the messages received over graph routes.
 """
 
 import sys

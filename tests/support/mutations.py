@@ -1,4 +1,4 @@
-"""Damage to text, bytes and JSON, drawn from a seeded generator."""
+"""Seeded mutations of text, bytes and JSON, for fuzzing."""
 
 import json
 import os
@@ -7,14 +7,14 @@ from typing import Any
 import numpy as np
 
 TIMES = int(os.environ.get("FUZZ_TIMES", "1"))
-"""How many times as many inputs of each kind the tests try."""
+"""A multiplier for the number of inputs that the fuzz tests try."""
 
 ODD_VALUES = (None, True, -1, 0, 1, 0.5, 2**31, 10**30, -(10**30), 1e308, 1e400, float("nan"), "", "é")
 ODD_VALUES += ("\udcff", "../..", "/", "x" * 5_000, [], [1], [-1, None], {}, {"a": {}}, [[[[]]]])
 
 
 def mutated_bytes(rng: np.random.Generator, content: bytes) -> bytes:
-    """Cut, or with bytes changed, put in, taken out or repeated."""
+    """Truncates the data, or changes, inserts, deletes or repeats bytes."""
     kind, at = rng.integers(5), int(rng.integers(len(content) + 1))
     some = rng.bytes(int(rng.integers(1, 20)))
     if kind == 0:
@@ -29,7 +29,7 @@ def mutated_bytes(rng: np.random.Generator, content: bytes) -> bytes:
 
 
 def mutated_json(rng: np.random.Generator, content: bytes) -> bytes:
-    """With an odd value somewhere, a key less, or one too many."""
+    """Replaces a value by an unusual one, removes a key, or adds one."""
     tree = json.loads(content)
     node = tree
     while True:
@@ -49,7 +49,7 @@ def mutated_json(rng: np.random.Generator, content: bytes) -> bytes:
 
 
 def mutated(rng: np.random.Generator, content: bytes) -> bytes:
-    """Of a JSON file: in its structure, or in its bytes."""
+    """Mutates the structure or the bytes of a JSON file."""
     return (mutated_json if rng.random() < 0.7 else mutated_bytes)(rng, content)
 
 

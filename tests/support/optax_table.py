@@ -1,13 +1,13 @@
-"""Optax's wrappers and a protocol: what works, and which way round. docs/optax.md shows these rows.
+"""Combinations of optax's wrappers with a protocol, and their outcomes, as shown in docs/optax.md.
 
-In each, `sgd` is the local optimizer, `gossip` a protocol, and `draw` its law of rounds.
+In each row, `sgd` is the local optimizer, `gossip` a protocol, and `draw` its communication schedule.
 """
 
 from typing import NamedTuple
 
 
 class Row(NamedTuple):
-    """One cell of the table: an expression that is an optimizer, and what comes of it."""
+    """One row of the table: an expression that builds an optimizer, and its outcome."""
 
     wrapper: str
     expression: str
@@ -26,7 +26,7 @@ ROWS = (
         "keep_params_nonnegative",
         "optax.chain(decentralise(sgd, gossip, draw), optax.keep_params_nonnegative())",
         "agree",
-        "inside, an exchange could still lead below zero",
+        "inside `decentralise`, an exchange could still make parameters negative",
     ),
     Row(
         "scale",
@@ -44,14 +44,15 @@ ROWS = (
         "MultiSteps",
         "decentralise(optax.MultiSteps(sgd, 2), gossip, draw)",
         "agree",
-        "with `period=2` in the draw, workers talk only where the parameters move; a protocol's own "
-        "`period` counts mini-steps, too: double it",
+        "periods count micro-steps, so double the schedule's and the protocol's `period`; "
+        "`all_reduce` communicates once per accumulated gradient, unless there is a "
+        "`should_skip_update_fn`",
     ),
     Row(
         "MultiSteps",
         "optax.MultiSteps(decentralise(sgd, gossip, draw), 2).gradient_transformation()",
         "agree",
-        "each exchange is made twice, and only the second counts: better as above, but for "
+        "each exchange runs twice, and only the second is applied; prefer the row above, except for "
         "`exact_diffusion`, `gradient_tracking` and `quasi_global_momentum`, which add to each update",
     ),
     Row(
@@ -64,7 +65,7 @@ ROWS = (
         "partition",
         "optax.partition({'all': decentralise(sgd, gossip, draw)}, 'all')",
         "agree",
-        "one label can gossip while another trains alone",
+        "one label can gossip while another trains locally",
     ),
     Row(
         "inject_hyperparams",
@@ -76,7 +77,7 @@ ROWS = (
         "apply_if_finite",
         "decentralise(optax.apply_if_finite(sgd, 3), gossip, draw)",
         "agree",
-        "around `decentralise`, workers that disagree would wait for each other for ever",
+        "around `decentralise`, workers that disagree would deadlock",
     ),
     Row(
         "schedule_free",
@@ -106,37 +107,37 @@ ROWS = (
         "lookahead",
         "decentralise(optax.lookahead(sgd, 5, 0.5), gossip, draw)",
         "agree",
-        "the fast and the slow ones are exchanged, which is twice the bytes",
+        "both fast and slow parameters are exchanged, which doubles the traffic",
     ),
     Row(
         "sam",
         "optax.contrib.sam(decentralise(sgd, gossip, draw), optax.sgd(0.05))",
         "agree",
-        "each exchange is made `sync_period` times, and only the last one counts",
+        "each exchange runs `sync_period` times, and only the last one is applied",
     ),
     Row(
         "sam",
         "decentralise(optax.contrib.sam(sgd, optax.sgd(0.05)), gossip, draw)",
         "refused",
-        "it would go back to parameters from before the exchange",
+        "it would restore the parameters from before the exchange",
     ),
     Row(
         "split_real_and_imaginary",
         "optax.contrib.split_real_and_imaginary(decentralise(sgd, gossip, draw))",
         "agree",
-        "complex parameters travel as two real ones",
+        "a complex parameter is sent as two real ones",
     ),
     Row(
         "mechanize, madgrad, cocob",
         "decentralise(optax.contrib.mechanize(sgd), gossip, draw)",
         "refused",
-        "they compute the parameters from those at the start, and so undo each exchange",
+        "they compute the parameters from the initial ones, which undoes each exchange",
     ),
     Row(
         "lbfgs",
         "decentralise(optax.lbfgs(), gossip, draw)",
         "refused",
-        "it searches along a line, where each worker would go by its own loss",
+        "its line search would use each worker's own loss",
     ),
 )
 
@@ -148,7 +149,7 @@ _SHOWN = {
 
 
 def markdown() -> str:
-    """The table as docs/optax.md has it."""
+    """The table as it appears in docs/optax.md."""
     lines = ["| wrapper | written as | | |", "| --- | --- | --- | --- |"]
     for row in ROWS:
         lines.append(f"| {row.wrapper} | `{row.expression}` | {_SHOWN[row.outcome]} | {row.remark} |")

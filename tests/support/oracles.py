@@ -19,7 +19,7 @@ RATE, MOMENTUM = 0.3, 0.5
 
 
 class Rounds(NamedTuple):
-    """Of each update: its step, the mixing matrix, and who receives from whom."""
+    """One round: its step, the mixing matrix, and who receives from whom."""
 
     steps: list[int]
     mixing: list[np.ndarray]  # [W, W]
@@ -45,7 +45,7 @@ def mean(x: np.ndarray) -> np.ndarray:
 
 
 def stepwise(step: Callable[..., np.ndarray]) -> Oracle:
-    """An oracle of a step (x, u, t, W_t, receives_t), whose state is the function's own."""
+    """Builds an oracle from a stateful step function of (x, u, t, W_t, receives_t)."""
 
     def oracle(x: np.ndarray, gradients: np.ndarray, rounds: Rounds) -> np.ndarray:
         local, found = Sgd(), []
@@ -58,7 +58,7 @@ def stepwise(step: Callable[..., np.ndarray]) -> Oracle:
 
 
 def shares(receives: np.ndarray) -> np.ndarray:
-    """P: column k says what becomes of what k holds."""
+    """The column-stochastic matrix P: column k is how worker k distributes its mass."""
     out = receives.sum(axis=0)
     return (receives + np.eye(len(receives))) / (1 + out)
 
@@ -84,7 +84,7 @@ def gosgd(x, gradients, rounds):
 
 
 def overlap_push_sum(x, gradients, rounds):
-    """Algorithm 2 of SGP's paper with τ = 1: a sender keeps its share, what it gave is on its way."""
+    """Algorithm 2 of the SGP paper with τ = 1: a sender keeps its share, and the rest is in flight."""
     local, held, weight, found = Sgd(), x, np.ones(len(x)), []
     on_its_way, its_weight = np.zeros_like(x), np.zeros(len(x))
     for g, receives in zip(gradients, rounds.receives, strict=True):
@@ -99,7 +99,7 @@ def overlap_push_sum(x, gradients, rounds):
 
 
 def late_mixing(x, gradients, rounds):
-    """Mixing with what neighbours were an update ago."""
+    """Mixing with the neighbours' parameters of the previous step."""
     local, found, before, mixing_before = Sgd(), [], x, np.eye(len(x))
     for g, mixing in zip(gradients, rounds.mixing, strict=True):
         others = mixing_before - np.diag(np.diag(mixing_before))
@@ -155,7 +155,7 @@ def diloco(rate, momentum, period):
 
 
 def slowmo(beta, alpha, gamma, period):
-    """In the paper's units; `gamma` is the rate of an update, from 0: the mean of a period counts."""
+    """In the paper's units. `gamma` maps a step, from 0, to its rate; a period uses the mean rate."""
 
     def oracle(x, gradients, rounds):
         slow, v = x[0], 0.0
@@ -338,7 +338,7 @@ def staggered_easgd(alpha, period):
 
 
 def eamsgd(alpha, period):
-    """v ← δ v - γ g; in the form whose parameters stand where the gradient is taken, x + δ v."""
+    """v ← δ v - γ g, in the form whose parameters are the look-ahead point x + δ v."""
 
     def oracle(x, gradients, rounds):
         centre, v, found = x[0], np.zeros_like(x), []

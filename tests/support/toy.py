@@ -39,7 +39,7 @@ def stack(tree: Any, num_workers: int) -> Any:
 
 
 def scan_updates(optimizer: Any) -> Any:
-    """One worker's parameters after an update for each row of `grads`: `(params, grads, rounds)`."""
+    """One worker's parameters after a step for each row of `grads`: `(params, grads, rounds)`."""
 
     def many(params: Any, grads: Any, rounds: gj.Round) -> Any:
         def step(carry, inputs):

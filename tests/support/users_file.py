@@ -1,6 +1,6 @@
-"""What a user of the library writes: type checkers read it, and `test_types` runs it.
+"""Typical user code: type checkers read it, and `test_types` runs it.
 
-`assert_type` fails in a checker where something is of no known type.
+`assert_type` fails in a checker if a value's type is unknown.
 """
 
 from typing import Any, assert_type
@@ -12,7 +12,7 @@ import optax
 
 import gossip_jax as gj
 
-# Laws of rounds, with numbers, lists and arrays.
+# Communication schedules, with numbers, lists and arrays.
 draw: gj.Draw = gj.uniform_peers(num_workers=4, p=0.5)
 weighted: gj.Draw = gj.uniform_peers(3, p=0.5, weights=[[0, 1, 1], [1, 0, 3], [1, 1, 0]])
 matched: gj.Draw = gj.pairing(4, p=1.0, among="all")
@@ -71,7 +71,7 @@ text: str = mapped.lower(params, state).as_text()
 assert_type(mapped, gj.Mapped)
 params, state = mapped(params, state)
 
-# What is measured, and an epoch.
+# Metrics, and an epoch.
 assert_type(gj.metrics.consensus_distance(params), jax.Array)
 assert_type(gj.health.finite_workers({"params": jnp.zeros((4, 3))}), jax.Array)
 mean: Any = gj.metrics.mean_replica(params)
