@@ -1,4 +1,4 @@
-"""The notebooks as pages: executed when the site is built, with what they print and draw."""
+"""Converts notebooks to pages, with their output, by running them when the site is built."""
 
 import functools
 from pathlib import Path
@@ -22,7 +22,7 @@ TITLES = {name: _title(FOLDER / f"{name}.py") for name in ("ten_lines", "consens
 
 @functools.cache
 def executed(name: str) -> Any:
-    """The notebook after it was run from top to bottom.
+    """Runs a notebook from top to bottom, and returns it.
 
     Raises:
       nbclient.exceptions.CellExecutionError: a cell raised an error.
@@ -32,13 +32,13 @@ def executed(name: str) -> Any:
         notebook,
         timeout=300,
         resources={"metadata": {"path": str(ROOT)}},
-        config=Config({"KernelManager": {"transport": "ipc"}}),  # nobody else can connect
+        config=Config({"KernelManager": {"transport": "ipc"}}),  # no other user can connect
     )
     return client.execute()
 
 
 def page(name: str) -> str:
-    """Its cells, each with its output, as Markdown."""
+    """Returns the notebook's cells and their output as Markdown."""
     parts = []
     for cell in executed(name).cells:
         if cell.cell_type == "markdown":

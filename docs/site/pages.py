@@ -95,7 +95,7 @@ def _often(spec: Spec) -> str:
 
 
 def _source(first: str) -> str:
-    """Author, year and address, as the first line of a module names them."""
+    """Returns the author, year and URL from the first line of a module."""
     _, has_source, rest = " ".join(first.split()).partition(" (")
     author, _, address = rest.partition("https://")
     if not has_source or not address:

@@ -18,13 +18,13 @@ from gossip_jax.runner.config.schedules import make_graph
 COLORS = ("#1f77b4", "#ff7f0e", "#2ca02c", "#d62728", "#9467bd", "#8c564b", "#e377c2", "#17becf")
 FIGURES = Path(__file__).parents[1] / "figures"
 Points = Sequence[Sequence[float]] | Sequence[np.ndarray] | np.ndarray
-# As a file of its own, a picture has to find out by itself whether it is looked at in the dark.
+# A standalone SVG has to detect dark mode itself.
 _ALONE = "<style>svg{color:#222}@media(prefers-color-scheme:dark){svg{color:#ddd}}</style>"
 
 
 def svg(name: str, width: float, height: float, content: Iterable[str]) -> str:
-    """A picture in one line, to stand in a page; `name` is read out where it cannot be seen."""
-    least = f"min-width:{min(width, 480):g}px;" if width > 400 else ""  # on a phone it is scrolled
+    """Returns a one-line SVG for embedding in a page; `name` is its alternative text."""
+    least = f"min-width:{min(width, 480):g}px;" if width > 400 else ""  # scrolls on narrow screens
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:g} {height:g}" role="img" '
         f'aria-label="{html.escape(name)}" font-family="sans-serif" font-size="11" fill="currentColor" '
@@ -34,7 +34,7 @@ def svg(name: str, width: float, height: float, content: Iterable[str]) -> str:
 
 
 def text(x: float, y: float, words: str, anchor: str = "middle") -> str:
-    """Words at a point."""
+    """Draws text at a point."""
     return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}">{html.escape(words)}</text>'
 
 
@@ -50,7 +50,7 @@ def dot(x: float, y: float, radius: float, more: str = "") -> str:
 
 
 def graph(shown: gj.Graph, size: float = 260) -> str:
-    """Workers on a circle, and who sends to whom: an arrow where nothing comes back."""
+    """Draws workers on a circle with their edges; directed edges get an arrow."""
     num_workers, middle = shown.num_workers, size / 2
     angles = 2 * np.pi * np.arange(num_workers) / num_workers - np.pi / 2
     at = middle + (middle - 24) * np.stack([np.cos(angles), np.sin(angles)], axis=1)
@@ -77,7 +77,7 @@ def _unit(vector: np.ndarray) -> np.ndarray:
 
 
 def matrix(weights: np.ndarray, name: str, size: float = 260) -> str:
-    """A mixing matrix: its row is who receives, its column who sends, and ink is weight."""
+    """Draws a mixing matrix: rows are receivers, columns are senders, and opacity is weight."""
     num_workers = len(weights)
     cell, edge = (size - 34) / num_workers, 24
     drawn = [text(edge + cell * num_workers / 2, size - 1, "sender"), text(8, 10, "receiver", "start")]
@@ -98,7 +98,7 @@ def exchanges(received: np.ndarray, name: str, width: float = 680) -> str:
 
     Args:
       received: bool [T, W, W], by receiver and sender.
-      name: what is read out.
+      name: the alternative text.
       width: in pixels.
     """
     updates, num_workers, _ = received.shape
@@ -139,8 +139,8 @@ def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 
 
     Args:
       replicas: float [T + 1, W, 2].
-      name: what is read out.
-      frames: the updates shown.
+      name: the alternative text.
+      frames: the steps shown.
     """
     size, low, high = 165, np.array([-3.4, -1.9]), np.array([1.5, 3.0])
     drawn = []
@@ -173,7 +173,7 @@ def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 
 
 
 def of_protocol(name: str) -> str:
-    """The replicas of a protocol, in its usual rounds."""
+    """Draws the replicas under a protocol, with its default schedule."""
     return converging(runs.replicas_of(name), f"Eight replicas under {name}")
 
 
@@ -193,7 +193,7 @@ def _draw(made: gj.Graph) -> gj.Draw:
 
 
 def matrix_of(name: str) -> str:
-    """The mixing matrix of a graph of eight workers, in a round or in a period of turns."""
+    """The mixing matrix of a graph of eight workers, for one round or one period of turns."""
     made = make_graph(name, runs.WORKERS)
     matrices = measures.mixing_matrices(made)
     product = functools.reduce(lambda before, after: after @ before, matrices)

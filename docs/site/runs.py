@@ -15,10 +15,10 @@ from gossip_jax.runner.config.presets import at_frequency
 WORKERS = 8
 UPDATES = 240
 CURVATURE = np.array([1.0, 4.0], np.float32)
-"""Every worker's loss is ½ Σ_d h_d (θ_d - a_d)², with these h, and an a of its own."""
+"""Each worker's loss is ½ Σ_d h_d (θ_d - a_d)², with these h and its own optimum a."""
 
-_COMMUNICATES = 1 / 8  # share of the steps, on the pages of protocols
-# With the defaults, the phase in which all gradients are averaged would be all that one sees.
+_COMMUNICATES = 1 / 8  # fraction of steps that communicate, on protocol pages
+# With the defaults, the picture would show only the initial all-reduce phase.
 _CHANGED: dict[str, dict[str, Any]] = {"post_local_sgd": {"start": 20}, "choco": {"fraction": 0.5}}
 
 
@@ -30,9 +30,9 @@ def settings_of(protocol: str) -> Config:
 
 @functools.cache
 def replicas_of(protocol: str) -> np.ndarray:
-    """Float [T + 1, W, 2]: where the replicas are under a protocol, with its usual rounds."""
+    """Returns the replicas under a protocol with its default schedule: float [T + 1, W, 2]."""
     config = settings_of(protocol)
-    # Workers that start apart would stay so under what assumes that they start equal.
+    # Under protocols that assume equal initial replicas, an initial spread would persist.
     start = 0 if config.spec.rounds == "none" or protocol == "noloco" else 1
     return replicas(
         lambda local: config.spec.join(local, **config.protocol_options), config.draw, start
@@ -49,7 +49,7 @@ def replicas(protocol: Any, draw: gj.Draw, spread: float = 1.0, updates: int = U
       updates: T.
 
     Returns:
-      float [T + 1, W, 2], the replicas before the first update and after each.
+      float [T + 1, W, 2], the replicas before the first step and after each.
     """
     rng = np.random.default_rng(0)
     num_workers = draw.num_workers
@@ -78,7 +78,7 @@ def replicas(protocol: Any, draw: gj.Draw, spread: float = 1.0, updates: int = U
 
 
 def rounds_of(draw: gj.Draw, updates: int) -> np.ndarray:
-    """Bool [T, W, W]: who received from whom at updates 1 to T, by receiver and sender."""
+    """Bool [T, W, W]: who received from whom at steps 1 to T, by receiver and sender."""
     key = gj.keys.run_key(0)
     matrices = [np.asarray(gj.mixing_matrix(draw(key, t))) for t in range(1, updates + 1)]
     return (np.array(matrices) != 0) & ~np.eye(draw.num_workers, dtype=bool)

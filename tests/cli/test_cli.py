@@ -1,4 +1,4 @@
-"""The command line: what it writes, and that bad input ends in one message and loses nothing."""
+"""The command line: its output, and that bad input gives one message and loses no data."""
 
 import contextlib
 import errno
@@ -26,7 +26,7 @@ SMALL = ["--width", "8", "--epochs", "1", "--backend", "vmap"]
 
 @pytest.fixture
 def run_train(train_cli):
-    """As `train_cli`, with a small model, for an epoch."""
+    """Like `train_cli`, with a small model and one epoch."""
     return functools.partial(train_cli, *SMALL)
 
 
@@ -76,14 +76,14 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("name", ["a[/b]", "x[bold]y", "na\udcffme"])
-def test_a_path_is_shown_as_it_is(name, run_train, tmp_path):
+def test_a_path_is_printed_verbatim(name, run_train, tmp_path):
     code, shown, _ = run_train("--out", name)
     assert code == 0
     assert f"see {name}".encode(errors="backslashreplace").decode() in shown
     assert (tmp_path / name / "result.json").exists()
 
 
-def test_a_run_that_diverged_says_so(run_train, tmp_path):
+def test_a_diverged_run_is_reported(run_train, tmp_path):
     code, shown, _ = run_train("--learning-rate", "1e30", "--on-nan", "continue", "--out", "out")
     assert code == 0
     assert "worker 3 is NaN or infinite since epoch 1" in shown
@@ -97,16 +97,16 @@ def test_a_run_that_diverged_says_so(run_train, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "warns"),
     [
-        (["--period", "9"], False),  # an epoch is 9 updates: there is one in which they may talk
+        (["--period", "9"], False),  # an epoch has 9 steps, so one of them may communicate
         (["--period", "10"], True),
         (["--period", "10", "--protocol", "elastic_averaging"], True),
         (["--period", "10", "--protocol", "post_local_sgd"], False),  # it begins with all_reduce
-        (["--period", "10", "--protocol", "no_communication"], False),  # who has no period
+        (["--period", "10", "--protocol", "no_communication"], False),  # it has no period
         (["--period", "10", "--protocol", "all_reduce"], False),
     ],
 )
 @pytest.mark.slow_but_one
-def test_a_period_beyond_the_run_s_length_is_warned_of_once(arguments, warns, run_train):
+def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, run_train):
     code, shown, message = run_train("--out", "out", "--p", "1", *arguments)
     assert code == 0
     unused = [line for line in shown.splitlines() if line.startswith("warning: without an effect")]
@@ -117,7 +117,7 @@ def test_a_period_beyond_the_run_s_length_is_warned_of_once(arguments, warns, ru
     assert warnings == ([says] if warns else [])
 
 
-def test_of_two_runs_given_the_same_directory_one_fails(run_train, tmp_path):
+def test_only_one_of_two_runs_can_use_the_same_directory(run_train, tmp_path):
     with lock_directory(tmp_path / "out"):
         code, _, message = run_train("--out", "out")
     assert code == 2
@@ -126,14 +126,14 @@ def test_of_two_runs_given_the_same_directory_one_fails(run_train, tmp_path):
     assert run_train("--out", "out")[0] == 0
 
 
-def test_who_takes_the_place_of_a_lost_process_does_not_wait_for_its_lock_for_ever(tmp_path):
-    """One that is frozen together with its program keeps it."""
+def test_a_replacement_process_stops_waiting_for_the_lock_after_a_timeout(tmp_path):
+    """A frozen process still holds its lock."""
     with lock_directory(tmp_path), lock_directory(tmp_path, patience=0.3) as is_alone:
         assert not is_alone
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EIO])
-def test_where_a_file_system_has_no_locks_work_goes_on(number, tmp_path, monkeypatch):
+def test_a_file_system_without_locks_is_usable(number, tmp_path, monkeypatch):
     def flock(*_: Any) -> None:
         raise OSError(number, os.strerror(number))
 
@@ -228,27 +228,27 @@ def test_a_directory_that_holds_other_files_is_left_alone(run_train, tmp_path):
 
 
 @pytest.mark.parametrize("out", ["file", "file/below", "/proc/gossip_jax"])
-def test_a_place_that_cannot_be_written_is_named(out, run_train, tmp_path):
+def test_an_unwritable_output_path_is_named(out, run_train, tmp_path):
     (tmp_path / "file").write_text("content")
     code, shown, message = run_train("--out", out)
     assert code == 2
     assert f"--out {out} cannot be used" in message
-    assert "reading" not in shown or out.startswith("/proc")  # where only trying tells
+    assert "reading" not in shown or out.startswith("/proc")  # detected only by trying
     assert (tmp_path / "file").read_text() == "content"
 
 
 @pytest.mark.parametrize(
     "error", [MemoryError(), JaxRuntimeError("RESOURCE_EXHAUSTED: Failed to allocate request for 8GiB")]
 )
-def test_memory_that_is_not_to_be_had_is_a_message_too(error, capsys):
+def test_a_failed_allocation_ends_in_a_message(error, capsys):
     with pytest.raises(SystemExit), reported():
         raise error
     assert capsys.readouterr().err.startswith("error: out of memory: use a smaller model")
 
 
-def test_devices_that_are_not_there_are_a_message_too(monkeypatch, capsys):
+def test_missing_devices_end_in_a_message(monkeypatch, capsys):
     def devices():
-        raise AssertionError  # as where JAX_PLATFORMS is cuda, and there is no GPU
+        raise AssertionError  # as with JAX_PLATFORMS=cuda and no GPU
 
     monkeypatch.setattr(jax, "devices", devices)
     monkeypatch.setenv("JAX_PLATFORMS", "cuda")
@@ -257,15 +257,15 @@ def test_devices_that_are_not_there_are_a_message_too(monkeypatch, capsys):
     assert capsys.readouterr().err.startswith("error: JAX finds no device of JAX_PLATFORMS=cuda: ")
 
 
-def test_a_fault_of_a_device_is_no_want_of_memory():
-    """Of several processes, all then begin again from the last checkpoint."""
+def test_a_device_fault_is_not_reported_as_out_of_memory():
+    """It must propagate, so that a multi-process run restarts from the last checkpoint."""
     error = JaxRuntimeError("INTERNAL: CUDA_ERROR_ILLEGAL_ADDRESS: an illegal memory access")
     with pytest.raises(JaxRuntimeError), reported():
         raise error
 
 
 @pytest.mark.slow
-def test_too_large_a_model_is_a_message(tmp_path):
+def test_a_model_too_large_for_memory_ends_in_a_message(tmp_path):
     wide = command("--width", str(10**8), "--out", str(tmp_path / "out"))
     done = subprocess.run(wide, cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 2
@@ -274,7 +274,7 @@ def test_too_large_a_model_is_a_message(tmp_path):
 
 
 @pytest.mark.slow
-def test_on_cpu_as_many_devices_are_made_as_the_backend_needs(tmp_path):
+def test_as_many_cpu_devices_are_created_as_the_backend_needs(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
     arguments = command(
         "--backend", "pmap", "--workers", "3", "--batch-size", "30", "--out", str(tmp_path / "o")
@@ -310,7 +310,7 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path)
         for protocol in names
     }
     accuracy = {protocol: sum(r["worker_accuracy"]) / 4 for protocol, r in result.items()}
-    # The demo's own figures are 0.954 (All-reduce), 0.948 and 0.939 (gossip), 0.884 (alone); of 4 x 360
+    # The demo's results are 0.954 (All-reduce), 0.948 and 0.939 (gossip), 0.884 (alone); of 4 x 360
     # test images the standard error is 0.005, and the bounds leave three of it.
     for protocol in ("elastic_gossip", "gossiping_sgd"):
         assert accuracy[protocol] > accuracy["all_reduce"] - 0.02
@@ -319,11 +319,11 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path)
 
 
 @pytest.mark.slow
-def test_mnist_at_the_thesis_s_settings(shared, tmp_path):
+def test_mnist_with_the_thesis_settings_reaches_its_accuracy(shared, tmp_path):
     """Above the author's 0.923 after one epoch, and the same whatever the backend."""
     results = {}
-    # The flags of the tests train at half the speed. More devices have more threads, among which
-    # XLA divides a sum: of another last bit, 800 updates make 8 of 10,000 images.
+    # The tests' XLA flags halve the training speed. With more devices, XLA splits a sum over more
+    # threads; after 800 steps, that rounding difference changes the prediction for 8 of 10,000 images.
     env = os.environ | {"XLA_FLAGS": "", "JAX_NUM_CPU_DEVICES": "4"}
     for backend in ("pmap", "vmap"):
         out = tmp_path / backend
@@ -348,12 +348,12 @@ def test_mnist_at_the_thesis_s_settings(shared, tmp_path):
         results[backend] = json.loads((out / "result.json").read_text())["result"]
     assert results["pmap"]["rank0_accuracy"] > 0.93
     for name in ("rank0_accuracy", "aggregate_accuracy"):
-        # Replicas are equal to rounding; of 10,000 images a handful may fall on the other side.
+        # Replicas are equal up to rounding, so a few of 10,000 predictions may differ.
         assert results["vmap"][name] == pytest.approx(results["pmap"][name], abs=5e-4)
     assert results["vmap"]["exchanges"] == results["pmap"]["exchanges"]
 
 
-def test_a_command_goes_on_where_nobody_reads_any_more(monkeypatch):
+def test_a_command_continues_after_a_broken_pipe(monkeypatch):
     reader, writer = os.pipe()
     os.close(reader)
     with os.fdopen(writer, "w") as gone:
@@ -363,7 +363,7 @@ def test_a_command_goes_on_where_nobody_reads_any_more(monkeypatch):
             console.print(text)
 
 
-def test_a_command_goes_on_where_its_output_was_closed(monkeypatch):
+def test_a_command_continues_with_closed_output(monkeypatch):
     monkeypatch.setattr(sys, "stdout", None)
     make_console().print("lost")
     sys.stdout.close()

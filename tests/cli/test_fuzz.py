@@ -1,4 +1,4 @@
-"""Whatever one hands over, the commands end with a message, in time, and lose nothing."""
+"""Fuzzed inputs make the commands end promptly with a message, and lose no data."""
 
 import contextlib
 import faulthandler
@@ -25,7 +25,7 @@ from gossip_jax.runner.util.cli import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]
-HANG = 600  # seconds after which an input counts as one that hangs: the process is then ended
+HANG = 600  # seconds before an input counts as a hang, which ends the process
 ODD_ARGUMENTS = [
     "",
     " ",
@@ -70,7 +70,7 @@ def in_time() -> Iterator[None]:
 
 @pytest.fixture
 def ends(compiled_once, monkeypatch, capsys, tmp_path) -> Callable[..., int]:
-    """Runs `python -m experiments.train` here: its exit code, 0 or 2; anything else fails the test."""
+    """Runs the train command in this process and returns its exit code, which must be 0 or 2."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("JAX_NUM_CPU_DEVICES", "8")
     (tmp_path / "file").write_text("content")
@@ -102,7 +102,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 
 def refusal(function: Callable[..., Any], *arguments: Any) -> str | None:
-    """What a ValueError says, which is the only one there may be; None without one."""
+    """Returns the message of a ValueError, or None. Any other exception fails the test."""
     with in_time():
         try:
             function(*arguments)
@@ -112,7 +112,7 @@ def refusal(function: Callable[..., Any], *arguments: Any) -> str | None:
 
 
 def odd_arguments(rng: np.random.Generator) -> list[str]:
-    """Settings, half of them with a value that their type or `Literal` has, half with any."""
+    """Random settings: half have a value of their type or `Literal`, and half an arbitrary one."""
     kinds = typing.get_type_hints(Config)
     fields = [name for name in DEFAULTS if name not in ("task_info", "task_object")]
     arguments = []
@@ -124,8 +124,8 @@ def odd_arguments(rng: np.random.Generator) -> list[str]:
 
 
 @pytest.mark.slow
-def test_200_odd_command_lines_end_with_a_message(ends, monkeypatch):
-    """Nothing is trained: what is wrong must be found before."""
+def test_200_fuzzed_command_lines_end_with_a_message(ends, monkeypatch):
+    """Nothing is trained: errors must be found before training."""
 
     def begun(*_: Any) -> None:
         raise SystemExit(0)
@@ -151,7 +151,7 @@ def finished(tmp_path_factory, compiled_once) -> Path:
 
 @pytest.mark.slow
 def test_100_damaged_configs_end_with_a_message_or_resume(ends, finished, monkeypatch, tmp_path):
-    # What a sound one is then trained with is other tests' matter.
+    # Other tests cover training with a valid config.
     monkeypatch.setattr(train, "train", lambda *_: sys.exit(0))
     whole, codes = (finished / "config.json").read_bytes(), []
     for seed in range(100 * TIMES):
@@ -168,7 +168,7 @@ def test_100_damaged_configs_end_with_a_message_or_resume(ends, finished, monkey
 
 
 @pytest.mark.slow
-def test_60_damaged_checkpoints_are_passed_over(ends, finished, tmp_path):
+def test_60_damaged_checkpoints_are_skipped(ends, finished, tmp_path):
     for seed in range(60 * TIMES):
         rng, path = np.random.default_rng(seed), tmp_path / f"run {seed}"
         shutil.copytree(finished, path)
@@ -187,7 +187,7 @@ def test_60_damaged_checkpoints_are_passed_over(ends, finished, tmp_path):
 
 
 @pytest.mark.slow
-def test_500_damaged_tables_are_refused_or_sound():
+def test_500_damaged_tables_are_refused_or_valid():
     texts = [(tables.DIRECTORY / f"{name}.toml").read_bytes() for name in tables.names()]
     refused = 0
     for seed in range(500 * TIMES):
@@ -222,7 +222,7 @@ def black_images(builder: Any, split: str, *_: Any) -> data.Examples:
     return data.Examples(image, np.broadcast_to(np.int32(0), (number,)))
 
 
-def test_60_damaged_descriptions_of_datasets_are_refused_or_sound(shared, monkeypatch, tmp_path):
+def test_60_damaged_dataset_descriptions_are_refused_or_valid(shared, monkeypatch, tmp_path):
     source = shared / "data" / "tfds" / "mnist" / "3.0.1"
     target = tmp_path / "mnist" / "3.0.1"
     target.mkdir(parents=True)

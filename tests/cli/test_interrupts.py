@@ -51,7 +51,7 @@ def test_a_second_ctrl_c_ends_at_once_although_the_first_ended_the_reader_of_the
     [
         (0, [TERM, TERM], 128 + TERM),
         (0, [INT, TERM], 128 + TERM),
-        # One SIGTERM that is sent several times, as `timeout` does, is one.
+        # A SIGTERM that is sent several times, as by `timeout`, counts once.
         (1e9, [TERM, TERM, INT], 128 + INT),
         (1e9, [INT, INT], 128 + INT),
         # A scheduler's warning may repeat, and is followed by a SIGTERM.

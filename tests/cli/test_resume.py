@@ -135,7 +135,7 @@ def test_a_run_resumes_on_another_backend_up_to_rounding(stopped, unbroken, trai
         assert ours["training_loss"] == pytest.approx(theirs["training_loss"], rel=1e-4)
     assert metrics_of(out)[:2] == metrics_of(unbroken)[:2]
     for ours, theirs in zip(last_state(out), last_state(unbroken), strict=True):
-        # Parameters and momenta up to 1 after 18 updates: README's 1e-6, for float32.
+        # Parameters and momenta up to 1 after 18 steps: the documented 1e-6, for float32.
         if len(ours) > 16:  # not the steps that the optimizer counts
             ours, theirs = (np.frombuffer(b, np.float32) for b in (ours, theirs))
             np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
@@ -283,7 +283,7 @@ def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, t
     assert message == f"error: interrupted; resume with: {command}\n"
     (epoch,) = Checkpoints(out / "checkpoints").epochs()
     assert [line["epoch"] for line in metrics_of(out)] == list(range(1, epoch + 1))
-    # The command that it printed works, and the run goes on where it was.
+    # The command that it printed works, and the run resumes where it stopped.
     config = json.loads((out / "config.json").read_text())
     (out / "config.json").write_text(json.dumps(config | {"epochs": epoch + 1}))
     assert train_cli("--resume", out)[0] == 0
@@ -296,7 +296,7 @@ def test_a_second_interrupt_does_not_wait(tmp_path):
     out = tmp_path / "out"
 
     def has_begun() -> bool:
-        metrics = out / "metrics.jsonl"  # written just before signals are heard
+        metrics = out / "metrics.jsonl"  # written just before signals are handled
         return metrics.exists() and time.time() - metrics.stat().st_ctime > 1
 
     flags = ["--width", "2000", "--workers", "8", "--batch-size", "8", "--backend", "vmap"]

@@ -1,4 +1,4 @@
-"""`python -m experiments.table`: bad input gives a message, and an interrupted sweep resumes."""
+"""The table command: bad input gives a message, and an interrupted sweep resumes."""
 
 import json
 import signal
@@ -14,7 +14,7 @@ from gossip_jax.runner.sweep.job import Job
 from gossip_jax.runner.sweep.options import SweepOptions
 from tests.support.commands import run_module, stop_module
 
-ROW, EXAMPLES = "GS-4-0.125", 2560  # an epoch is 20 updates
+ROW, EXAMPLES = "GS-4-0.125", 2560  # an epoch is 20 steps
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
@@ -64,7 +64,7 @@ def test_an_unknown_table_is_refused_with_the_known_names(fail, tmp_path):
 @pytest.mark.parametrize("out", ["file", "file/below", "/proc/gossip_jax"])
 def test_an_unwritable_folder_is_named(out, fail, tmp_path):
     (tmp_path / "file").write_text("content")
-    out = tmp_path / out  # which is the latter, where that is absolute
+    out = tmp_path / out  # an absolute path replaces tmp_path
     assert f"--out {out} cannot be used: " in fail(out, "--rows", "SW-1")
     assert (tmp_path / "file").read_text() == "content"
 

@@ -9,7 +9,7 @@ from experiments.bench import commands
 
 
 @pytest.mark.slow
-def test_the_bench_says_what_a_command_takes_beside_the_training(monkeypatch):
+def test_the_benchmark_reports_the_overhead_of_a_command_over_training(monkeypatch):
     monkeypatch.setitem(commands.CASES, "tiny", "--epochs 2 --width 8 --backend vmap")
     first, second = commands.measure("tiny", 1)
     assert (first.start, second.start) == ("first", "second")
@@ -23,7 +23,7 @@ def test_the_bench_says_what_a_command_takes_beside_the_training(monkeypatch):
         commands.measure("wrong", 1)
 
 
-def test_the_peak_of_memory_is_that_of_the_command_and_not_of_who_starts_it(tmp_path):
+def test_peak_memory_is_that_of_the_command_and_not_of_its_parent(tmp_path):
     peak, held = tmp_path / "peak", bytearray(200_000_000)
     command = [sys.executable, "-c", commands._WITH_PEAK, str(peak), "true"]
     subprocess.run(command, check=True)

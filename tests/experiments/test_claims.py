@@ -31,7 +31,7 @@ def seeds(accuracy: float) -> list[float]:
     return [accuracy - 2e-4, accuracy, accuracy + 2e-4]
 
 
-def test_the_interval_of_a_difference_is_welch_s(rng):
+def test_the_interval_of_a_difference_is_the_welch_interval(rng):
     x, y = rng.normal(0.98, 0.001, 5), rng.normal(0.97, 0.003, 3)
     ours = contrast([(1.0, x), (-1.0, y)], 0.95)
     scipys = stats.ttest_ind(x, y, equal_var=False).confidence_interval(0.95)
@@ -140,7 +140,7 @@ def test_more_seeds_decide_what_one_cannot(tmp_path):
     assert decide(tmp_path / "many", many, requirement) is Verdict.HOLDS
 
 
-def test_runs_shorter_than_the_thesis_s_decide_nothing(tmp_path):
+def test_runs_shorter_than_in_the_thesis_decide_nothing(tmp_path):
     accuracies = {"EG-4-0.031": seeds(0.99), "AR-4": seeds(0.98)}
     requirement = Difference("", MNIST.name, PAIR, 0.0)
     assert decide(tmp_path, accuracies, requirement, epochs=5) is Verdict.NOT_RUN
@@ -187,7 +187,7 @@ def test_a_share_of_bytes_is_decided_by_the_count_alone(tmp_path):
     assert decide(tmp_path, {"EG-4-0.031": [0.98]}, share(0.03)) is Verdict.FAILS
 
 
-def test_intervals_of_a_claim_hold_together(tmp_path):
+def test_the_intervals_of_a_claim_hold_simultaneously(tmp_path):
     def half_width(number):
         claim = Claim(1, "MNIST", "", (Difference("", MNIST.name, PAIR, 0.0),) * number)
         low, high = findings(claim, Evidence.of(Results(tmp_path, [MNIST])))[0].interval.split(" to ")
@@ -228,7 +228,7 @@ def test_non_zero_holds_on_either_side_and_fails_within_the_bound(tmp_path, diff
     assert decide(tmp_path, accuracies, NonZero("", MNIST.name, PAIR, 0.0007)) is expected
 
 
-def test_pairings_and_independent_peers_are_compared_at_as_many_exchanges():
+def test_pairings_and_independent_peers_are_compared_at_equal_exchange_counts():
     table = named_tables.load("mnist_pairing")
     for p in ("0.031", "0.002"):
         alike = [
@@ -251,7 +251,7 @@ def test_every_claim_names_existing_rows():
                 assert is_of_mean == ("mean replica" in requirement.text)
 
 
-def test_the_bounds_are_those_that_were_written_down_before_the_runs():
+def test_the_bounds_are_the_preregistered_ones():
     found = {
         (claim.number, one.bound)
         for claim in CLAIMS

@@ -29,7 +29,7 @@ from tests.support.fabricated import write_choices, write_run
 
 
 def record(rate: str, protocol: Any, updates_per_second: float, **changes: Any) -> LinkRecord:
-    """A hundred seconds behind a link, in which a worker sent a tenth more than was counted."""
+    """100 seconds over a link, in which a worker sent 10% more than was counted."""
     config = Config(dataset="mnist", protocol=protocol, p=1 / 32).checked()
     made = LinkRecord(
         settings=link_records.settings(config, rate, 0.9, straggler=1),
@@ -65,14 +65,14 @@ def lines(records: list[LinkRecord]) -> dict[tuple[str, str], dict[str, str]]:
     }
 
 
-def test_rates_are_beside_all_reduce_s_over_links_of_the_same_rate(records):
+def test_step_rates_are_compared_with_all_reduce_at_the_same_link_rate(records):
     line = lines(records)["100mbit", "elastic_gossip p = 1/32"]
     assert (line["steps/s"], line["× All-reduce"]) == ("8.4", "12")
     assert (line["steps"], line["exchanges"]) == ("840", "7")
     assert lines(records)["unlimited", "all_reduce"]["× All-reduce"] == "1"
 
 
-def test_bytes_sent_are_beside_those_counted(records):
+def test_measured_bytes_are_shown_beside_counted_bytes(records):
     line = lines(records)["100mbit", "all_reduce"]
     assert (line["MB counted"], line["MB sent"]) == ("1.0", "1.1")
     assert (line["sent"], line["framed"]) == ("+10.0%", "+20.0%")
@@ -80,12 +80,12 @@ def test_bytes_sent_are_beside_those_counted(records):
     assert lines(records)["100mbit", "no_communication"]["sent"] == ""
 
 
-def test_a_time_is_measured_or_extrapolated_or_not_known(records):
+def test_a_time_is_measured_extrapolated_or_unknown(records):
     times = {where: line["s to 90%"] for where, line in lines(records).items()}
     assert times["unlimited", "all_reduce"] == "35"
     assert times["100mbit", "no_communication"] == "25"
-    assert times["100mbit", "all_reduce"] == "≈ 500"  # 350 updates at 0.7 a second
-    assert times["100mbit", "elastic_gossip p = 1/32"] == ""  # none got so far
+    assert times["100mbit", "all_reduce"] == "≈ 500"  # 350 steps at 0.7 a second
+    assert times["100mbit", "elastic_gossip p = 1/32"] == ""  # no run reached it
 
 
 def test_the_figure_has_a_marker_for_each_time_and_open_ones_for_those_extrapolated(records):
@@ -97,7 +97,7 @@ def test_the_figure_has_a_marker_for_each_time_and_open_ones_for_those_extrapola
     assert chart.x.ticks == ((0, "100mbit/s"), (1, "unlimited"))
 
 
-def test_a_time_to_an_accuracy_lies_between_two_validations():
+def test_time_to_accuracy_lies_between_two_validations():
     samples = [[100, 10.0, 0.5], [200, 20.0, 0.8], [600, 60.0, 0.96], [700, 70.0, 0.97]]
     found = record("unlimited", "all_reduce", 10, reached=[600, 60.0], samples=samples)
     assert found.arrival == pytest.approx((450, 45))
@@ -156,7 +156,7 @@ def test_groups_of_one_title_have_files_and_headings_of_their_own(records, tmp_p
     assert len(document.latex) == len(document.figures) == 4
 
 
-def test_records_survive_being_written(records, tmp_path):
+def test_records_survive_a_round_trip(records, tmp_path):
     path = tmp_path / "network" / "one.json"
     link_records.write(path, records[0])
     assert link_records.read_all(tmp_path) == [records[0]]
@@ -176,7 +176,7 @@ def test_a_damaged_record_is_named(text, tmp_path):
 @pytest.mark.parametrize(
     ("gossip", "verdict"), [(7.1, Verdict.HOLDS), (6.9, Verdict.FAILS), (None, Verdict.NOT_RUN)]
 )
-def test_the_fifth_claim_is_decided_by_what_was_measured(gossip, verdict, tmp_path):
+def test_the_fifth_claim_is_decided_by_the_measurements(gossip, verdict, tmp_path):
     table = tables.load("mnist_protocols")
     for row in table.select(["EG-4-0.031", "AR-4"]):
         write_run(tmp_path, table, row, 0.98)
@@ -235,7 +235,7 @@ def all_runs(**settings: Any) -> list[Config]:
 
 @pytest.mark.parametrize("protocol", SPECS)
 @pytest.mark.slow_but_one
-def test_a_protocol_runs_once_for_each_p_where_its_rounds_depend_on_it_and_else_once(protocol):
+def test_a_protocol_runs_once_per_p_only_if_its_rounds_depend_on_p(protocol):
     runs = all_runs(protocols=(protocol,), p=(0.5, 0.25))
     key = gj.keys.run_key(0)
     drawn = {
@@ -251,25 +251,25 @@ def test_a_protocol_runs_once_for_each_p_where_its_rounds_depend_on_it_and_else_
         ({"protocol": "elastic_gossip"}, True),
         ({"protocol": "elastic_gossip", "peers": "pairing"}, True),
         ({"protocol": "all_reduce"}, False),
-        ({"protocol": "dpsgd"}, False),  # on a ring, all neighbours at every update
+        ({"protocol": "dpsgd"}, False),  # on a ring, all neighbours at every step
         ({"protocol": "dpsgd", "graph": "exponential", "routes": "in_turn"}, False),
         ({"protocol": "dpsgd", "graph": "exponential", "routes": "at_random"}, True),
     ],
     ids=str,
 )
-def test_p_is_in_the_name_of_what_was_measured_where_it_made_a_difference(settings, depends):
+def test_a_measurement_is_named_by_p_only_if_p_matters(settings, depends):
     config = Config(p=1 / 32, **settings).checked()
     one = record("100mbit", "all_reduce", 1, settings=link_records.settings(config, "100mbit", 0.9, 1))
     protocol = settings["protocol"]
     assert link_report.label(one, [one]) == (f"{protocol} p = 1/32" if depends else protocol)
 
 
-def test_a_run_is_named_by_its_protocol_and_size_and_by_p_where_it_made_a_difference():
+def test_a_run_is_named_by_protocol_size_and_p_if_it_matters():
     options = network.Options(protocols=("all_reduce", "elastic_gossip"), p=(0.5,))
     assert [*options.runs] == ["all_reduce-W4-width1024", "elastic_gossip-p0.5-W4-width1024"]
 
 
-def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
+def test_rows_of_a_table_are_measured_with_their_own_settings(tmp_path):
     runs = network.Options(table="race").runs
     race = tables.load("race")
     assert runs == {f"race-{row.label}": row.config for row in race.rows}
@@ -289,7 +289,7 @@ def test_rows_of_a_table_race_with_their_own_settings(tmp_path):
         network.Options(table="language").check()
 
 
-def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
+def test_the_fastest_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
     """No communication is left out: with IID data, each worker reaches the accuracy alone."""
     records[2] = record("100mbit", "elastic_gossip", 8.4, reached=[210, 25.0])
     assert link_report.fastest(records) == [
@@ -300,8 +300,8 @@ def test_the_first_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
     assert not link_report.fastest([records[1]])
 
 
-def test_a_measurement_is_of_the_slowest_worker_and_not_of_the_first_part(monkeypatch):
-    """In the first, connections are made. Here, the second worker takes twice as long."""
+def test_a_measurement_uses_the_slowest_worker_and_skips_the_first_part(monkeypatch):
+    """The first part includes connection setup. Here, the second worker takes twice as long."""
     counted = [[0, 0], [100, 110], [100, 110], [250, 270], [250, 270], [450, 480], [450, 480]]
     of_all = SimpleNamespace(all_gather=lambda own, name: [own, [2 * one for one in own]])
     monkeypatch.setattr(worker, "_counters", map(np.array, counted).__next__)

@@ -161,14 +161,14 @@ def test_addresses_differ():
     assert len({address(worker) for worker in range(600)}) == 600
 
 
-def test_it_needs_root(monkeypatch):
+def test_namespaces_require_root(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda tool: f"/usr/sbin/{tool}")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(OSError, match="only root can make"):
         namespaces.require_tools()
 
 
-def test_it_needs_iproute2(monkeypatch):
+def test_namespaces_require_iproute2(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda tool: None)
     with pytest.raises(OSError, match="apt-get install iproute2"):
         namespaces.require_tools()

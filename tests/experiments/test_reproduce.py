@@ -1,4 +1,4 @@
-"""What is run first within a time budget, and what the command refuses."""
+"""The order of runs within a time budget, and the input that the command refuses."""
 
 import functools
 
@@ -13,7 +13,7 @@ MNIST = ("mnist_protocols", "mnist_alpha", "mnist_pairing", "mnist_period")
 
 
 def planned(tmp_path, *tables: str, **options) -> list[list[Job]]:
-    """The stages, of which nothing has been run yet."""
+    """The stages before anything has been run."""
     wanted = [named_tables.load(name) for name in tables]
     wanted = wanted or [table for table in named_tables.load_all() if table.is_from_thesis]
     chosen = reproduce.Options(minutes=1.0, out=tmp_path, **options)
@@ -29,7 +29,7 @@ def test_rows_of_claims_come_first_with_three_seeds_then_one_seed_of_the_rest(tm
     assert labels[:7] == [
         *("AR-4", "EG-4-0.125", "EG-4-0.031", "GS-4-0.031", "EG-4-0.002", "GS-4-0.002", "EG-8-0.031")
     ]
-    # Those of α, of which 0.5 is the main table's in one case, and the pairs.
+    # The rows that vary α (one with 0.5 is also in the main table), and the pairings.
     assert labels[7:] == [
         *("EG-4-0.0312-0.05", "EG-4-0.0312-0.95", "EG-4-0.0005-0.05", "EG-4-0.0005-0.50"),
         *("EG-4-0.0005-0.95", "EG-8-0.0005-0.05", "EG-8-0.0005-0.50"),
@@ -120,7 +120,7 @@ def test_bad_input_gets_a_message(arguments, message, run_command):
 
 
 @pytest.mark.slow
-def test_it_runs_what_is_missing_and_shows_a_table_last(run_command, monkeypatch, tmp_path):
+def test_the_command_runs_missing_rows_and_ends_with_a_table(run_command, monkeypatch, tmp_path):
     (tmp_path / "tables").mkdir()
     (tmp_path / "tables" / "tiny.toml").write_text(
         'title = "Tiny"\ngroup = "tiny"\n'

@@ -1,6 +1,6 @@
-"""Compiled for TPUs that are not there: few permutes, and those of a known route behind the gradient.
+"""Ahead-of-time compilation for TPUs: few permutes, and static routes overlap with the gradient.
 
-Needs libtpu: here (`pip install '.[tpu]'`), or in the environment whose Python LIBTPU_PYTHON names.
+Needs libtpu, either here (`pip install '.[tpu]'`) or in the Python environment named by LIBTPU_PYTHON.
 """
 
 import importlib.util
@@ -16,7 +16,7 @@ import pytest
 import gossip_jax as gj
 from experiments.bench import tpu
 
-PATIENCE = 900  # seconds to compile for 16 devices, where a core is shared with much else
+PATIENCE = 900  # seconds to compile for 16 devices on a busy machine
 
 
 def python_with_libtpu() -> str:
@@ -35,7 +35,7 @@ def compiled(num_workers: int, protocols: tuple[str, ...] = ()) -> dict[str, dic
     )
     root = Path(__file__).resolve().parents[2]
     environment = os.environ | {"JAX_PLATFORMS": "cpu", "PYTHONPATH": str(root)}
-    environment.pop("XLA_FLAGS", None)  # those of the tests are the CPU's
+    environment.pop("XLA_FLAGS", None)  # the tests' flags are for CPUs
     command = [python_with_libtpu(), "-c", script]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE)
     assert done.returncode == 0, done.stderr
@@ -44,8 +44,8 @@ def compiled(num_workers: int, protocols: tuple[str, ...] = ()) -> dict[str, dic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [4, 16])
-def test_a_step_for_a_tpu_has_one_permute_a_leaf_and_route_and_hides_those_it_knows(num_workers):
-    """The bounds of the project's issue 11."""
+def test_a_tpu_step_has_one_permute_per_leaf_and_route_and_overlaps_static_ones(num_workers):
+    """Bounds the number of permutes, and checks which of them overlap with computation."""
     found = compiled(num_workers)
     routes = {
         "elastic_gossip, uniform": gj.uniform_peers(num_workers, 1 / 8).graph.num_routes,
@@ -60,7 +60,8 @@ def test_a_step_for_a_tpu_has_one_permute_a_leaf_and_route_and_hides_those_it_kn
             assert found[program]["overlapped"] >= 0.8 * permutes
 
 
-# Of a ring two routes, of the complete graph 28 pairs; four leaves, and a weight where one is sent.
+# A ring has two routes, the complete graph 28 pairs. There are four leaves, plus a weight if one is
+# sent.
 PERMUTES = {
     **dict.fromkeys(("elastic_gossip", "gossiping_sgd"), 28 * 4),
     **dict.fromkeys(("dpsgd", "gossip_pga", "quasi_global_momentum", "exact_diffusion"), 2 * 4),
@@ -78,7 +79,7 @@ COLLECTIVES = {
 
 
 @pytest.mark.slow
-def test_each_protocol_has_as_many_collectives_as_its_graph_says():
+def test_each_protocol_has_the_number_of_collectives_that_its_graph_implies():
     names = tuple(sorted({*PERMUTES, *COLLECTIVES, "no_communication"}))
     found = compiled(8, names)
     assert {name: found[name]["permutes"] for name in names} == dict.fromkeys(names, 0) | PERMUTES
@@ -97,5 +98,5 @@ SCHEDULE = """\
 """
 
 
-def test_the_counter_tells_a_permute_with_a_product_behind_it_from_one_without():
+def test_the_counter_detects_whether_a_permute_overlaps_with_a_matmul():
     assert tpu.overlapped(SCHEDULE) == tpu.overlapped(SCHEDULE.replace("%", "")) == [True, False]

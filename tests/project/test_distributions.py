@@ -30,7 +30,7 @@ def run(*command: str | Path, cwd: Path) -> str:
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory) -> Path:
-    """A folder with both, made of a copy, so that nothing is left in the checkout."""
+    """A folder with both distributions, built from a copy to keep the checkout clean."""
     for tool in ("build", "twine"):
         pytest.importorskip(tool, reason="needs the extra dev")
     folder = tmp_path_factory.mktemp("release")
@@ -54,7 +54,7 @@ def unpacked(built, tmp_path_factory) -> Path:
     return folder / NAME
 
 
-def test_twine_has_nothing_to_say(built):
+def test_twine_check_passes(built):
     wheel, archive = built / WHEEL, built / f"{NAME}.tar.gz"
     run(sys.executable, "-m", "twine", "check", "--strict", wheel, archive, cwd=built)
 
@@ -122,7 +122,7 @@ def test_the_tests_run_from_the_archive(unpacked):
     assert str(ROOT) not in collected
     assert "tests collected" in collected
     some = ["project/test_release.py", "runner/config/test_settings.py"]
-    # Whatever is installed in this environment, they are of the archive.
+    # The tests import the archive's code, whatever is installed in this environment.
     where = "import gossip_jax; print(*gossip_jax.__path__)"
     assert run(sys.executable, "-c", where, cwd=unpacked).strip() == str(unpacked / "gossip_jax")
     done = run(*pytest_here, *(f"tests/{name}" for name in some), cwd=unpacked)

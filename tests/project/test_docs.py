@@ -1,4 +1,4 @@
-"""The code of the manual runs and prints what it shows, and its links, flags and figures are right."""
+"""The code of the manual runs and prints what it shows, and its links, flags and numbers are right."""
 
 import re
 import shlex

@@ -1,4 +1,4 @@
-"""Each example runs by the command of its first line, and its last line says a figure."""
+"""Each example runs with the command in its first line, and prints a result in its last line."""
 
 import os
 import re
@@ -12,9 +12,9 @@ import pytest
 from gossip_jax.runner.elastic.address import free_port
 
 ROOT = Path(__file__).parents[2]
-MOST = {  # what a figure may be: a model that learnt nothing has 0.5, 3, or log(16) = 2.8
+MOST = {  # allowed ranges; an untrained model has 0.5, 3, or log(16) = 2.8
     "batch_norm": 0.05,
-    "diloco": 5.0,  # bits a byte, of 8
+    "diloco": 5.0,  # bits per byte, of 8
     "equinox_mlp": 0.05,
     "flax_linen": 0.05,
     "flax_nnx": 0.05,
@@ -36,7 +36,7 @@ def test_every_example_is_tested():
 @pytest.mark.parametrize(
     "name", ["flax_nnx", *(pytest.param(n, marks=pytest.mark.slow) for n in MOST if n != "flax_nnx")]
 )
-def test_an_example_reaches_its_figure_by_the_command_of_its_first_line(name):
+def test_an_example_reaches_its_result_with_the_command_in_its_first_line(name):
     path = ROOT / "examples" / f"{name}.py"
     first = path.read_text(encoding="utf-8").splitlines()[0]
     variable, python, file = shlex.split(first.split(": ", 1)[1])

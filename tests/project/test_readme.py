@@ -20,7 +20,7 @@ BARE = '{}(step, axis_name="workers")'
 
 @functools.cache  # it takes a process of its own
 def run_example(num_devices: int, *others: str) -> list[str]:
-    """What it prints, and then what it does with each of the others in the place of `PLACED`."""
+    """The example's output, then its output with each alternative in place of `PLACED`."""
     (example,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     assert PLACED in example
     environment = os.environ | {"JAX_NUM_CPU_DEVICES": str(num_devices), "PYTHONPATH": str(ROOT)}
@@ -41,7 +41,7 @@ def test_example_learns_the_same_on_one_device_and_on_four():
     assert first.size == 4 * 3
     np.testing.assert_allclose(first, printed, atol=0.011)  # rounded to 2 digits
     np.testing.assert_allclose(second, printed, atol=0.011)
-    np.testing.assert_allclose(first, 1, atol=0.05)  # what the example's workers are to learn
+    np.testing.assert_allclose(first, 1, atol=0.05)  # the target that the example's workers learn
 
 
 @pytest.mark.slow

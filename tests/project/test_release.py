@@ -1,4 +1,4 @@
-"""The files around a release say the same of the version, of Pythons, commands and flags."""
+"""The release files agree on the version, Python versions, commands and flags."""
 
 import re
 import tomllib
@@ -15,7 +15,7 @@ CITATION = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8")
 
 
-def test_changelog_and_citation_are_of_this_version():
+def test_changelog_and_citation_have_the_package_version():
     newest = re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert newest[0] == CITATION["version"] == gj.__version__
 
@@ -26,7 +26,7 @@ def test_the_workflow_runs_every_python_that_the_package_names():
     assert PROJECT["requires-python"] == f">={classified[0]}"
 
 
-def test_the_image_installs_extras_that_there_are_and_copies_what_its_context_has():
+def test_the_image_installs_existing_extras_and_copies_only_files_in_its_context():
     extras = PROJECT["optional-dependencies"]
     (default,) = re.findall(r"^ARG EXTRAS=(\S+)", DOCKERFILE, re.MULTILINE)
     (cpu,) = re.findall(r"--build-arg EXTRAS=(\S+)", DOCKERFILE)

@@ -75,7 +75,7 @@ class _Quiet(http.server.SimpleHTTPRequestHandler):
 
 @pytest.fixture(scope="session")
 def address(site) -> Iterator[str]:
-    """Where the site is served, on this machine alone."""
+    """The URL at which the site is served, on loopback only."""
     handler = functools.partial(_Quiet, directory=str(site))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -124,7 +124,7 @@ def test_a_notebook_shows_what_its_cells_print_and_draw(site, path):
 @browser.needed
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [390, 1280])
-def test_pages_load_without_an_error_or_the_network_and_fit(tab, address, width, scheme):
+def test_pages_load_offline_without_errors_or_overflow(tab, address, width, scheme):
     page = tab.page
     page.set_viewport_size({"width": width, "height": 900})
     page.emulate_media(color_scheme=scheme)
@@ -153,7 +153,7 @@ def test_search_finds_a_protocol_by_its_name(tab, address):
 
 
 @browser.needed
-def test_a_reader_can_switch_to_the_dark(tab, address):
+def test_a_reader_can_switch_to_dark_mode(tab, address):
     tab.page.goto(address)
     tab.page.evaluate("document.querySelector('#__palette_2').click()")
     assert tab.page.wait_for_selector("body[data-md-color-scheme=slate]")

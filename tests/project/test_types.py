@@ -1,4 +1,4 @@
-"""A type checker has nothing to say about a user's file, and knows what the library returns."""
+"""Type checkers accept a user's file, and know the library's return types."""
 
 import os
 import subprocess
@@ -15,10 +15,10 @@ USERS = ROOT / "tests" / "support" / "users_file.py"
 
 
 @pytest.mark.slow
-def test_mypy_has_nothing_to_say_about_a_users_file(tmp_path):
+def test_mypy_accepts_a_users_file(tmp_path):
     script = tmp_path / "users.py"
     script.write_text(USERS.read_text(encoding="utf-8"), encoding="utf-8")
-    # As of an installed package, only the user's file is judged; optax does not say that it is typed.
+    # Only the user's file is checked, as with an installed package. optax has no py.typed marker.
     options = ["--follow-imports=silent", "--ignore-missing-imports", "--cache-dir=cache"]
     command = [sys.executable, "-m", "mypy", *options, str(script)]
     environment = os.environ | {"MYPYPATH": str(ROOT)}
@@ -47,16 +47,16 @@ def test_the_library_imports_none_of_the_trainers_dependencies():
     assert {"gossip_jax"} <= set(done.stdout.split()) <= {"gossip_jax", "jax", "jaxlib", "jaxtyping"}
 
 
-def test_what_the_checkers_read_runs():
+def test_the_type_checked_file_runs():
     from tests.support import users_file
 
     assert users_file.mapped(users_file.params, users_file.state)[0].shape == (4, 3)
 
 
-def test_the_package_says_that_it_is_typed():
+def test_the_package_has_a_py_typed_marker():
     assert files("gossip_jax").joinpath("py.typed").is_file()
     assert "py.typed" in (ROOT / "pyproject.toml").read_text(encoding="utf-8")
 
 
-def test_what_is_listed_is_public():
+def test_dir_lists_only_the_public_names():
     assert dir(gj) == sorted([*gj.__all__, "__version__"])

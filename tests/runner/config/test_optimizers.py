@@ -1,4 +1,4 @@
-"""A worker trains with any optimizer of optax; what is none is refused, with those that there are."""
+"""Workers can train with any optax optimizer; other names are refused with the valid choices."""
 
 import dataclasses
 import json
@@ -31,7 +31,7 @@ def promotion():
 
 
 def moves(optimizer: Any, updates: int = 3) -> np.ndarray:
-    """Where an optimizer gets in some updates with the same gradient."""
+    """The result of some optimizer steps with a constant gradient."""
     params: Any
     params, state = PARAMS, optimizer.init(PARAMS)
     for _ in range(updates):
@@ -41,13 +41,13 @@ def moves(optimizer: Any, updates: int = 3) -> np.ndarray:
 
 
 def local(**settings: Any) -> Any:
-    """The optimizer of settings, beside a protocol that does nothing."""
+    """The optimizer built from settings, with a protocol that does not communicate."""
     config = Config(protocol="no_communication", workers=1, **settings).checked()
     return make_optimizer(config.compiled(), config.traced, updates_per_epoch=10)
 
 
 def alone(optimizer: Any, round: Any = None) -> np.ndarray:
-    """As `moves`, in an axis of one worker."""
+    """Like `moves`, on a worker axis of size one."""
     return np.asarray(
         jax.vmap(lambda _: moves_in_axis(optimizer, round), axis_name="workers")(jnp.zeros(1))[0]
     )
@@ -58,7 +58,7 @@ def moves_in_axis(optimizer: Any, round: Any) -> jax.Array:
     return change["weight"]
 
 
-def test_what_a_protocol_draws_itself_differs_with_the_seed():
+def test_a_protocols_own_randomness_depends_on_the_seed():
     choice = {"protocol": "choco", "compressor": "random_k", "fraction": 0.5, "gamma": 0.5}
     config = Config(**choice, workers=2).checked()
 
@@ -75,7 +75,7 @@ def test_what_a_protocol_draws_itself_differs_with_the_seed():
     assert (first_update(jnp.uint32(0)) != first_update(jnp.uint32(1))).any()
 
 
-def test_a_slow_momentum_follows_a_learning_rate_that_falls():
+def test_slow_momentum_follows_a_decaying_learning_rate():
     settings = Config(protocol="slowmo", workers=1, period=2, learning_rate=0.1, tenth_after=(1,))
     made = make_optimizer(settings.checked().compiled(), settings.checked().traced, updates_per_epoch=4)
     rate = optax.piecewise_constant_schedule(0.1, {4: 0.1})
@@ -101,11 +101,11 @@ def test_a_slow_momentum_follows_a_learning_rate_that_falls():
 
 
 @pytest.mark.parametrize("name", optimizers.OPTIMIZERS)
-def test_every_name_that_is_listed_makes_an_optimizer(name):
+def test_every_listed_name_builds_an_optimizer(name):
     optimizers.check(name, ())
 
 
-def test_sgd_is_as_it_was():
+def test_the_default_optimizer_is_sgd_with_nesterov_momentum():
     expected = optax.sgd(0.001, momentum=0.99, nesterov=True)
     np.testing.assert_array_equal(
         moves(optimizers.make("sgd", (), 0.001, momentum=0.99)), moves(expected)
@@ -121,27 +121,27 @@ def test_arguments_reach_optax():
     optimizers.check("adam", ("mu_dtype=bfloat16",))
 
 
-def test_the_weight_decay_of_sgd_is_in_the_gradient_and_so_in_the_momentum():
+def test_sgd_adds_weight_decay_to_the_gradient_before_momentum():
     made = optimizers.make("sgd", ("weight_decay=0.5",), 0.1, momentum=0.9)
     sgd = optax.sgd(0.1, momentum=0.9, nesterov=True)
     np.testing.assert_array_equal(moves(made), moves(optax.chain(optax.add_decayed_weights(0.5), sgd)))
 
 
-def test_the_settings_make_the_optimizer_of_a_run():
+def test_the_settings_determine_the_optimizer_of_a_run():
     made = local(optimizer="sgd", momentum=0.0, learning_rate=0.5, clip=1.5)
-    # The gradient's norm is 6: it is made a quarter as long.
+    # The gradient's norm is 6, so it is clipped to a quarter.
     np.testing.assert_allclose(alone(made), np.full((2, 2), -0.5 * 3 / 4), rtol=1e-6)
 
 
 @pytest.mark.parametrize("name", sorted({*optimizers.OPTIMIZERS} - {"rprop"}))
-@pytest.mark.filterwarnings("ignore")  # those of optax
-def test_every_optimizer_takes_a_learning_rate_that_falls(name):
+@pytest.mark.filterwarnings("ignore")  # raised by optax
+def test_every_optimizer_accepts_a_learning_rate_schedule(name):
     made = local(optimizer=name, halve_after=(1,))
     before, after = (alone(made, gj.Round([-1], step=step)) for step in (10, 11))
     np.testing.assert_allclose(after, before / 2, rtol=1e-3)
 
 
-def test_a_state_that_begins_with_the_learning_rate_begins_with_the_runs():
+def test_a_state_initialised_from_the_learning_rate_uses_that_of_the_run():
     settings: dict[str, Any] = {"dataset": "quadratic", "protocol": "no_communication"}
     programs = Programs(Config(**settings).load())
     for rate in (0.5, 0.25):
@@ -150,7 +150,7 @@ def test_a_state_that_begins_with_the_learning_rate_begins_with_the_runs():
         assert rate in {float(leaf.max()) for leaf in jax.tree.leaves(state.opt_state)}
 
 
-def test_the_learning_rate_rises_and_then_falls_to_a_tenth():
+def test_the_learning_rate_warms_up_and_decays_to_a_tenth():
     rate: Any = optimizers.schedule(2.0, warmup=4, num_updates=14)
     found = [float(rate(jnp.int32(update))) for update in (0, 3, 4, 9, 14, 20)]
     np.testing.assert_allclose(found, [0.5, 2, 2, 1.1, 0.2, 0.2], rtol=1e-6)
@@ -159,11 +159,11 @@ def test_the_learning_rate_rises_and_then_falls_to_a_tenth():
     assert optimizers.schedule(2.0, 0, None) == 2.0
 
 
-def test_a_program_is_of_its_length_only_where_the_learning_rate_falls_over_it():
+def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
     falls, stays = (Config(schedule=kind, epochs=3).checked() for kind in ("cosine", "constant"))
     assert falls.compiled().training.epochs == 3
     assert stays.compiled() == dataclasses.replace(stays, epochs=9).compiled()
-    made = local(schedule="cosine", epochs=3)  # of ten updates each
+    made = local(schedule="cosine", epochs=3)  # of ten steps each
     begun, half_way = (alone(made, gj.Round([-1], step=step)) for step in (1, 16))
     np.testing.assert_allclose(half_way, 0.55 * begun, rtol=1e-6)
 
@@ -195,13 +195,13 @@ def test_a_program_is_of_its_length_only_where_the_learning_rate_falls_over_it()
         ({"optimizer": "rprop", "dataset": "text"}, "give --schedule constant --warmup 0"),
     ],
 )
-def test_what_cannot_be_made_is_refused(settings, said):
+def test_invalid_optimizer_settings_are_refused(settings, said):
     with pytest.raises(ValueError, match=said):
         Config(**settings).checked()
 
 
 @pytest.mark.slow
-def test_a_run_keeps_its_optimizer_and_cannot_be_made_longer_where_its_rate_falls(train_cli):
+def test_a_resumed_run_keeps_its_optimizer_and_cannot_extend_a_decay_schedule(train_cli):
     options = "--width 8 --epochs 2 --backend vmap --optimizer adamw --optimizer-args weight_decay=0.1 "
     options += "b2=0.95 --schedule cosine --warmup 3 --clip 1 --out run"
     code, _, said = train_cli(*options.split())
@@ -214,13 +214,13 @@ def test_a_run_keeps_its_optimizer_and_cannot_be_made_longer_where_its_rate_fall
     assert "--epochs is 3, but 2 in the run in run: with --schedule cosine it cannot be changed" in said
 
 
-def test_records_from_before_are_of_sgd():
+def test_records_without_an_optimizer_default_to_sgd():
     now = Config().checked().settings()
     names = ("optimizer", "optimizer_args", "schedule", "warmup", "clip")
     assert completed({key: value for key, value in now.items() if key not in names}) == now
 
 
-def test_a_table_has_arguments_as_a_list_of_strings():
+def test_a_table_gives_optimizer_arguments_as_a_list_of_strings():
     head = 'title = "T"\ngroup = "g"\n[rows]\n'
     table = table_file.parse("t", head + 'A = { optimizer = "adamw", optimizer_args = ["b1=0.8"] }')
     assert table.rows[0].config.optimization.optimizer_args == ("b1=0.8",)

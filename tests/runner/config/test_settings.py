@@ -1,4 +1,4 @@
-"""A setting says in its declaration whether it is of the result, of the program or of the place."""
+"""Each setting declares whether it affects the result, the compiled program or the placement."""
 
 import dataclasses
 import os
@@ -37,25 +37,25 @@ def programs():
     return Programs(datasets.load("digits"))
 
 
-def test_every_setting_is_of_the_result_or_of_the_place_and_of_one_of_them_only():
+def test_every_setting_affects_either_the_result_or_the_placement():
     declared = list(DEFAULTS)
     assert sorted(names_of("result") + names_of("place")) == sorted(declared)
 
 
-def test_what_is_done_with_sick_workers_is_of_the_result():
+def test_on_nan_is_a_result_setting():
     isolated = Config(on_nan="isolate").settings()
     assert isolated["on_nan"] == "isolate"
     old = {name: value for name, value in isolated.items() if name != "on_nan"}
-    assert completed(old)["on_nan"] == "stop"  # of records from before it counted
+    assert completed(old)["on_nan"] == "stop"  # the default for older records
 
 
-def test_a_run_that_goes_on_may_be_longer_and_elsewhere_but_is_otherwise_the_same():
-    """A text may have moved; that it is the same is known by its checksum."""
+def test_a_resumed_run_may_change_only_the_listed_result_settings():
+    """A text file may have moved, since its checksum identifies it."""
     may_change = set(names_of("result")) & set(names_that_may_change())
     assert may_change == {"epochs", "steps", "on_nan", "text_file", "text_encoding", "text_field"}
 
 
-def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(programs, monkeypatch):
+def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, monkeypatch):
     seen = []
 
     def patient(alpha: Any, period: int) -> optax.GradientTransformationExtraArgs:
@@ -76,19 +76,19 @@ def test_a_gossip_protocol_that_compiles_its_period_in_gets_a_program_for_each(p
     config = Config(protocol="patient", backend="vmap").checked()
     often, seldom = (programs(dataclasses.replace(config, period=period), 9) for period in (1, 8))
     assert often is not seldom
-    assert programs(dataclasses.replace(config, period=8, alpha=0.1), 9) is seldom  # α is a value
+    assert programs(dataclasses.replace(config, period=8, alpha=0.1), 9) is seldom  # α is traced
     seldom._optimizer({"learning_rate": jnp.float32(0.1), "alpha": jnp.float32(0.25)})
     assert seen == [(0.25, 8)]
 
 
-def test_a_program_can_read_nothing_that_it_is_not_known_by(programs):
+def test_the_compiled_config_holds_only_settings_that_affect_the_program(programs):
     config = Config(p=0.5, seed=3, alpha=0.1, period=8, backend="vmap")
     assert config.compiled() == Config(backend="vmap")
     easgd = dataclasses.replace(config, protocol="elastic_averaging")
     assert easgd.compiled() == Config(backend="vmap", protocol="elastic_averaging", period=8)
 
 
-def test_protocols_in_which_nobody_may_be_missing_refuse_what_would_hold_them_up():
+def test_protocols_that_need_all_workers_refuse_dropout_and_nan_recovery():
     for name, spec in SPECS.items():
         for config in (Config(drop_rate=0.5), Config(on_nan="isolate"), Config(on_nan="restart")):
             config = dataclasses.replace(config, protocol=name)
@@ -137,7 +137,7 @@ def test_settings_are_given_flat_or_in_groups():
         ({"protocol": "choco", "compressor": "quantise", "bits": 2, "fraction": 0.2}, ["fraction"]),
     ],
 )
-def test_settings_that_a_run_has_no_use_for_are_known(given, unused):
+def test_unused_settings_are_detected(given, unused):
     config = Config(**given)
     assert config.checked().without_effect(config) == unused
 
@@ -164,7 +164,7 @@ def test_settings_that_a_run_has_no_use_for_are_known(given, unused):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_an_option_reaches_the_argument_that_it_is_for(name, given, direct, rng):
+def test_an_option_reaches_its_factory_argument(name, given, direct, rng):
     make: Any = SPECS[name].make
     (start, gradients), rounds = values(rng, 4), drawn(pairs(1)(4))
     found, wanted = (run(one, rounds, start, gradients)[0] for one in (make(**given), direct()))
@@ -189,7 +189,7 @@ RING = gj.graphs.ring(4)
     ],
     ids=str,
 )
-def test_the_rounds_of_a_run_are_those_of_its_settings(given, draw):
+def test_the_rounds_of_a_run_follow_its_settings(given, draw):
     config = Config(protocol="dpsgd", p=0.5, period=3, batch_size=120, **given).checked()
     assert config.draw.graph == draw.graph
     jax.tree.map(np.testing.assert_array_equal, drawn(config.draw, 30), drawn(draw, 30))
@@ -209,8 +209,8 @@ assert len(jax.devices("cpu")) == 3
 
 
 @pytest.mark.slow
-def test_settings_are_checked_before_jax_makes_its_devices():
-    """Only then can there be as many as there are workers, and can a process train with others."""
+def test_settings_are_checked_before_jax_initialises_its_devices():
+    """Afterwards, neither the device count nor multi-process training could be configured."""
     of_tests = {"XLA_FLAGS", "JAX_NUM_CPU_DEVICES"}
     here = {name: value for name, value in os.environ.items() if name not in of_tests}
     command = [sys.executable, "-c", BEFORE_DEVICES]

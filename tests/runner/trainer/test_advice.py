@@ -41,8 +41,8 @@ def first_warning(setup):
         ("base", 1, (1,) * 6),
     ],
 )
-def test_groups_that_are_disconnected_are_those_of_the_rounds(graph, period, pace):
-    """Of one whole period of all: after it, the same workers meet again."""
+def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, pace):
+    """Over one full common period, after which the contacts repeat."""
     draw = gj.in_turn(make_graph(graph, len(pace)), period)
     updates = math.lcm(draw.graph.num_turns * period, *pace)
     rounds = training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
@@ -53,7 +53,7 @@ def test_groups_that_are_disconnected_are_those_of_the_rounds(graph, period, pac
     assert set(groups_in_turn(draw.graph, period, pace)) == expected
 
 
-def test_a_run_that_lost_a_worker_says_that_the_others_count_unequally(digits):
+def test_a_run_that_lost_a_worker_warns_of_unequal_weights(digits):
     def said(**settings: Any) -> str | None:
         config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
         return first_warning(run.set_up(config, digits, workers=(0, 1, 3)))
@@ -65,7 +65,7 @@ def test_a_run_that_lost_a_worker_says_that_the_others_count_unequally(digits):
     assert said(protocol="dpsgd", graph="ring") is None
 
 
-def test_a_run_warns_that_workers_of_unequal_pace_count_unequally(digits):
+def test_a_run_warns_of_unequal_weights_with_unequal_pace(digits):
     def said(graph: Any) -> str | None:
         pace = (1, 1, 1, 5)
         config = dataclasses.replace(
@@ -79,7 +79,7 @@ def test_a_run_warns_that_workers_of_unequal_pace_count_unequally(digits):
     assert said("ring") is None
 
 
-def test_a_run_warns_that_some_only_send_while_others_are_slow(digits):
+def test_a_run_warns_of_send_only_workers_between_the_steps_of_stragglers(digits):
     def said(graph: Any, *pace: int) -> str | None:
         settings = {
             "protocol": "push_sum",
@@ -98,12 +98,12 @@ def test_a_run_warns_that_some_only_send_while_others_are_slow(digits):
 
 
 @pytest.mark.parametrize("protocol", ["quasi_global_momentum", "gradient_tracking"])
-def test_a_run_warns_that_its_protocol_is_not_made_for_few_exchanges(protocol, digits):
+def test_a_run_warns_if_its_protocol_needs_more_frequent_exchanges(protocol, digits):
     def said(period: int, **settings: Any) -> str | None:
         settings = {"protocol": protocol, "alpha": None, "momentum": 0, "period": period} | settings
         return first_warning(run.set_up(dataclasses.replace(SMALL, **settings), digits))
 
-    picked = said(1, peers="pairing", p=1 / 16)  # whoever picks nobody may be picked
+    picked = said(1, peers="pairing", p=1 / 16)  # a worker that picks no peer may still be picked
     assert picked is not None
     assert picked.endswith("there is one in 8")
     assert said(1, peers="pairing", p=1 / 8) is None
@@ -114,7 +114,7 @@ def test_a_run_warns_that_its_protocol_is_not_made_for_few_exchanges(protocol, d
 
 
 @pytest.mark.parametrize("protocol", ["dpsgd", "push_sum"])
-def test_a_run_warns_which_workers_those_that_were_lost_had_between_them(protocol, digits):
+def test_a_run_warns_which_groups_the_lost_workers_disconnect(protocol, digits):
     config = dataclasses.replace(
         SMALL, protocol=protocol, alpha=None, workers=8, peers="graph", graph="ring"
     )
@@ -123,7 +123,7 @@ def test_a_run_warns_which_workers_those_that_were_lost_had_between_them(protoco
     assert "the groups of workers (0 1) and (4 5) never learn from each other: ring(8) does not" in said
 
 
-def test_a_run_warns_which_workers_will_are_disconnected(digits):
+def test_a_run_warns_which_groups_unequal_pace_disconnects(digits):
     apart, whole = (
         dataclasses.replace(SMALL, protocol="dpsgd", alpha=None, graph="base", workers=4, pace=pace)
         for pace in [(1, 1, 2, 2), (1, 1, 3, 3)]

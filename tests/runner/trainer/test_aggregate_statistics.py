@@ -1,4 +1,4 @@
-"""The mean replica has no batch-norm statistics of its own: whose it is scored with is a setting."""
+"""A setting chooses the batch-norm statistics with which the mean replica is evaluated."""
 
 from typing import Any
 
@@ -28,7 +28,7 @@ class Normed(nn.Module):
 
 @pytest.fixture(scope="module")
 def programs() -> Programs:
-    """Of this module alone: those of other tests have another model."""
+    """Private to this module, because other tests use another model."""
     return Programs(datasets.load("digits"))
 
 
@@ -39,7 +39,7 @@ def set_up(programs: Programs, monkeypatch, **settings: Any) -> Setup:
 
 
 def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]) -> Progress:
-    """A run whose workers saw other data than each other: their statistics are far apart."""
+    """A run whose workers saw different data, so that their statistics differ widely."""
 
     def disturb(path: Any, leaf: Any) -> np.ndarray:
         drawn = (
@@ -54,7 +54,7 @@ def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]
 
 
 @pytest.mark.parametrize("isolated", [{}, {0: 5}], ids=["all", "without worker 0"])
-def test_the_mean_replica_is_scored_with_one_worker_s_statistics_or_with_the_mean(
+def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean(
     isolated, programs, monkeypatch, rng
 ):
     setups = {of: set_up(programs, monkeypatch, aggregate_statistics=of) for of in ("rank0", "mean")}
@@ -73,14 +73,14 @@ def test_the_mean_replica_is_scored_with_one_worker_s_statistics_or_with_the_mea
     assert scored["rank0"] != scored["mean"]
 
 
-def test_the_thesis_s_way_is_what_a_run_has_that_does_not_say_so():
+def test_the_default_statistics_are_those_of_the_thesis():
     settings = Config().checked().settings()
     assert settings["aggregate_statistics"] == "rank0"
     before = {name: value for name, value in settings.items() if name != "aggregate_statistics"}
     assert completed(before) == settings  # so records made before it was a setting are still found
 
 
-def test_a_record_of_the_other_way_is_another_run_s(tmp_path):
+def test_a_record_with_other_statistics_belongs_to_another_run(tmp_path):
     settings = Config().checked().settings()
     other = Config(aggregate_statistics="mean").checked().settings()
     with pytest.raises(ValueError, match="aggregate_statistics 'rank0' there, 'mean' here"):

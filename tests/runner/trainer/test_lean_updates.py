@@ -1,4 +1,4 @@
-"""An update does no more than it must: no copies of parameters, no growth. And it can be looked at."""
+"""A training step makes no needless parameter copies, leaks no memory, and can be profiled."""
 
 import gzip
 import json
@@ -20,7 +20,7 @@ from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.workers import Backend
 from tests.support.hlo import turns
 
-WIDTH, WORKERS = 416, 4  # a width that nothing else in the program has, of a state above 4 MiB
+WIDTH, WORKERS = 416, 4  # a unique width, which gives a state above 4 MiB
 
 
 @pytest.fixture(scope="module")
@@ -32,14 +32,14 @@ _BY_HAND: dict[str, int] = {}
 
 
 def copied_by_hand(backend: Backend, dataset: data.Dataset) -> int:
-    """How often the update written by hand copies parameters on a backend, compiled by default."""
+    """The number of parameter copies in a hand-written step on a backend, with default compilation."""
     if backend not in _BY_HAND:
         _BY_HAND[backend] = copies(steps.floor_program(dataset, WORKERS, backend, WIDTH, options={}))
     return _BY_HAND[backend]
 
 
 def copies(program: steps.Program) -> int:
-    """How often an update, silent or not, copies arrays of the parameters' shapes, at most."""
+    """The maximum number of parameter-shaped copies in a step, silent or not."""
     shape = re.compile(rf"[fu]32\[({WORKERS},|1,)?(784|{WIDTH}),{WIDTH}\]")
     of_parameters = [
         [i for i in turn if shape.match(i.shape)] for turn in turns(program.compiled.as_text())
@@ -48,8 +48,8 @@ def copies(program: steps.Program) -> int:
     return max(sum(i.opcode.startswith("copy") for i in turn) for turn in of_parameters)
 
 
-# Those that send gradients, or parameters from before the update. To mix what comes after it, or to
-# keep more than one replica, takes copies.
+# These send gradients, or the parameters from before the update. Mixing the updated parameters, or
+# keeping more than one replica, needs copies.
 LEAN = [
     spec.name
     for spec in SPECS.values()
@@ -60,16 +60,14 @@ LEAN = [
 @pytest.mark.parametrize("protocol", LEAN)
 @pytest.mark.parametrize("backend", ["pmap", "vmap"])
 @pytest.mark.slow
-def test_parameters_are_copied_no_more_often_than_in_an_update_written_by_hand(
-    backend, protocol, dataset
-):
+def test_a_step_copies_parameters_no_more_often_than_a_hand_written_one(backend, protocol, dataset):
     config = steps.configured(protocol, WORKERS, backend, WIDTH)
     assert copies(steps.protocol_program(config, dataset)) <= copied_by_hand(backend, dataset)
 
 
 @pytest.mark.slow
-def test_the_checker_sees_a_copy(dataset):
-    """Of what is returned beside what it was made into."""
+def test_the_checker_detects_a_copy(dataset):
+    """Returning a value along with its updated version forces one."""
     program = steps.floor_program(dataset, WORKERS, "vmap", WIDTH)
     before = copies(program)
     keep = jax.jit(lambda state: (state, jax.tree.map(jax.numpy.copy, state)))
@@ -89,7 +87,7 @@ def test_memory_does_not_grow_over_a_run():
 
 @pytest.fixture
 def named() -> Iterator[None]:
-    """No program is taken from the tests' cache whose operations have other names."""
+    """Keeps the tests' cache from returning a program whose operations have other names."""
     jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
     yield
     jax.config.update("jax_compilation_cache_include_metadata_in_key", False)
@@ -105,7 +103,7 @@ def named() -> Iterator[None]:
         ({"backend": "vmap", "protocol": "local_sgd", "period": 3}, "exchange of all workers"),
     ],
 )
-def test_a_trace_names_updates_and_exchanges(settings, exchange, tmp_path):
+def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
     setup = run.set_up(Config(width=16, **settings).checked(), datasets.load("digits"))
     profile(setup, tmp_path)
     (path,) = tmp_path.rglob("perfetto_trace.json.gz")
@@ -118,7 +116,7 @@ def test_a_trace_names_updates_and_exchanges(settings, exchange, tmp_path):
 
 @pytest.mark.usefixtures("named")
 @pytest.mark.slow
-def test_operations_carry_the_names_of_what_they_are_for():
+def test_operations_are_named_after_their_purpose():
     setup = run.set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
     state = run.start(setup).state
     rounds = gj.training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)

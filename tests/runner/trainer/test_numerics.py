@@ -1,4 +1,4 @@
-"""No setting of JAX changes a round; what decides a result is kept with it, and compared."""
+"""Rounds are independent of JAX's settings; settings that affect results are stored and compared."""
 
 import contextlib
 import json
@@ -57,7 +57,7 @@ def drawn(draw: gj.Draw) -> list[list[int]]:
 
 
 @pytest.mark.slow_but_one
-def test_no_setting_of_jax_changes_a_round(law):
+def test_rounds_are_independent_of_jax_settings(law):
     """Drawn one by one, jitted, and for a whole epoch, as a run does it."""
     draw, want = law
     of_run = drawn(draw)
@@ -78,7 +78,7 @@ def test_no_setting_of_jax_changes_a_round(law):
 
 
 @pytest.mark.parametrize("kind", ["rbg", "unsafe_rbg"])
-def test_rounds_drawn_together_are_those_drawn_one_by_one_whatever_the_key(kind):
+def test_batched_and_single_draws_give_the_same_rounds_for_any_key_type(kind):
     key, steps = jax.random.key(1, impl=kind), np.arange(1, 9, dtype=np.int32)
     for draw in (gj.uniform_peers(4, 0.5), gj.at_random(gj.graphs.ring(4), 0.5)):
         together = jax.tree.leaves(jax.vmap(draw, in_axes=(None, 0))(key, steps))
@@ -88,7 +88,7 @@ def test_rounds_drawn_together_are_those_drawn_one_by_one_whatever_the_key(kind)
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2**31, 2**32 - 1])
-def test_the_key_of_a_run_is_that_of_jax_without_settings(seed):
+def test_the_run_key_equals_the_default_jax_key(seed):
     ours, theirs = gj.keys.run_key(seed), jax.random.key(seed, impl="threefry2x32")
     assert jax.random.key_data(ours).tolist() == jax.random.key_data(theirs).tolist()
     with setting("jax_random_seed_offset", 7), setting("jax_enable_x64", True):
@@ -98,7 +98,7 @@ def test_the_key_of_a_run_is_that_of_jax_without_settings(seed):
 
 
 @pytest.mark.slow
-def test_no_variable_of_the_environment_changes_a_round():
+def test_rounds_are_independent_of_environment_variables():
     program = (
         "import gossip_jax as gj, jax, numpy as np; from gossip_jax import training\n"
         "draw = gj.uniform_peers(4, 0.5)\n"
@@ -123,7 +123,7 @@ def test_no_variable_of_the_environment_changes_a_round():
         for name, value in UNUSUAL.items()
     ],
 )
-def test_a_run_does_not_go_on_under_another_setting_of_jax(name, value, train_cli, tmp_path):
+def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli, tmp_path):
     assert train_cli(*FLAGS, "--out", "run")[0] == 0
     config = tmp_path / "run" / "config.json"
     before = config.read_bytes()

@@ -21,7 +21,7 @@ class Clock:
         return self.now
 
 
-def test_progress_is_shown_from_the_start_and_runs_within_an_epoch(monkeypatch):
+def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypatch):
     clock, terminal = Clock(), io.StringIO()
     monkeypatch.setattr(console, "time", clock)
     setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
@@ -54,14 +54,14 @@ def test_progress_is_shown_from_the_start_and_runs_within_an_epoch(monkeypatch):
         assert 1.9 < shown._now()[0] < 2  # it is not over yet
 
 
-def test_what_is_compiled_once_does_not_count_for_the_time_that_is_left(monkeypatch):
+def test_the_remaining_time_excludes_compilation(monkeypatch):
     clock, log = Clock(), io.StringIO()
     monkeypatch.setattr(console, "time", clock)
     setup: Any = SimpleNamespace(config=Config(epochs=300), steps_after=lambda epoch: 10 * epoch)
     with EpochProgress(Console(file=log, width=120), "dpsgd", setup, done=100) as shown:
         shown.enter("compiling")
         clock.now += 90
-        for epoch, took in ((101, 4), (102, 3), (103, 3)):  # it also compiles how to score
+        for epoch, took in ((101, 4), (102, 3), (103, 3)):  # it also compiles the evaluation
             shown.enter("training")
             clock.now += took
             progress: Any = SimpleNamespace(epoch=epoch, seconds=1.0 * epoch)

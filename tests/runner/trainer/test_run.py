@@ -36,7 +36,7 @@ def digits():
 
 
 def finish(config: Config, dataset) -> tuple[Result, list[EpochMetrics]]:
-    """A run to its end; equal settings are run once."""
+    """A finished run, cached by its settings."""
     assert dataset is not None
     return finish_once(config)
 
@@ -65,12 +65,12 @@ def test_the_command_line_offers_every_protocol_of_the_library():
     assert set(SPECS) == set(get_args(ProtocolName)) == {name for name in exported if name.islower()}
 
 
-def test_the_mlp_has_the_thesis_s_parameters_and_initial_distributions():
+def test_the_mlp_has_the_parameter_count_and_initialisation_of_the_thesis():
     params = MLP(num_classes=10).init(jax.random.key(0), jnp.zeros((1, 28, 28, 1)), train=False)[
         "params"
     ]
     leaves = jax.tree.leaves(params)
-    assert sum(leaf.size for leaf in leaves) == 2_913_290  # of design and thesis
+    assert sum(leaf.size for leaf in leaves) == 2_913_290  # as in the thesis
     for layer in params.values():
         fan_in = layer["kernel"].shape[0]
         kernel, bias = np.asarray(layer["kernel"]), np.asarray(layer["bias"])
@@ -140,7 +140,7 @@ def test_one_worker_trains_as_without_a_protocol(protocol, digits):
     np.testing.assert_allclose(*losses, rtol=1e-6)
 
 
-def test_replicas_agree_under_all_reduce_and_part_without_communication(digits):
+def test_replicas_agree_under_all_reduce_and_drift_without_communication(digits):
     together, _ = finish(dataclasses.replace(SMALL, protocol="all_reduce"), digits)
     apart, _ = finish(dataclasses.replace(SMALL, protocol="no_communication"), digits)
     assert together.consensus_distance < 1e-5 < 0.1 < apart.consensus_distance
@@ -166,7 +166,7 @@ def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
     )
 
 
-def test_a_run_can_go_on_from_where_it_came_to(digits):
+def test_a_run_can_continue_from_its_last_state(digits):
     whole, _ = finish(dataclasses.replace(SMALL, epochs=4), digits)
     half = run.set_up(dataclasses.replace(SMALL, epochs=2), digits)
     rest = run.set_up(dataclasses.replace(SMALL, epochs=4), digits)
@@ -178,7 +178,7 @@ def test_a_run_can_go_on_from_where_it_came_to(digits):
     assert resumed.exchanges == whole.exchanges
 
 
-def test_a_run_directory_writes_no_number_that_json_does_not_have(tmp_path):
+def test_a_run_directory_contains_only_valid_json_numbers(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     directory.make()
     nan = float("nan")
@@ -224,7 +224,7 @@ def test_the_variant_and_the_peer_rule_reach_the_protocol(first, second, digits)
         ({"tenth_after": (2,), "halve_after": (2, 3)}, [1, 1, 1, 1, 0.05, 0.05, 0.025, 0.025]),
     ],
 )
-def test_the_learning_rate_falls_after_the_epochs_that_say_so(falls, expected):
+def test_the_learning_rate_decays_after_the_given_epochs(falls, expected):
     config = dataclasses.replace(
         SMALL, protocol="no_communication", learning_rate=1.0, momentum=0.0, **falls
     ).checked()
@@ -233,7 +233,7 @@ def test_the_learning_rate_falls_after_the_epochs_that_say_so(falls, expected):
         params = jnp.zeros(())
         state, steps = optimizer.init(params), []
         for update in range(1, 4 * 2 + 1):
-            if update == 2:  # sat out by this worker, whose optimizer then counts one less
+            if update == 2:  # this worker skipped a step, so its optimizer is one behind
                 steps.append(steps[-1])
                 continue
             round = gj.Round([-1], step=update)
@@ -244,8 +244,8 @@ def test_the_learning_rate_falls_after_the_epochs_that_say_so(falls, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("label", "workers"), [("DP-resnet-0.1", 4), ("QG-0.1", 2)])
-def test_the_table_for_a_gpu_runs_small_on_a_cpu(label, workers, digits):
-    """Its own rows, on images of CIFAR-10's size: two updates of both models, each worker apart."""
+def test_the_gpu_table_runs_scaled_down_on_a_cpu(label, workers, digits):
+    """Its own rows, on CIFAR-10-sized images: two steps of both models, each worker separately."""
     ((row,),) = (tables.load("cifar_ring16").select([label]),)
     rng = np.random.default_rng(0)
     examples = [
@@ -271,7 +271,7 @@ def test_the_table_for_a_gpu_runs_small_on_a_cpu(label, workers, digits):
 
 
 class Linear(nn.Module):
-    """Without dropout, so that chance enters by augmentation only."""
+    """Without dropout, so that augmentation is the only source of randomness."""
 
     @nn.compact
     def __call__(self, images, train):
@@ -280,7 +280,7 @@ class Linear(nn.Module):
 
 @pytest.mark.parametrize("augment", [False, True])
 @pytest.mark.slow_but_one
-def test_augmentation_is_for_the_loss_and_not_for_scoring(augment, digits):
+def test_augmentation_applies_to_training_and_not_to_evaluation(augment, digits):
     task = classification(Linear(), digits, augment)
     params, model_state = task.init(jax.random.key(0))
     batch = jax.tree.map(lambda leaf: jnp.asarray(leaf[:64]), digits.train)
@@ -290,7 +290,7 @@ def test_augmentation_is_for_the_loss_and_not_for_scoring(augment, digits):
     assert task.score(params, model_state, batch) == plain.score(params, model_state, batch)
 
 
-def test_training_on_a_part_takes_so_many_of_the_examples(digits):
+def test_training_on_a_subset_uses_the_given_number_of_examples(digits):
     setup = run.set_up(dataclasses.replace(SMALL, train_examples=256), digits)
     whole = run.set_up(SMALL, digits)
     assert setup.shards.image.shape[:2] == (4, 64)
@@ -301,9 +301,9 @@ def test_training_on_a_part_takes_so_many_of_the_examples(digits):
         run.set_up(dataclasses.replace(SMALL, train_examples=1204), digits)
 
 
-def test_validation_comes_every_so_many_epochs_and_last(digits):
+def test_validation_runs_at_its_interval_and_after_the_last_epoch(digits):
     config = dataclasses.replace(SMALL, epochs=5, validate_every=2)
-    setup = run.set_up(config, digits)._replace(test=None)  # at which nobody looks before the end
+    setup = run.set_up(config, digits)._replace(test=None)  # the test set is unused before the end
     metrics = [metrics for _, metrics in loop.epochs_of_one(setup, run.start(setup))]
     assert [one and one.epoch for one in metrics] == [None, 2, None, 4, 5]
 

@@ -15,7 +15,7 @@ from gossip_jax.runner.util import cache
 
 @pytest.fixture
 def kept(monkeypatch, tmp_path):
-    """A cache that is used, of this test alone."""
+    """An enabled cache, private to this test."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(cache, "_place", None)
     cache.use()
@@ -32,7 +32,7 @@ def counted():
     return calls, make
 
 
-def test_arrays_are_made_once_and_mapped_afterwards(kept):
+def test_arrays_are_computed_once_and_memory_mapped_afterwards(kept):
     calls, make = counted()
     found = {}
     for _ in range(3):
@@ -45,7 +45,7 @@ def test_arrays_are_made_once_and_mapped_afterwards(kept):
         found["x"][0] = 7
 
 
-def test_arrays_of_another_source_are_made_anew(kept):
+def test_arrays_are_recomputed_for_another_source(kept):
     calls, make = counted()
     for size in (1, 1, 2, 1):
         cache.arrays("numbers", {"file": size}, make)
@@ -53,7 +53,7 @@ def test_arrays_of_another_source_are_made_anew(kept):
 
 
 @pytest.mark.parametrize("damage", ["cut", "empty", "missing", "no source", "not JSON"])
-def test_damaged_arrays_are_made_anew_and_kept_again(kept, damage):
+def test_damaged_arrays_are_recomputed_and_cached_again(kept, damage):
     calls, make = counted()
     cache.arrays("numbers", 1, make)
     folder = kept / "arrays" / "numbers"
@@ -67,7 +67,7 @@ def test_damaged_arrays_are_made_anew_and_kept_again(kept, damage):
     assert len(calls) == 2
 
 
-def test_where_the_cache_cannot_be_written_nothing_is_kept_and_all_works(monkeypatch, tmp_path):
+def test_an_unwritable_cache_is_skipped(monkeypatch, tmp_path):
     (tmp_path / "file").write_text("in the way")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
     monkeypatch.setattr(cache, "_place", None)
@@ -78,7 +78,7 @@ def test_where_the_cache_cannot_be_written_nothing_is_kept_and_all_works(monkeyp
     assert len(calls) == 2
 
 
-def test_several_at_once_leave_one_whole_copy(kept):
+def test_concurrent_writers_leave_one_complete_copy(kept):
     _, make = counted()
     threads = [threading.Thread(target=cache.arrays, args=("numbers", i % 3, make)) for i in range(12)]
     for thread in threads:
@@ -93,9 +93,7 @@ def test_several_at_once_leave_one_whole_copy(kept):
 
 
 @pytest.mark.slow
-def test_a_dataset_is_decoded_once_and_anew_where_its_files_changed(
-    kept, monkeypatch, tmp_path, shared
-):
+def test_a_dataset_is_decoded_again_only_if_its_files_changed(kept, monkeypatch, tmp_path, shared):
     shutil.copytree(shared / "data" / "tfds" / "mnist", tmp_path / "tfds" / "mnist")
     decode, calls = prepared._decode, []
 

@@ -10,7 +10,7 @@ from gossip_jax.runner.util.stopwatch import Stopwatch
 ROOT = Path(__file__).parents[3]
 
 
-def test_a_stopwatch_says_where_the_time_went(monkeypatch):
+def test_the_stopwatch_reports_the_time_of_each_phase(monkeypatch):
     now = [10.0]
     monkeypatch.setattr(stopwatch.time, "monotonic", lambda: now[0])
     watch = Stopwatch("reading", seconds_before=2.0)
@@ -20,7 +20,7 @@ def test_a_stopwatch_says_where_the_time_went(monkeypatch):
     assert str(watch) == "9.5 s: starting 2.0, reading 1.0, training 6.0, scoring 0.5, saving 0.0"
 
 
-def test_a_process_knows_how_old_it_is():
+def test_the_age_of_the_process_is_measured():
     code = "import time; time.sleep(0.3); from gossip_jax.runner.util import stopwatch as s; "
     code += "print(s.seconds_of_process())"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
