@@ -187,7 +187,7 @@ def of_graph(name: str) -> str:
     )
 
 
-def _draw(made: gj.Graph) -> gj.Draw:
+def _draw(made: gj.Graph) -> gj.CommunicationSchedule:
     at_once = measures.supports_all_routes(made)
     return gj.schedules.static(made) if at_once else gj.schedules.round_robin(made)
 

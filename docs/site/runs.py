@@ -39,7 +39,9 @@ def replicas_of(protocol: str) -> np.ndarray:
     )
 
 
-def replicas(protocol: Any, draw: gj.Draw, spread: float = 1.0, updates: int = UPDATES) -> np.ndarray:
+def replicas(
+    protocol: Any, draw: gj.CommunicationSchedule, spread: float = 1.0, updates: int = UPDATES
+) -> np.ndarray:
     """Trains eight workers, each on a quadratic of its own, with noisy gradients.
 
     Args:
@@ -77,7 +79,7 @@ def replicas(protocol: Any, draw: gj.Draw, spread: float = 1.0, updates: int = U
     return np.concatenate([start[None], np.asarray(moved).swapaxes(0, 1)])
 
 
-def rounds_of(draw: gj.Draw, updates: int) -> np.ndarray:
+def rounds_of(draw: gj.CommunicationSchedule, updates: int) -> np.ndarray:
     """Bool [T, W, W]: who received from whom at steps 1 to T, by receiver and sender."""
     key = gj.keys.run_key(0)
     matrices = [np.asarray(gj.mixing_matrix(draw(key, t))) for t in range(1, updates + 1)]

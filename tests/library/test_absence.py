@@ -41,7 +41,7 @@ def test_the_mask_must_be_one_boolean_for_each_worker(absent):
 
 def test_masks_accumulate():
     one, other = np.eye(NUM_WORKERS, dtype=bool)[:2]
-    round = gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
+    round = gj.schedules.static(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
     found = gj.mixing_matrix(absence.mask_workers(absence.mask_workers(round, one), other))
     np.testing.assert_array_equal(found, gj.mixing_matrix(absence.mask_workers(round, one | other)))
 

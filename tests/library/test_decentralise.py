@@ -406,7 +406,7 @@ def test_nested_optimizers_draw_independent_rounds():
     ):
         chips = gj.elastic_gossip(0.5, axis_name="chips")
         hosts = gj.elastic_gossip(0.5, axis_name="hosts")
-        inner = gj.decentralise(optax.sgd(0.0), chips, gj.at_random(PAIRS, p_of_chips))
+        inner = gj.decentralise(optax.sgd(0.0), chips, gj.schedules.random_turn(PAIRS, p_of_chips))
         draw = gj.pairing(2, p_of_hosts)
         for optimizer, told in (
             (gj.decentralise(inner, hosts, draw), {}),

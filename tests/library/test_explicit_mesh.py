@@ -31,7 +31,7 @@ def optimizer_of(name, num_workers):
     if spec.rounds in ("peers", "pairs"):
         schedule = gj.pairing(num_workers, 1.0)
     else:
-        schedule = gj.every(gj.graphs.ring(num_workers))
+        schedule = gj.schedules.static(gj.graphs.ring(num_workers))
     return gj.decentralise(optax.sgd(0.1, momentum=0.9), protocol, schedule, key)
 
 
@@ -137,10 +137,10 @@ def test_closing_over_an_array_of_the_set_mesh_is_explained():
 
 
 VARIANTS = {
-    "delayed": lambda: (gj.delayed(gj.push_sum()), gj.in_turn(gj.graphs.exponential(4))),
+    "delayed": lambda: (gj.delayed(gj.push_sum()), gj.schedules.round_robin(gj.graphs.exponential(4))),
     "bfloat16": lambda: (gj.elastic_gossip(0.5, wire_dtype="bfloat16"), gj.uniform_peers(4, 0.5)),
     "weights": lambda: (gj.gosgd(), gj.uniform_peers(4, jnp.float32(0.5), weights=jnp.ones((4, 4)))),
-    "bernoulli": lambda: (gj.dpsgd(), gj.independently(gj.graphs.chain(4), jnp.full(2, 0.5))),
+    "bernoulli": lambda: (gj.dpsgd(), gj.schedules.bernoulli(gj.graphs.chain(4), jnp.full(2, 0.5))),
     "random_k": lambda: (gj.sparse_loco(gj.compression.random_k(0.5), key=jax.random.PRNGKey(1)),),
     "tiles": lambda: (gj.sparse_loco(gj.compression.top_k(0.5, tile=2), mean_over_senders=True),),
 }

@@ -25,8 +25,8 @@ FAMILIES = {
     "exponential": gj.graphs.exponential,
     "complete": gj.graphs.complete,
     "matchings": functools.partial(gj.graphs.complete, routes="matchings"),
-    "base": gj.graphs.base,
-    "base of three": functools.partial(gj.graphs.base, k=2),
+    "base": gj.graphs.base_k,
+    "base of three": functools.partial(gj.graphs.base_k, k=2),
 }
 GRAPHS = {
     **{f"{name}({w})": family(w) for name, family in FAMILIES.items() for w in WORKERS},
@@ -81,7 +81,7 @@ def test_spectral_gaps_are_those_of_the_literature(num_workers):
         gj.graphs.complete(w): 1.0,
         gj.graphs.exponential(w): 1
         - eigenvalue_of_circulant(w, [2**b for b in range(math.ceil(math.log2(w)))]),
-        gj.graphs.base(w): 1.0,
+        gj.graphs.base_k(w): 1.0,
     }
     for graph, gap in known.items():
         assert gj.graphs.spectral_gap(graph) == pytest.approx(gap, abs=1e-9), graph
@@ -124,7 +124,7 @@ def test_neighbours_are_not_counted_twice_on_short_sides():
         np.testing.assert_allclose(graph.weights, 1 / (1 + neighbours))
         off = [set(row) for row in graph.sources.T.tolist()]
         assert all(len(sources) == neighbours for sources in off), "each neighbour once"
-    for graph in (gj.graphs.chain(1), gj.graphs.star(1), gj.graphs.exponential(1), gj.graphs.base(1)):
+    for graph in (gj.graphs.chain(1), gj.graphs.star(1), gj.graphs.exponential(1), gj.graphs.base_k(1)):
         assert graph.num_routes == 0
         assert gj.graphs.spectral_gap(graph) == 1
         assert gj.graphs.rounds_to_consensus(graph) == 0
@@ -138,7 +138,7 @@ PERIODS |= {17: 9, 20: 7, 24: 6, 25: 9, 32: 5, 33: 11}  # of Base-2, from the au
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_base_graphs_average_exactly_after_a_period(k):
     for num_workers in range(2, 34):
-        graph = gj.graphs.base(num_workers, k)
+        graph = gj.graphs.base_k(num_workers, k)
         product = np.eye(num_workers)
         for matrix in measures.mixing_matrices(graph):
             np.testing.assert_array_equal(matrix, matrix.T)
@@ -148,7 +148,7 @@ def test_base_graphs_average_exactly_after_a_period(k):
         if k == 1 and num_workers in PERIODS:
             assert graph.num_turns == PERIODS[num_workers]
         if k > 1:
-            assert graph.num_turns <= gj.graphs.base(num_workers).num_turns
+            assert graph.num_turns <= gj.graphs.base_k(num_workers).num_turns
 
 
 def product_of_turns(graph: gj.Graph) -> np.ndarray:
@@ -231,7 +231,7 @@ def test_an_edge_that_is_not_between_two_workers_is_refused(edge):
 def test_rounds_to_consensus_and_messages_match_known_cases():
     """One round if the mean is exact; W - 1 messages from the hub of a star."""
     assert gj.graphs.rounds_to_consensus(gj.graphs.complete(8)) == 1
-    assert gj.graphs.rounds_to_consensus(gj.graphs.base(25)) == PERIODS[25]
+    assert gj.graphs.rounds_to_consensus(gj.graphs.base_k(25)) == PERIODS[25]
     # λ2^t <= 0.01 where a round multiplies what is left by λ2, for a symmetric matrix.
     for num_workers in (16, 200):  # for 200, there are 14,000 rounds
         ring = (1 + 2 * math.cos(2 * math.pi / num_workers)) / 3
@@ -368,7 +368,7 @@ def test_an_invalid_number_of_workers_is_refused(wrong):
         lambda w: gj.graphs.from_edges(w, []),
         lambda w: gj.graphs.torus(2, w),
     ]
-    for family in (*FAMILIES.values(), *families, lambda k: gj.graphs.base(3, k)):
+    for family in (*FAMILIES.values(), *families, lambda k: gj.graphs.base_k(3, k)):
         with pytest.raises(ValueError, match="must be a whole number of 1 or more"):
             family(wrong)
 

@@ -28,27 +28,43 @@ REPEATED = (
 # Each case is a schedule on a graph, a placement, and an order of mixing. These are independent, so
 # every graph, schedule and placement occurs, but not every combination.
 SITUATIONS = {
-    "a ring, all at once": (lambda: gj.every(graphs.ring(5)), "pmap", "awc"),
-    "a ring of two": (lambda: gj.every(graphs.ring(2)), "pmap", "atc"),
-    "a single worker": (lambda: gj.every(graphs.ring(1)), "pmap", "awc"),
-    "a chain": (lambda: gj.at_random(graphs.chain(4), 1.0), "two a device", "atc"),
-    "a star, all at once": (lambda: gj.every(graphs.star(5)), "pmap", "awc"),
-    "a torus": (lambda: gj.every(graphs.torus(2, 4)), "two a device", "awc"),
-    "a hypercube": (lambda: gj.in_turn(graphs.hypercube(4)), "pmap", "atc"),
-    "a static exponential graph": (lambda: gj.every(graphs.exponential(8)), "two a device", "atc"),
-    "a one-peer exponential graph": (lambda: gj.in_turn(graphs.exponential(3)), "pmap", "awc"),
+    "a ring, all at once": (lambda: gj.schedules.static(graphs.ring(5)), "pmap", "awc"),
+    "a ring of two": (lambda: gj.schedules.static(graphs.ring(2)), "pmap", "atc"),
+    "a single worker": (lambda: gj.schedules.static(graphs.ring(1)), "pmap", "awc"),
+    "a chain": (lambda: gj.schedules.random_turn(graphs.chain(4), 1.0), "two a device", "atc"),
+    "a star, all at once": (lambda: gj.schedules.static(graphs.star(5)), "pmap", "awc"),
+    "a torus": (lambda: gj.schedules.static(graphs.torus(2, 4)), "two a device", "awc"),
+    "a hypercube": (lambda: gj.schedules.round_robin(graphs.hypercube(4)), "pmap", "atc"),
+    "a static exponential graph": (
+        lambda: gj.schedules.static(graphs.exponential(8)),
+        "two a device",
+        "atc",
+    ),
+    "a one-peer exponential graph": (
+        lambda: gj.schedules.round_robin(graphs.exponential(3)),
+        "pmap",
+        "awc",
+    ),
     "a one-peer graph, two a device": (
-        lambda: gj.in_turn(graphs.exponential(8)),
+        lambda: gj.schedules.round_robin(graphs.exponential(8)),
         "two a device",
         "awc",
     ),
-    "a complete graph": (lambda: gj.every(graphs.complete(3)), "pmap", "atc"),
-    "a matching": (lambda: gj.at_random(graphs.complete(8, "matchings"), 1.0), "two a device", "awc"),
-    "pairs of a base graph": (lambda: gj.in_turn(graphs.base(5)), "pmap", "atc"),
-    "groups of a base graph": (lambda: gj.in_turn(graphs.base(6, k=2)), "two a device", "awc"),
-    "groups by chance": (lambda: gj.at_random(graphs.base(5, k=2), 1.0), "pmap", "awc"),
+    "a complete graph": (lambda: gj.schedules.static(graphs.complete(3)), "pmap", "atc"),
+    "a matching": (
+        lambda: gj.schedules.random_turn(graphs.complete(8, "matchings"), 1.0),
+        "two a device",
+        "awc",
+    ),
+    "pairs of a base graph": (lambda: gj.schedules.round_robin(graphs.base_k(5)), "pmap", "atc"),
+    "groups of a base graph": (
+        lambda: gj.schedules.round_robin(graphs.base_k(6, k=2)),
+        "two a device",
+        "awc",
+    ),
+    "groups by chance": (lambda: gj.schedules.random_turn(graphs.base_k(5, k=2), 1.0), "pmap", "awc"),
     "any edges": (
-        lambda: gj.every(graphs.from_edges(5, [(0, 1), (1, 2), (1, 4), (2, 3)])),
+        lambda: gj.schedules.static(graphs.from_edges(5, [(0, 1), (1, 2), (1, 4), (2, 3)])),
         "vmap",
         "atc",
     ),
@@ -82,7 +98,13 @@ def expected(order: str, round: gj.Round, params: Any, updates: Any) -> Any:
     return jax.tree.map(lambda p, u: mixed(round, p + u), params, updates)
 
 
-def check(draw: gj.Draw, where: Any, order: Any, rng: np.random.Generator, updates_of: Any = 3) -> None:
+def check(
+    draw: gj.CommunicationSchedule,
+    where: Any,
+    order: Any,
+    rng: np.random.Generator,
+    updates_of: Any = 3,
+) -> None:
     place = placement(where, draw.num_workers)
     move: Any = communicate(gj.dpsgd(order), place)
     params, updates = values(rng, draw.num_workers), values(rng, draw.num_workers)
@@ -121,16 +143,16 @@ def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_wor
         graphs.star,
         graphs.exponential,
         graphs.complete,
-        graphs.base,
+        graphs.base_k,
     )
     for family, law in itertools.product(families, ("every", "in_turn", "at_random")):
         graph = family(num_workers)
-        if law == "every" and family is not graphs.base:
-            check(gj.every(graph), where, "awc", rng, 1)
+        if law == "every" and family is not graphs.base_k:
+            check(gj.schedules.static(graph), where, "awc", rng, 1)
         elif law == "in_turn":
-            check(gj.in_turn(graph), where, "atc", rng, 2)
+            check(gj.schedules.round_robin(graph), where, "atc", rng, 2)
         elif law == "at_random":
-            check(gj.at_random(graph, 0.7), where, "awc", rng, 2)
+            check(gj.schedules.random_turn(graph, 0.7), where, "awc", rng, 2)
 
 
 def by_hand(graph: gj.Graph, used: np.ndarray, away: np.ndarray) -> np.ndarray:
@@ -148,7 +170,7 @@ def by_hand(graph: gj.Graph, used: np.ndarray, away: np.ndarray) -> np.ndarray:
 
 @pytest.mark.parametrize(
     "graph",
-    [graphs.exponential(5), graphs.star(4), graphs.base(6, k=2), graphs.complete(2), graphs.ring(1)],
+    [graphs.exponential(5), graphs.star(4), graphs.base_k(6, k=2), graphs.complete(2), graphs.ring(1)],
     ids=str,
 )
 @pytest.mark.slow_but_one
@@ -182,7 +204,7 @@ def test_an_inactive_workers_replica_reaches_no_neighbour(where, rng):
     params, updates = rng.uniform(-1, 1, (2, 4, 9)).astype(np.float32)
     params[1] = np.nan
     for make in (gj.dpsgd, lambda: gj.gossiping_sgd("push")):
-        round = absence.mask_workers(gj.every(graph)(KEY, 1), absent)
+        round = absence.mask_workers(gj.schedules.static(graph)(KEY, 1), absent)
         found = np.asarray(communicate(make(), placement(where, 4))(params, updates, round))
         assert np.isnan(found[1]).all()
         assert np.isfinite(found[[0, 2, 3]]).all()
@@ -209,16 +231,16 @@ def test_elastic_gossip_is_symmetric_on_a_graph_and_refuses_directed_routes(back
         np.testing.assert_allclose(found, want, rtol=0, atol=2e-6)
         np.testing.assert_allclose(found.sum(axis=0), theta.sum(axis=0, dtype=float), atol=4e-6)
     with pytest.raises(ValueError, match=r"exponential\(5\) is directed\. Use an undirected graph"):
-        move(theta, 0 * theta, gj.every(graphs.exponential(5))(KEY, 1))
+        move(theta, 0 * theta, gj.schedules.static(graphs.exponential(5))(KEY, 1))
 
 
 def test_elastic_gossip_refuses_a_rate_at_which_replicas_diverge(rng):
     """The bound follows from the largest eigenvalue of the Laplacian of a round's contacts."""
     rates = [
-        (0.5, gj.every(graphs.ring(8))),
-        (0.5, gj.in_turn(graphs.ring(8))),  # each direction implies its reverse
-        (1 / 3, gj.every(graphs.hypercube(8))),
-        (0.5, gj.at_random(graphs.torus(4, 4), 1.0)),
+        (0.5, gj.schedules.static(graphs.ring(8))),
+        (0.5, gj.schedules.round_robin(graphs.ring(8))),  # each direction implies its reverse
+        (1 / 3, gj.schedules.static(graphs.hypercube(8))),
+        (0.5, gj.schedules.random_turn(graphs.torus(4, 4), 1.0)),
     ]
     for bound, draw in rates:
         place, theta = gj.place(draw.num_workers, "vmap"), rng.normal(size=(draw.num_workers, 3))
@@ -228,13 +250,13 @@ def test_elastic_gossip_refuses_a_rate_at_which_replicas_diverge(rng):
         communicate(gj.elastic_gossip(bound - 0.01), place)(theta, 0 * theta, round)
     # Two independently drawn matchings are rarely active together.
     ring = graphs.from_edges(4, [(0, 1), (1, 2), (2, 3), (3, 0)])
-    both = gj.independently(ring, [0.1, 0.1])(KEY, 1).replace(num_routes=range(2, 3))
+    both = gj.schedules.bernoulli(ring, [0.1, 0.1])(KEY, 1).replace(num_routes=range(2, 3))
     theta = rng.normal(size=(4, 3))
     communicate(gj.elastic_gossip(0.5), gj.place(4, "vmap"))(theta, 0 * theta, both)
-    check_rate(0.5, gj.independently(ring, [0.1, 0.1])(KEY, 1))
+    check_rate(0.5, gj.schedules.bernoulli(ring, [0.1, 0.1])(KEY, 1))
     with pytest.raises(ValueError, match=r"alpha must be less than 0\.5 on hypercube\(4\)"):
-        check_rate(0.5, gj.every(graphs.hypercube(4))(KEY, 1))
-    pairs = gj.in_turn(graphs.hypercube(8))(KEY, 1)
+        check_rate(0.5, gj.schedules.static(graphs.hypercube(4))(KEY, 1))
+    pairs = gj.schedules.round_robin(graphs.hypercube(8))(KEY, 1)
     theta = rng.normal(size=(8, 3))
     communicate(gj.elastic_gossip(1.0), gj.place(8, "vmap"))(theta, 0 * theta, pairs)
 
@@ -245,10 +267,10 @@ def test_gossiping_sgd_goes_one_way_on_a_graph(where, rng):
     theta = rng.uniform(-1, 1, (4, 8)).astype(np.float32)
     graph = graphs.exponential(4)
     place = placement(where, 4)
-    one = gj.in_turn(graph)(KEY, 2)  # from i + 2
+    one = gj.schedules.round_robin(graph)(KEY, 2)  # from i + 2
     pulled = communicate(gj.gossiping_sgd("pull"), place)(theta, 0 * theta, one)
     np.testing.assert_allclose(pulled, (theta + np.roll(theta, -2, axis=0)) / 2, rtol=0, atol=2e-6)
-    both = gj.every(graph)(KEY, 1)
+    both = gj.schedules.static(graph)(KEY, 1)
     pushed = communicate(gj.gossiping_sgd("push"), place)(theta, 0 * theta, both)
     sent = theta + np.roll(theta, -1, axis=0) + np.roll(theta, -2, axis=0)
     np.testing.assert_allclose(pushed, sent / 3, rtol=0, atol=2e-6)
@@ -268,7 +290,7 @@ def test_elastic_gossip_at_half_rate_on_a_full_matching_is_one_peer_dpsgd(rng):
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
 def test_dpsgd_preserves_sum_and_consensus_with_a_narrow_wire_dtype(wire_dtype, rng):
     theta, updates = rng.uniform(-1, 1, (2, 5, 8)).astype(np.float32)
-    round = gj.every(graphs.ring(5))(KEY, 1)
+    round = gj.schedules.static(graphs.ring(5))(KEY, 1)
     move = communicate(gj.dpsgd(wire_dtype=wire_dtype), gj.place(5, "pmap"))
     found = np.asarray(move(theta, updates, round), np.float64)
     np.testing.assert_allclose(found.sum(axis=0), (theta + updates).sum(axis=0), rtol=0, atol=1e-5)
@@ -282,6 +304,6 @@ def test_a_round_for_another_number_of_workers_is_refused():
     with pytest.raises(
         ValueError, match=r"axis 'workers' has 4 workers, and the round is for 5, on ring"
     ):
-        communicate(protocol, gj.place(4, "vmap"))(x, x, gj.every(graphs.ring(5))(KEY, 1))
+        communicate(protocol, gj.place(4, "vmap"))(x, x, gj.schedules.static(graphs.ring(5))(KEY, 1))
     with pytest.raises(ValueError, match="order must be 'awc' or 'atc'; got 'cta'"):
         gj.dpsgd("cta")  # pyright: ignore[reportArgumentType]

@@ -61,7 +61,7 @@ def test_apply_if_finite_around_the_local_optimizer_skips_a_nonfinite_update(bac
 
 def test_gradient_tracking_recovers_from_a_nonfinite_gradient(rng):
     """As with dynamic loss scaling in float16. The workers reach the mean of the targets."""
-    draw = gj.every(gj.graphs.ring(NUM_WORKERS))
+    draw = gj.schedules.static(gj.graphs.ring(NUM_WORKERS))
     local = optax.apply_if_finite(optax.sgd(RATE), max_consecutive_errors=5)
     optimizer = gj.decentralise(local, gj.gradient_tracking("gradients"), draw)
     targets = rng.uniform(-1, 1, (NUM_WORKERS, 3)).astype(np.float32)

@@ -41,7 +41,7 @@ def test_no_two_loops_with_collectives_can_run_concurrently():
         return protocol.update(params, protocol.init(params), params, round=round)[0]
 
     place = gj.place(16, devices=jax.devices()[:2])
-    round = gj.every(halves)(gj.keys.run_key(0), 1)
+    round = gj.schedules.static(halves)(gj.keys.run_key(0), 1)
     program = place.map(mixed, (0, None)).lower(replicas, round).compile().as_text() or ""
     assert program.count(" collective-permute(") == 8 * len(replicas)
     assert all(len(side_by_side) == 1 for side_by_side in holders(program))

@@ -25,7 +25,7 @@ WEIGHTS = np.array([[9, 1, 2, 0], [3, 9, 3, 3], [0, 1, 9, 0], [5, 0, 5, 9.0]])  
 
 
 @functools.cache
-def sample(draw: gj.Draw, num_rounds: int = SAMPLES, seed: int = 0) -> np.ndarray:
+def sample(draw: gj.CommunicationSchedule, num_rounds: int = SAMPLES, seed: int = 0) -> np.ndarray:
     """The peers of the first rounds of a run, [num_rounds, W]."""
     steps = jnp.arange(1, num_rounds + 1)
     return np.asarray(jax.jit(jax.vmap(draw, (None, 0)))(gj.keys.run_key(seed), steps).peer)
@@ -177,7 +177,7 @@ def test_a_schedule_gives_the_same_bits_eagerly_jitted_and_vmapped(draw):
 @pytest.mark.parametrize("num_workers", [1, 2, 3, 4])
 @pytest.mark.parametrize("p", [0.0, 0.3, 1.0])
 def test_contact_probability_matches_the_distribution(num_workers, p):
-    draws: list[tuple[gj.Draw, Law]] = [
+    draws: list[tuple[gj.CommunicationSchedule, Law]] = [
         (gj.uniform_peers(num_workers, p), law_of_uniform_peers(num_workers, p)),
         (gj.pairing(num_workers, p), law_of_pairing(num_workers, p)),
     ]

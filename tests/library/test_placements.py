@@ -81,7 +81,7 @@ def test_only_workers_on_different_devices_send_replicas(case):
 
 @pytest.mark.slow
 def test_expected_traffic_with_several_workers_per_device_is_the_mean_count():
-    draw, key = gj.in_turn(gj.graphs.exponential(8)), gj.keys.run_key(0)
+    draw, key = gj.schedules.round_robin(gj.graphs.exponential(8)), gj.keys.run_key(0)
     params = jnp.zeros(5)
     period = jax.vmap(draw, (None, 0))(key, jnp.arange(1, 4))
     counted = traffic.point_to_point(period, params, num_devices=4)
@@ -160,7 +160,9 @@ def test_all_processes_get_the_same_number_of_workers(num_workers, devices, used
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
 def test_a_worker_without_neighbours_is_unchanged(backend):
     """The hub of a star is lost, so no worker can send."""
-    round = gj.absence.restrict_to(gj.every(gj.graphs.star(4))(gj.keys.run_key(0), 1), [1, 2, 3])
+    round = gj.absence.restrict_to(
+        gj.schedules.static(gj.graphs.star(4))(gj.keys.run_key(0), 1), [1, 2, 3]
+    )
     theta = np.arange(3.0, dtype=np.float32)
     place = gj.place(3, backend, devices=jax.devices()[:3])
     np.testing.assert_array_equal(communicate(gj.dpsgd(), place)(theta, 0 * theta, round), theta)

@@ -12,7 +12,7 @@ from jax.sharding import AbstractMesh, AxisType
 from jax.sharding import PartitionSpec as P
 
 import gossip_jax as gj
-from gossip_jax.graphs.routing import ways
+from gossip_jax.graphs.routing import plan_hops
 from tests.support.cases import AXES
 from tests.support.hlo import AS_IN_USE, collectives, computations
 
@@ -22,13 +22,13 @@ PARTS = 3  # leaves of that size; each is sent separately
 MESSAGES = PARTS + 1  # and the small ones together
 
 DRAWS = {
-    "a ring, all at once": lambda w: gj.every(gj.graphs.ring(w)),
-    "a ring, now and then": lambda w: gj.every(gj.graphs.ring(w), period=2),
-    "a one-peer exponential graph": lambda w: gj.in_turn(gj.graphs.exponential(w)),
-    "a static exponential graph": lambda w: gj.every(gj.graphs.exponential(w)),
+    "a ring, all at once": lambda w: gj.schedules.static(gj.graphs.ring(w)),
+    "a ring, now and then": lambda w: gj.schedules.static(gj.graphs.ring(w), period=2),
+    "a one-peer exponential graph": lambda w: gj.schedules.round_robin(gj.graphs.exponential(w)),
+    "a static exponential graph": lambda w: gj.schedules.static(gj.graphs.exponential(w)),
     "pairing": lambda w: gj.pairing(w, 0.5, routes="matchings", among="compiled"),
     "peers over matchings": lambda w: gj.uniform_peers(w, 0.5, routes="matchings"),
-    "a base graph": lambda w: gj.in_turn(gj.graphs.base(w)),
+    "a base graph": lambda w: gj.schedules.round_robin(gj.graphs.base_k(w)),
 }
 
 
@@ -89,7 +89,7 @@ def test_many_workers_on_few_devices_compile_to_one_exchange_per_device_permutat
     found = []
     for num_workers in (16, 64):
         draw = gj.uniform_peers(num_workers, 0.5)
-        permutations = ways(draw.graph, 4).permutations
+        permutations = plan_hops(draw.graph, 4).permutations
         placed: Any = gj.place(num_workers, devices=jax.devices()[:4]).map(update, AXES)
         lowered = placed.lower(tree(num_workers), tree(num_workers), draw(KEY, 1)).as_text()
         permutes = lowered.count("stablehlo.collective_permute")

@@ -46,18 +46,18 @@ DRAWS = {
     "pairing of nine, pairs": lambda: gj.pairing(9, 0.3, routes="pairs"),
     "pairing, compiled": lambda: gj.pairing(4, 0.5, among="compiled"),
     "pairing, all": lambda: gj.pairing(9, 0.5, among="all"),
-    "every": lambda: gj.every(gj.graphs.ring(5), period=3),
-    "in turn": lambda: gj.in_turn(gj.graphs.exponential(8)),
-    "in turn, base": lambda: gj.in_turn(gj.graphs.base(5, k=2), period=2),
-    "at random": lambda: gj.at_random(gj.graphs.star(5), 0.3),
-    "at random, base": lambda: gj.at_random(gj.graphs.base(6, k=2), 1.0),
-    "one worker": lambda: gj.in_turn(gj.graphs.ring(1)),
-    "independently": lambda: gj.independently(gj.graphs.star(4), [0.2, 0.5, 0.9], period=2),
+    "every": lambda: gj.schedules.static(gj.graphs.ring(5), period=3),
+    "in turn": lambda: gj.schedules.round_robin(gj.graphs.exponential(8)),
+    "in turn, base": lambda: gj.schedules.round_robin(gj.graphs.base_k(5, k=2), period=2),
+    "at random": lambda: gj.schedules.random_turn(gj.graphs.star(5), 0.3),
+    "at random, base": lambda: gj.schedules.random_turn(gj.graphs.base_k(6, k=2), 1.0),
+    "one worker": lambda: gj.schedules.round_robin(gj.graphs.ring(1)),
+    "independently": lambda: gj.schedules.bernoulli(gj.graphs.star(4), [0.2, 0.5, 0.9], period=2),
 }
 
 
 @functools.cache
-def sample(draw: gj.Draw, num_rounds: int = SAMPLES) -> gj.Round:
+def sample(draw: gj.CommunicationSchedule, num_rounds: int = SAMPLES) -> gj.Round:
     """Rounds at the steps at which workers may communicate."""
     steps = draw.period * jnp.arange(1, num_rounds + 1)
     return jax.jit(jax.vmap(draw, (None, 0)))(gj.keys.run_key(0), steps)
@@ -98,20 +98,20 @@ def test_between_periods_no_route_is_in_use(name):
 
 
 def test_static_uses_all_routes_and_round_robin_cycles_through_the_turns():
-    graph = gj.graphs.base(5, k=2)
+    graph = gj.graphs.base_k(5, k=2)
     assert (np.bincount(graph.turns) > 1).any(), "this test is about turns of several routes, too"
     for period in (1, 3):
-        in_turn = gj.in_turn(graph, period)
+        in_turn = gj.schedules.round_robin(graph, period)
         for number in range(2 * graph.num_turns):
             routes = in_turn(gj.keys.run_key(number), (number + 1) * period).routes
             np.testing.assert_array_equal(routes, graph.turns == number % graph.num_turns)
-    assert gj.every(gj.graphs.ring(5))(gj.keys.run_key(0), 7).routes.all()
+    assert gj.schedules.static(gj.graphs.ring(5))(gj.keys.run_key(0), 7).routes.all()
 
 
 @pytest.mark.parametrize("p", [0.3, 1.0])
 def test_random_turn_draws_turns_uniformly_and_independently(p):
     graph = gj.graphs.exponential(8)
-    drawn = np.asarray(sample(gj.at_random(graph, p)).routes)
+    drawn = np.asarray(sample(gj.schedules.random_turn(graph, p)).routes)
     assert set(drawn.sum(axis=1).tolist()) == ({0, 1} if p < 1 else {1})
     which = np.where(drawn.any(axis=1), drawn.argmax(axis=1) + 1, 0)
     law = [1 - p] * (p < 1) + [p / 3] * 3
@@ -193,7 +193,7 @@ def test_a_route_schedule_gives_the_same_bits_eagerly_jitted_vmapped_and_in_x64(
 def test_drawn_routes_match_golden_values():
     """Golden values, drawn with jax 0.10.2: a change breaks the reproduction of every run before it."""
     key = gj.keys.run_key(0)
-    at_random = gj.at_random(gj.graphs.exponential(8), 0.7)
+    at_random = gj.schedules.random_turn(gj.graphs.exponential(8), 0.7)
     found = [np.flatnonzero(at_random(key, step).routes).tolist() for step in range(1, 9)]
     assert found == GOLDEN_AT_RANDOM
     assert [gj.pairing(9, 0.6)(key, step).peer.tolist() for step in (1, 2)] == GOLDEN_COMPILED
@@ -203,20 +203,28 @@ GOLDEN_AT_RANDOM = [[1], [0], [], [], [2], [2], [1], []]
 GOLDEN_COMPILED = [[8, 7, 6, 5, -1, -1, -1, -1, 0], [3, 2, 1, 0, 8, -1, -1, 5, 4]]
 
 
-@pytest.mark.parametrize("graph", [gj.graphs.base(6), gj.graphs.base(3)])
+@pytest.mark.parametrize("graph", [gj.graphs.base_k(6), gj.graphs.base_k(3)])
 def test_a_time_varying_graph_cannot_use_all_routes_at_once(graph):
     with pytest.raises(ValueError, match=r"with all routes of base.* at once.*use in_turn"):
-        gj.every(graph)
+        gj.schedules.static(graph)
 
 
 def test_arguments_of_route_schedules_are_checked():
     ring = gj.graphs.ring(3)
     wrong: Any = "ring(3)"
-    for law in (gj.every, gj.in_turn, lambda graph: gj.at_random(graph, 0.5)):
+    for law in (
+        gj.schedules.static,
+        gj.schedules.round_robin,
+        lambda graph: gj.schedules.random_turn(graph, 0.5),
+    ):
         with pytest.raises(ValueError, match=r"graph must be a gossip_jax\.Graph; got str"):
             law(wrong)
-    for law in (gj.every, gj.in_turn, lambda graph, period: gj.at_random(graph, 0.5, period)):
+    for law in (
+        gj.schedules.static,
+        gj.schedules.round_robin,
+        lambda graph, period: gj.schedules.random_turn(graph, 0.5, period),
+    ):
         with pytest.raises(ValueError, match="period must be a whole number of 1 or more"):
             law(ring, 0)
     with pytest.raises(ValueError, match=r"p must be a number in \[0, 1\]"):
-        gj.at_random(ring, 1.5)
+        gj.schedules.random_turn(ring, 1.5)

@@ -9,7 +9,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import _transport, exchange
-from gossip_jax.graphs.routing import ways
+from gossip_jax.graphs.routing import plan_hops
 from gossip_jax.rounds import all_routes
 from tests.support.cases import PLACEMENTS, placement
 
@@ -99,7 +99,7 @@ def test_messages_are_delivered_in_route_order(where, rng):
     [
         (gj.graphs.complete(8, "matchings"), 4),
         (gj.graphs.exponential(8), 2),
-        (gj.graphs.base(6, k=2), 3),
+        (gj.graphs.base_k(6, k=2), 3),
         (gj.graphs.star(6), 2),
         (shift(9, 4), 3),
         (shift(4, 1), 1),
@@ -110,7 +110,7 @@ def test_a_route_delivers_every_message_in_the_fewest_hops(graph, num_devices):
     """Simulated in NumPy: local messages are not sent, and a device sends and receives once a hop."""
     num_replicas = graph.num_workers // num_devices
     device = np.arange(graph.num_workers) // num_replicas
-    found = ways(graph, num_devices)
+    found = plan_hops(graph, num_devices)
     for route, sources in enumerate(graph.sources):
         held = device * num_replicas + found.local[route]
         is_remote = device[sources] != device

@@ -26,7 +26,7 @@ CALLS = [
     (gj.mixing_matrix, ROUND),
     (gj.mixing_matrix, ROUNDS),
     (mixing.graph_weights, ROUND),
-    (mixing.received, gj.every(RING)(KEY, 1)),
+    (mixing.received, gj.schedules.static(RING)(KEY, 1)),
     (gj.absence.draw_absences, KEY, 1, 3, 5, 0.5),
     (health.finite_workers, STATES),
     (health.is_finite, {"x": jnp.ones(3)}),
@@ -46,17 +46,21 @@ def test_results_have_their_annotated_shapes(function, arguments):
     assert not isinstance(np.zeros((1, 1, 1, 1), np.complex64), hint)
 
 
-@pytest.mark.parametrize("law", [DRAW, gj.pairing(5, 0.5), gj.every(RING), gj.in_turn(CHAIN)])
+@pytest.mark.parametrize(
+    "law", [DRAW, gj.pairing(5, 0.5), gj.schedules.static(RING), gj.schedules.round_robin(CHAIN)]
+)
 def test_schedule_probabilities_have_their_annotated_shapes(law):
     for method in (law.route_probability, law.contact_probability):
-        assert isinstance(method(), get_type_hints(getattr(gj.Draw, method.__name__))["return"])
+        assert isinstance(
+            method(), get_type_hints(getattr(gj.CommunicationSchedule, method.__name__))["return"]
+        )
 
 
-@pytest.mark.parametrize("graph", [RING, CHAIN, gj.graphs.base(6), gj.graphs.complete(1)])
+@pytest.mark.parametrize("graph", [RING, CHAIN, gj.graphs.base_k(6), gj.graphs.complete(1)])
 def test_graph_fields_have_their_annotated_shapes(graph):
     for name, hint in get_type_hints(gj.Graph).items():
         assert isinstance(getattr(graph, name), hint), name
-    for name in ("carries", "inverse"):
+    for name in ("first_route_mask", "inverse"):
         hint = get_type_hints(vars(gj.Graph)[name].func)["return"]
         assert isinstance(getattr(graph, name), hint), name
 

@@ -124,9 +124,9 @@ def test_with_matching_routes_a_contact_costs_its_whole_matching():
     [
         gj.uniform_peers(6, 0.2, routes="matchings"),
         gj.pairing(9, 0.4),
-        gj.in_turn(gj.graphs.base(5), 2),
-        gj.at_random(gj.graphs.exponential(4), 0.3),
-        gj.every(gj.graphs.star(5), 3),
+        gj.schedules.round_robin(gj.graphs.base_k(5), 2),
+        gj.schedules.random_turn(gj.graphs.exponential(4), 0.3),
+        gj.schedules.static(gj.graphs.star(5), 3),
     ],
     ids=["matchings", "compiled pairing", "in turn", "at random", "every"],
 )

@@ -139,7 +139,7 @@ def test_arrays_of_different_numbers_of_examples_are_refused():
     loss: Any = None  # never reached
     epoch: Any = training.train_epoch(loss, optax.sgd(0.1), batch_size=2)
     key, shard = gj.keys.run_key(0), {"images": jnp.ones((250, 3)), "labels": jnp.ones(249)}
-    rounds = training.draw_rounds(gj.every(gj.graphs.ring(4)), key, 1, 3)
+    rounds = training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), key, 1, 3)
     with pytest.raises(ValueError, match=r"same number of examples; got 249 and 250"):
         epoch(training.init_worker({}, {}, optax.sgd(0.1)), shard, rounds, key, 0)
 
@@ -198,7 +198,7 @@ def test_a_protocol_that_refuses_silent_rounds_trains_in_lockstep():
     optimizer = gj.decentralise(optax.sgd(0.1), gj.exact_diffusion())
     epoch = training.train_epoch(toy.loss, optimizer, 4, lockstep="runs")
     state = toy.stack(training.init_worker(toy.init_params(), {}, optimizer), NUM_WORKERS)
-    rounds = training.draw_rounds(gj.every(gj.graphs.ring(NUM_WORKERS)), KEY, 1, 5)
+    rounds = training.draw_rounds(gj.schedules.static(gj.graphs.ring(NUM_WORKERS)), KEY, 1, 5)
     of_runs = jax.vmap(epoch, in_axes=(0, None, 0, None), axis_name="runs")
     mapped = jax.vmap(of_runs, in_axes=AXES, axis_name="workers")
     states = jax.tree.map(lambda leaf: jnp.stack([leaf] * 2, 1), state)
@@ -239,13 +239,13 @@ def test_specialising_a_step_per_route_gives_the_same_result(backend):
     batch = jax.tree.map(lambda leaf: leaf[:, :4], toy.shards(NUM_WORKERS))
     place = gj.place(NUM_WORKERS, backend)
     one, other = (place.map(update, AXES) for update in (plain, by_route))
-    one_peer = gj.in_turn(gj.graphs.exponential(NUM_WORKERS))
+    one_peer = gj.schedules.round_robin(gj.graphs.exponential(NUM_WORKERS))
     absent = np.array([False, True, False, False])
     for round in (
         one_peer(KEY, 1),
         one_peer(KEY, 2),
         gj.absence.mask_workers(one_peer(KEY, 1), absent),
-        gj.every(gj.graphs.ring(NUM_WORKERS))(KEY, 1),
+        gj.schedules.static(gj.graphs.ring(NUM_WORKERS))(KEY, 1),
     ):
         want, found = one(state, batch, round, KEY), other(state, batch, round, KEY)
         # The same operations, fused differently.
@@ -261,7 +261,7 @@ def test_a_step_specialised_per_route_contains_each_route_once():
         jax.device_get(training.init_worker(toy.init_params(), {}, optimizer)), NUM_WORKERS
     )
     batch = jax.tree.map(lambda leaf: leaf[:, :4], toy.shards(NUM_WORKERS))
-    round = gj.in_turn(gj.graphs.exponential(NUM_WORKERS))(KEY, 1)
+    round = gj.schedules.round_robin(gj.graphs.exponential(NUM_WORKERS))(KEY, 1)
     placed: Any = gj.place(NUM_WORKERS, "pmap").map(update, AXES)
     found, _ = computations(placed.lower(state, batch, round, KEY).compile().as_text())
     sent = [i for part in found.values() for i in collectives(part) if not i.opcode.endswith("-done")]
@@ -276,7 +276,7 @@ def test_a_step_is_not_specialised_to_a_route_whose_reverse_is_another_route():
     update = training.by_route(training.train_update(toy.loss, optimizer))
     state = toy.stack(training.init_worker(toy.init_params(), {}, optimizer), NUM_WORKERS)
     batch = jax.tree.map(lambda leaf: leaf[:, :4], toy.shards(NUM_WORKERS))
-    round = gj.in_turn(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
+    round = gj.schedules.round_robin(gj.graphs.ring(NUM_WORKERS))(KEY, 1)
     jax.eval_shape(gj.place(NUM_WORKERS, "vmap").map(update, AXES), state, batch, round, KEY)
 
 
@@ -286,7 +286,7 @@ def test_time_varying_graphs_are_also_refused_when_specialising_per_route(protoc
     update = training.by_route(training.train_update(toy.loss, optimizer))
     state = toy.stack(training.init_worker(toy.init_params(), {}, optimizer), NUM_WORKERS)
     batch = jax.tree.map(lambda leaf: leaf[:, :4], toy.shards(NUM_WORKERS))
-    round = gj.in_turn(gj.graphs.hypercube(NUM_WORKERS))(KEY, 1)
+    round = gj.schedules.round_robin(gj.graphs.hypercube(NUM_WORKERS))(KEY, 1)
     with pytest.raises(ValueError, match="one and the same graph"):
         gj.place(NUM_WORKERS, "vmap").map(update, AXES)(state, batch, round, KEY)
 
@@ -295,10 +295,10 @@ def test_time_varying_graphs_are_also_refused_when_specialising_per_route(protoc
 @pytest.mark.parametrize(
     ("draw", "small"),
     [
-        (gj.in_turn(gj.graphs.base(4, k=3)), training._SMALL),
-        (gj.at_random(gj.graphs.ring(4), 0.5), training._SMALL),
-        (gj.at_random(gj.graphs.ring(4), 0.5), 0),
-        (gj.every(gj.graphs.star(4), 2), training._SMALL),
+        (gj.schedules.round_robin(gj.graphs.base_k(4, k=3)), training._SMALL),
+        (gj.schedules.random_turn(gj.graphs.ring(4), 0.5), training._SMALL),
+        (gj.schedules.random_turn(gj.graphs.ring(4), 0.5), 0),
+        (gj.schedules.static(gj.graphs.star(4), 2), training._SMALL),
         (gj.uniform_peers(4, 0.8), 0),
     ],
     ids=[

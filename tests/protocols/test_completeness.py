@@ -86,7 +86,7 @@ def test_a_protocol_communicates_over_the_given_axis(protocol):
     given = {name: GIVEN[name] for name in inspect.signature(factory).parameters if name in GIVEN}
     made, params = factory(**given, axis_name="here"), jnp.ones((2, 3))
     for one in [made, gj.delayed(made)] if SPECS[protocol].can_be_late else [made]:
-        optimizer = gj.decentralise(optax.sgd(0.1), one, gj.every(gj.graphs.ring(2)))
+        optimizer = gj.decentralise(optax.sgd(0.1), one, gj.schedules.static(gj.graphs.ring(2)))
         state = jax.vmap(optimizer.init)(params)
         jax.eval_shape(jax.vmap(optimizer.update, axis_name="here"), params, state, params)
 
@@ -132,7 +132,7 @@ SENT = {
 
 def test_traffic_is_counted_from_the_spec_alone(protocol):
     is_of_pairs = SPECS[protocol].rounds in ("peers", "pairs")
-    draw = gj.pairing(4, 1.0) if is_of_pairs else gj.every(gj.graphs.ring(4))
+    draw = gj.pairing(4, 1.0) if is_of_pairs else gj.schedules.static(gj.graphs.ring(4))
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 500)
     options = {o.name: o.default_for(4) for o in SPECS[protocol].options if not o.is_traced}
     sent = SPECS[protocol].count(rounds, jnp.zeros(256), **options).bytes_sent
@@ -150,19 +150,19 @@ def test_traffic_is_counted_from_the_spec_alone(protocol):
 )
 def test_counting_traffic_requires_the_protocols_options(name, missing):
     """The command-line defaults differ from those of `diloco()`."""
-    rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
+    rounds = gj.training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     with pytest.raises(ValueError, match=f"{name}: what it sends depends on {missing}, which must"):
         SPECS[name].count(rounds, jnp.zeros(256))
 
 
 def test_counting_traffic_refuses_unknown_options():
-    rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
+    rounds = gj.training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     with pytest.raises(ValueError, match="gossip_pga has no option period; it has global_period, wire"):
         SPECS["gossip_pga"].count(rounds, jnp.zeros(256), period=8)
 
 
 def test_counted_traffic_follows_the_given_options():
-    rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
+    rounds = gj.training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     found = SPECS["choco"].count(
         rounds, jnp.zeros(256), compressor=gj.compression.top_k(0.1), gamma=0.2
     )
@@ -172,7 +172,7 @@ def test_counted_traffic_follows_the_given_options():
 
 
 def test_step_dependent_traffic_is_counted_by_step():
-    rounds = gj.training.draw_rounds(gj.every(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
+    rounds = gj.training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     for name, given, times in (
         ("elastic_averaging", {"phase": "staggered", "period": 10}, 200),  # four turns in ten steps
         ("post_local_sgd", {"start": 100, "period": 10}, 100 + 40),
@@ -201,7 +201,7 @@ AT_EACH = {"period": 1, "global_period": 1, "fragments": 1, "start": 1, "variant
 
 
 def test_counted_traffic_equals_the_bytes_that_the_program_sends(protocol):
-    spec, draw, params = SPECS[protocol], gj.every(gj.graphs.ring(4)), jnp.zeros((4, 256))
+    spec, draw, params = SPECS[protocol], gj.schedules.static(gj.graphs.ring(4)), jnp.zeros((4, 256))
     options = {o.name: AT_EACH.get(o.name, o.default_for(4)) for o in spec.options}
     # The program of a two-phase protocol contains both phases.
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, 1 + (protocol == "post_local_sgd"))
@@ -210,7 +210,9 @@ def test_counted_traffic_equals_the_bytes_that_the_program_sends(protocol):
         assert spec.count(rounds, params[0], **given).busiest == sent(spec, draw, params, given)
 
 
-def sent(spec: Spec, draw: gj.Draw, params: jax.Array, options: dict[str, Any]) -> float:
+def sent(
+    spec: Spec, draw: gj.CommunicationSchedule, params: jax.Array, options: dict[str, Any]
+) -> float:
     """Bytes sent per worker, read from the program of one step."""
     optimizer = spec.join(optax.sgd(0.1), **options)
 

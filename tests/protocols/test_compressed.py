@@ -22,7 +22,7 @@ from gossip_jax.protocols import SPECS
 from tests.support import hlo
 
 PRODUCTION = top_k(1 / 32, tile=64, values=quantise_std(2))
-RING = gj.every(gj.graphs.ring(2))
+RING = gj.schedules.static(gj.graphs.ring(2))
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from tests.support.cases import as_matrices, drawn, one_peer, pairs, peers, ring
 
 pytestmark = pytest.mark.slow
 PLAIN = optax.sgd(oracles.RATE)
-MIXED_BY_ALL = gj.every(
+MIXED_BY_ALL = gj.schedules.static(
     gj.Graph("all", [(np.arange(4) + shift) % 4 for shift in (1, 2, 3)], np.full((3, 4), 0.25))
 )
 
@@ -117,8 +117,8 @@ def test_matcha_with_full_budget_is_dpsgd_with_the_same_weight():
     same(
         gj.dpsgd("atc"),
         gj.dpsgd("atc"),
-        lambda _: gj.independently(found.graph, found.probabilities),
-        lambda _: gj.every(found.graph),
+        lambda _: gj.schedules.bernoulli(found.graph, found.probabilities),
+        lambda _: gj.schedules.static(found.graph),
     )
 
 
@@ -133,7 +133,7 @@ def test_dpsgd_with_one_worker_is_exactly_the_local_optimizer(order):
 def test_push_sum_reaches_consensus_on_any_directed_graph():
     """Without local updates all replicas converge to the mean, whatever the in- and out-degrees."""
     rows = [[1, 2, 0, 3, 4], [0, 3, 2, 4, 1], [4, 1, 2, 3, 0]]
-    draw = gj.every(gj.Graph("directed", rows, np.full((3, 5), 0.2)))
+    draw = gj.schedules.static(gj.Graph("directed", rows, np.full((3, 5), 0.2)))
     start = np.random.default_rng(0).normal(size=(5, 13))
     rounds = drawn(draw, 60)
     out_degrees = as_matrices(rounds).receives[0].sum(axis=0)

@@ -68,7 +68,7 @@ def test_a_mean_neither_overflows_nor_underflows(where, num_workers):
 def test_opposite_extremes_average_to_zero(protocol, backend):
     params = {d: np.array([[jnp.finfo(d).max], [jnp.finfo(d).min]], jnp.dtype(d)) for d in DTYPES}
     grads = jax.tree.map(lambda p: np.zeros((2, 1, 1), p.dtype), params)
-    optimizer = gj.decentralise(optax.set_to_zero(), protocol, gj.every(gj.graphs.ring(2)))
+    optimizer = gj.decentralise(optax.set_to_zero(), protocol, gj.schedules.static(gj.graphs.ring(2)))
     trained, _ = cases.train(optimizer, gj.place(2, backend), params, grads, apply=False)
     assert [leaf.astype("f").tolist() for leaf in trained.values()] == [[[0], [0]]] * 3
 

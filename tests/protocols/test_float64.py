@@ -50,7 +50,7 @@ def test_an_update_has_float64_precision(case, rng):
 @pytest.mark.slow
 def test_graph_weights_have_float64_precision(rng):
     theta = rng.uniform(-1, 1, (5, 8))
-    round = gj.every(gj.graphs.ring(5))(gj.keys.run_key(0), 1)
+    round = gj.schedules.static(gj.graphs.ring(5))(gj.keys.run_key(0), 1)
     matrix = np.asarray(gj.mixing_matrix(round))
     assert matrix.dtype == np.float64
     np.testing.assert_allclose(matrix.sum(axis=1), 1, rtol=0, atol=1e-15)

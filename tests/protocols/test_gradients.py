@@ -92,7 +92,7 @@ def test_gradients_flow_backwards_along_directed_routes(where, rng, monkeypatch)
     graph = gj.Graph("quarters", sources, np.full((2, 4), 0.25))
     place = placement("pmap" if where == "over gloo" else where, 4)
     move = communicate(gj.dpsgd(wire_dtype="bfloat16"), place)
-    for round in (rounds.all_routes(graph, 1), gj.in_turn(graph)(gj.keys.run_key(0), 1)):
+    for round in (rounds.all_routes(graph, 1), gj.schedules.round_robin(graph)(gj.keys.run_key(0), 1)):
         matrix = np.asarray(gj.mixing_matrix(round), np.float64)
         assert (matrix != matrix.T).any()
         check_derivatives(moving(move, round), matrix, rng)

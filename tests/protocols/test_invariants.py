@@ -98,10 +98,13 @@ def test_an_initial_learning_rate_of_zero_is_harmless(case, rng):
     ("make", "draw"),
     [
         (gj.exact_diffusion, peers),
-        (gj.exact_diffusion, lambda w: gj.every(graphs.ring(w), period=2)),
-        (gj.exact_diffusion, lambda w: gj.in_turn(graphs.hypercube(w))),
+        (gj.exact_diffusion, lambda w: gj.schedules.static(graphs.ring(w), period=2)),
+        (gj.exact_diffusion, lambda w: gj.schedules.round_robin(graphs.hypercube(w))),
         (lambda: gj.choco(compression.sign(), 0.3), peers),
-        (lambda: gj.choco(compression.sign(), 0.3), lambda w: gj.at_random(graphs.ring(w), 0.5)),
+        (
+            lambda: gj.choco(compression.sign(), 0.3),
+            lambda w: gj.schedules.random_turn(graphs.ring(w), 0.5),
+        ),
     ],
 )
 def test_protocols_for_static_graphs_refuse_time_varying_ones(make, draw, rng):
@@ -114,10 +117,10 @@ def test_unsuitable_mixing_weights_are_refused(rng):
     start, gradients = values(rng, 4)
     with pytest.raises(ValueError, match=r"eigenvalue of -1/3 or below.*-0\.3333; use weights='half'"):
         run(gj.exact_diffusion("whole"), drawn(ring(4)), start, gradients)
-    directed = gj.every(graphs.exponential(4))
+    directed = gj.schedules.static(graphs.exponential(4))
     with pytest.raises(ValueError, match="are not symmetric; use an undirected graph"):
         run(gj.exact_diffusion(), drawn(directed), start, gradients)
-    uneven = gj.every(gj.Graph("uneven", [[1, 2, 3, 0]], [[0.1, 0.2, 0.3, 0.4]]))
+    uneven = gj.schedules.static(gj.Graph("uneven", [[1, 2, 3, 0]], [[0.1, 0.2, 0.3, 0.4]]))
     with pytest.raises(
         ValueError, match="must not change the sum of all workers' parameters, and on uneven it does"
     ):
@@ -149,7 +152,7 @@ def test_protocols_that_wrap_the_optimizer_refuse_to_be_chained():
 
 def test_push_sum_converges_to_the_mean_of_the_active_workers(rng):
     """Inactive workers neither send nor receive, so no mass is lost to them."""
-    start, rounds = rng.normal(size=(5, 13)), drawn(gj.every(graphs.exponential(5)), 40)
+    start, rounds = rng.normal(size=(5, 13)), drawn(gj.schedules.static(graphs.exponential(5)), 40)
     away = np.zeros((40, 5), bool)
     away[:, 3] = True
     absent = gj.absence.mask_workers(rounds, away)
@@ -177,7 +180,7 @@ def test_a_gosgd_worker_with_zero_weight_trains_alone(late, rng):
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd])
 def test_mass_is_conserved_if_a_pair_occurs_in_several_turns(make, rng):
     """Base graphs have such pairs, unless W is a power of two."""
-    start, rounds = rng.normal(size=(5, 13)), drawn(gj.in_turn(graphs.base(5)), 8)
+    start, rounds = rng.normal(size=(5, 13)), drawn(gj.schedules.round_robin(graphs.base_k(5)), 8)
     found, state = run(make(), rounds, start, np.zeros((8, 5, 13)))
     weight = of_type(state, PushState).weight
     np.testing.assert_allclose(weight.sum(), 5, rtol=1e-6)
@@ -185,8 +188,10 @@ def test_mass_is_conserved_if_a_pair_occurs_in_several_turns(make, rng):
 
 
 def test_a_pair_that_occurs_in_several_turns_averages_in_each(rng):
-    graph, start = graphs.base(3), rng.normal(size=(3, 13))
-    found, _ = run(gj.elastic_gossip(0.5), drawn(gj.in_turn(graph), 3), start, np.zeros((3, 3, 13)))
+    graph, start = graphs.base_k(3), rng.normal(size=(3, 13))
+    found, _ = run(
+        gj.elastic_gossip(0.5), drawn(gj.schedules.round_robin(graph), 3), start, np.zeros((3, 3, 13))
+    )
     for route, (before, after) in enumerate(zip([start, *found], found, strict=False)):
         for pair in graph.pairs(route):
             np.testing.assert_allclose(after[[*pair]], [before[[*pair]].mean(axis=0)] * 2, atol=1e-6)
@@ -194,7 +199,7 @@ def test_a_pair_that_occurs_in_several_turns_averages_in_each(rng):
 
 def test_the_last_two_workers_of_a_ring_both_move(rng):
     """Each receives from the other on a separate route."""
-    start, rounds = rng.normal(size=(2, 13)), drawn(gj.in_turn(graphs.ring(3)), 1)
+    start, rounds = rng.normal(size=(2, 13)), drawn(gj.schedules.round_robin(graphs.ring(3)), 1)
     rounds = gj.absence.restrict_to(rounds, [0, 1])
     found, _ = run(gj.elastic_gossip(0.5), rounds, start, np.zeros((1, 2, 13)))
     np.testing.assert_allclose(found[-1], [start.mean(axis=0)] * 2, atol=1e-6)
@@ -288,8 +293,8 @@ def test_all_random_draws_are_independent_of_the_threefry_setting():
     for draw in (
         gj.uniform_peers(4, 0.5),
         gj.pairing(4, 0.5),
-        gj.at_random(chain, 0.5),
-        gj.independently(chain, [0.3, 0.6]),
+        gj.schedules.random_turn(chain, 0.5),
+        gj.schedules.bernoulli(chain, [0.3, 0.6]),
     ):
         rounds = [jax.vmap(lambda step, draw=draw: draw(key, step))(jnp.arange(1, 30))]
         with jax.threefry_partitionable(False):

@@ -118,7 +118,7 @@ def test_quasi_global_momentum_follows_the_learning_rate(rng):
         return jnp.asarray(rates)[step]
 
     protocol = gj.quasi_global_momentum(0.9, 0.8, learning_rate=schedule)
-    optimizer = gj.decentralise(optax.sgd(schedule), protocol, gj.every(gj.graphs.ring(W)))
+    optimizer = gj.decentralise(optax.sgd(schedule), protocol, gj.schedules.static(gj.graphs.ring(W)))
     actual, _ = cases.train(optimizer, gj.place(W, "vmap"), np.zeros(W, "f"), grads)
     np.testing.assert_allclose(actual, expected, atol=1e-6)
     assert gj.protocols.SPECS["quasi_global_momentum"].follows_learning_rate

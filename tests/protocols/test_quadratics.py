@@ -41,7 +41,7 @@ def distances(protocol, step_size: float, updates: int = 6000) -> np.ndarray:
     with jax.enable_x64(True):
         curvature, linear, optimum = (jnp.asarray(value) for value in problems())
         optimizer = gj.decentralise(optax.sgd(step_size), protocol)
-        draw = gj.every(graphs.ring(W))
+        draw = gj.schedules.static(graphs.ring(W))
 
         def train(curvature, linear):
             def update(carry, step):

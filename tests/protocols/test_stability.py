@@ -14,16 +14,21 @@ from gossip_jax.protocols import SPECS
 
 LATE = {"delayed": True}
 BOUNDS = [
-    ("elastic_gossip", {}, gj.every(graphs.ring(8)), 1 / 2),
-    ("elastic_gossip", {}, gj.every(graphs.hypercube(8)), 1 / 3),
-    ("elastic_gossip", {}, gj.every(graphs.complete(4)), 1 / 2),
-    ("elastic_gossip", LATE, gj.every(graphs.complete(4)), 1 / 3),
-    ("elastic_gossip", LATE, gj.every(graphs.complete(4), period=2), 1 / 2),
-    ("elastic_gossip", LATE, gj.every(graphs.ring(5)), 1 / 2),
-    ("elastic_gossip", LATE, gj.every(graphs.star(5)), 2 / 5),
-    ("elastic_gossip", LATE, gj.in_turn(graphs.ring(5)), 1 / 2),
-    ("elastic_averaging", {}, gj.every(graphs.ring(4)), 2 / 5),
-    ("elastic_averaging", {"phase": "staggered", "period": 4}, gj.every(graphs.ring(8)), 2 / 3),
+    ("elastic_gossip", {}, gj.schedules.static(graphs.ring(8)), 1 / 2),
+    ("elastic_gossip", {}, gj.schedules.static(graphs.hypercube(8)), 1 / 3),
+    ("elastic_gossip", {}, gj.schedules.static(graphs.complete(4)), 1 / 2),
+    ("elastic_gossip", LATE, gj.schedules.static(graphs.complete(4)), 1 / 3),
+    ("elastic_gossip", LATE, gj.schedules.static(graphs.complete(4), period=2), 1 / 2),
+    ("elastic_gossip", LATE, gj.schedules.static(graphs.ring(5)), 1 / 2),
+    ("elastic_gossip", LATE, gj.schedules.static(graphs.star(5)), 2 / 5),
+    ("elastic_gossip", LATE, gj.schedules.round_robin(graphs.ring(5)), 1 / 2),
+    ("elastic_averaging", {}, gj.schedules.static(graphs.ring(4)), 2 / 5),
+    (
+        "elastic_averaging",
+        {"phase": "staggered", "period": 4},
+        gj.schedules.static(graphs.ring(8)),
+        2 / 3,
+    ),
 ]
 
 
@@ -58,7 +63,7 @@ def test_replicas_diverge_above_the_bound_and_not_below(name, given, draw, bound
 def test_the_largest_group_of_workers_determines_the_bound():
     """Groups of three and two workers synchronise with the centre in turn; at 0.65 they diverge."""
     options = {"period": 2, "phase": "staggered"}
-    round = gj.every(graphs.ring(5))(gj.keys.run_key(0), 1)
+    round = gj.schedules.static(graphs.ring(5))(gj.keys.run_key(0), 1)
     SPECS["elastic_averaging"].check(round, alpha=0.49, **options)
     with pytest.raises(ValueError, match=r"less than 0.5 where 3 workers"):
         SPECS["elastic_averaging"].check(round, alpha=0.65, **options)

@@ -172,9 +172,9 @@ def one_way_rounds(num_workers: int) -> dict[str, gj.Round]:
     shift = gj.Graph(f"shift({num_workers})", [sources], np.ones((1, num_workers)))
     return {
         "shift": gj.Round.of_routes(shift, np.array([True])),
-        "ring": gj.every(gj.graphs.ring(num_workers))(key, 1),
-        "exponential": gj.in_turn(gj.graphs.exponential(num_workers))(key, 1),
-        "star": gj.at_random(gj.graphs.star(num_workers), 1.0)(key, 1),
+        "ring": gj.schedules.static(gj.graphs.ring(num_workers))(key, 1),
+        "exponential": gj.schedules.round_robin(gj.graphs.exponential(num_workers))(key, 1),
+        "star": gj.schedules.random_turn(gj.graphs.star(num_workers), 1.0)(key, 1),
     }
 
 
@@ -241,7 +241,9 @@ def optimizer_of(variant: str, local: Any, num_workers: int, **options: Any) -> 
         "peers": gj.uniform_peers(num_workers, p=1.0, period=2),
         "pairs": gj.pairing(num_workers, p=1.0, period=2),
     }
-    return gj.decentralise(local, protocol, schedules.get(spec.rounds, gj.every(ring, period)))
+    return gj.decentralise(
+        local, protocol, schedules.get(spec.rounds, gj.schedules.static(ring, period))
+    )
 
 
 def train(optimizer: Any, place: gj.Placement, params: Any, grads: Any, apply: bool = True) -> Any:
@@ -271,7 +273,7 @@ class Trajectory(NamedTuple):
     name: str
     make: Callable[[], Any]
     oracle: oracles.Oracle
-    draw: Callable[[int], gj.Draw]
+    draw: Callable[[int], gj.CommunicationSchedule]
     nesterov: bool = False  # of the local optimizer
 
     @property
@@ -284,37 +286,37 @@ def by_leaf(compress: Callable[[np.ndarray], np.ndarray]) -> Callable[[np.ndarra
     return lambda row: np.concatenate([compress(row[which]) for which in LEAVES])
 
 
-def peers(num_workers: int) -> gj.Draw:
+def peers(num_workers: int) -> gj.CommunicationSchedule:
     return gj.uniform_peers(num_workers, p=0.7)
 
 
-def pairs(period: int) -> Callable[[int], gj.Draw]:
+def pairs(period: int) -> Callable[[int], gj.CommunicationSchedule]:
     return lambda num_workers: gj.pairing(num_workers, p=1.0, period=period)
 
 
-def ring(num_workers: int) -> gj.Draw:
-    return gj.every(graphs.ring(num_workers))
+def ring(num_workers: int) -> gj.CommunicationSchedule:
+    return gj.schedules.static(graphs.ring(num_workers))
 
 
-def ring_of_period_two(num_workers: int) -> gj.Draw:
-    return gj.every(graphs.ring(num_workers), period=2)
+def ring_of_period_two(num_workers: int) -> gj.CommunicationSchedule:
+    return gj.schedules.static(graphs.ring(num_workers), period=2)
 
 
-def star(num_workers: int) -> gj.Draw:
-    return gj.every(graphs.star(num_workers))
+def star(num_workers: int) -> gj.CommunicationSchedule:
+    return gj.schedules.static(graphs.star(num_workers))
 
 
-def one_peer(num_workers: int) -> gj.Draw:
-    return gj.in_turn(graphs.exponential(num_workers))
+def one_peer(num_workers: int) -> gj.CommunicationSchedule:
+    return gj.schedules.round_robin(graphs.exponential(num_workers))
 
 
-def chain_at_random(num_workers: int) -> gj.Draw:
-    return gj.at_random(graphs.chain(num_workers), 0.7)
+def chain_at_random(num_workers: int) -> gj.CommunicationSchedule:
+    return gj.schedules.random_turn(graphs.chain(num_workers), 0.7)
 
 
-def matcha(num_workers: int) -> gj.Draw:
+def matcha(num_workers: int) -> gj.CommunicationSchedule:
     found = graphs.matcha(graphs.chain(num_workers), 0.6)
-    return gj.independently(found.graph, found.probabilities)
+    return gj.schedules.bernoulli(found.graph, found.probabilities)
 
 
 def falling(update: Any) -> Any:
@@ -417,7 +419,7 @@ TRAJECTORIES = (
 )
 
 
-def drawn(draw: gj.Draw, num_updates: int = UPDATES) -> gj.Round:
+def drawn(draw: gj.CommunicationSchedule, num_updates: int = UPDATES) -> gj.Round:
     """Stacked rounds of the steps 1 to T."""
     return gj.training.draw_rounds(draw, gj.keys.run_key(1), 1, num_updates)
 

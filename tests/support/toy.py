@@ -53,7 +53,9 @@ def scan_updates(optimizer: Any) -> Any:
     return many
 
 
-def run(case: Case, placement: gj.Placement, draw: gj.Draw, epochs: int = 2) -> gj.training.WorkerState:
+def run(
+    case: Case, placement: gj.Placement, draw: gj.CommunicationSchedule, epochs: int = 2
+) -> gj.training.WorkerState:
     """The stacked state after some epochs."""
     optimizer = case.chain(optax.sgd(0.1, momentum=0.9, nesterov=True))
     num_workers, key = placement.num_workers, gj.keys.run_key(3)

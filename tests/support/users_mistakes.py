@@ -4,7 +4,7 @@
 import gossip_jax as gj
 
 
-def mistakes(draw: gj.Draw, round: gj.Round) -> None:
+def mistakes(draw: gj.CommunicationSchedule, round: gj.Round) -> None:
     gj.training.draw_rounds(draw, 1, 5)  # pyright: ignore[reportCallIssue]
     gj.absence.draw_absences(gj.keys.run_key(0), 1, 5, 4)  # pyright: ignore[reportCallIssue]
     gj.health.finite_workers()  # pyright: ignore[reportCallIssue]

@@ -177,9 +177,9 @@ RING = gj.graphs.ring(4)
 @pytest.mark.parametrize(
     ("given", "draw"),
     [
-        ({}, gj.every(RING, 3)),
-        ({"routes": "in_turn"}, gj.in_turn(RING, 3)),
-        ({"routes": "at_random"}, gj.at_random(RING, 0.5, 3)),
+        ({}, gj.schedules.static(RING, 3)),
+        ({"routes": "in_turn"}, gj.schedules.round_robin(RING, 3)),
+        ({"routes": "at_random"}, gj.schedules.random_turn(RING, 0.5, 3)),
         ({"peers": "pairing"}, gj.pairing(4, 0.5, 3)),
         ({"peers": "uniform", "workers": 10}, gj.uniform_peers(10, 0.5, 3)),
         (

@@ -22,7 +22,7 @@ DRAW = gj.uniform_peers(4, p=0.5)
 NOBODY = np.zeros((8, 4), bool)
 
 
-def rounds(seed: int = 0, first: int = 1, draw: gj.Draw = DRAW) -> gj.Round:
+def rounds(seed: int = 0, first: int = 1, draw: gj.CommunicationSchedule = DRAW) -> gj.Round:
     return training.draw_rounds(draw, gj.keys.run_key(seed), first, 8)
 
 
@@ -55,7 +55,7 @@ OTHER_SCHEDULES = {
     "p": lambda: (rounds(draw=gj.uniform_peers(4, p=0.25)), NOBODY),
     "period": lambda: (rounds(draw=gj.uniform_peers(4, p=0.5, period=2)), NOBODY),
     "pairing": lambda: (rounds(draw=gj.pairing(4, p=0.5)), NOBODY),
-    "graph": lambda: (rounds(draw=gj.every(gj.graphs.ring(4))), NOBODY),
+    "graph": lambda: (rounds(draw=gj.schedules.static(gj.graphs.ring(4))), NOBODY),
     "absence": lambda: (rounds(), NOBODY | (np.arange(4) == 2)[None]),
 }
 

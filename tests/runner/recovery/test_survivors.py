@@ -28,7 +28,7 @@ KEY = gj.keys.run_key(3)
 @pytest.mark.slow_but_one
 def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
     graph = make_graph(name, num_workers)
-    draw = gj.in_turn(graph) if name == "base" else gj.every(graph)
+    draw = gj.schedules.round_robin(graph) if name == "base" else gj.schedules.static(graph)
     rounds = training.draw_rounds(draw, KEY, 1, 6)
     away = np.isin(np.arange(num_workers), rng.choice(num_workers, num_workers // 2, replace=False))
     left = np.flatnonzero(~away)

@@ -43,7 +43,7 @@ def first_warning(setup):
 )
 def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, pace):
     """Over one full common period, after which the contacts repeat."""
-    draw = gj.in_turn(make_graph(graph, len(pace)), period)
+    draw = gj.schedules.round_robin(make_graph(graph, len(pace)), period)
     updates = math.lcm(draw.graph.num_turns * period, *pace)
     rounds = training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
     absent = np.arange(1, updates + 1)[:, None] % np.array(pace) != 0

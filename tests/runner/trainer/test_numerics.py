@@ -48,11 +48,11 @@ def setting(name: str, value: Any) -> Iterator[None]:
 
 
 @pytest.fixture(params=LAWS)
-def law(request) -> tuple[gj.Draw, Any]:
+def law(request) -> tuple[gj.CommunicationSchedule, Any]:
     return LAWS[request.param]
 
 
-def drawn(draw: gj.Draw) -> list[list[int]]:
+def drawn(draw: gj.CommunicationSchedule) -> list[list[int]]:
     return np.asarray(training.draw_rounds(draw, gj.keys.run_key(0), 1, 4).peer).tolist()
 
 
@@ -80,7 +80,7 @@ def test_rounds_are_independent_of_jax_settings(law):
 @pytest.mark.parametrize("kind", ["rbg", "unsafe_rbg"])
 def test_batched_and_single_draws_give_the_same_rounds_for_any_key_type(kind):
     key, steps = jax.random.key(1, impl=kind), np.arange(1, 9, dtype=np.int32)
-    for draw in (gj.uniform_peers(4, 0.5), gj.at_random(gj.graphs.ring(4), 0.5)):
+    for draw in (gj.uniform_peers(4, 0.5), gj.schedules.random_turn(gj.graphs.ring(4), 0.5)):
         together = jax.tree.leaves(jax.vmap(draw, in_axes=(None, 0))(key, steps))
         alone = [jax.tree.leaves(draw(key, step)) for step in steps]
         for rounds, *each in zip(together, *alone, strict=True):
