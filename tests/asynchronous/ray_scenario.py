@@ -23,7 +23,7 @@ def wait_for(condition):
 
 
 class Worker:
-    """Gossips in a thread of its own, without local steps, so that the sum must stay."""
+    """Gossips in a thread of its own, without local steps, so that the sum must be conserved."""
 
     def __init__(self, group, name, value, fetches=False):
         self.events, self.params = [], {"w": jnp.full(SIZE, value, jnp.float32)}

@@ -191,7 +191,7 @@ def test_peers_exchange_even_if_they_step_much_faster_than_messages_travel(worke
     assert world.total("exchanges") > world.total("refusals") / 3
 
 
-def test_leaving_at_any_moment_keeps_the_sum():
+def test_leaving_at_any_moment_conserves_the_sum():
     for seed in range(100):
         world = World(seed, p=1, max_delay=1)
         world.run(10 + seed % 20, drift=0.1)

@@ -55,7 +55,7 @@ def exchange_once(first, second, step=lambda params: params, **options):
     return [peer.leave(params) for peer, params in zip(peers, replicas, strict=True)], peers
 
 
-def test_the_update_is_jittable_and_keeps_the_sum_and_later_steps():
+def test_the_update_is_jittable_and_preserves_the_sum_and_later_steps():
     a, b = model(0), model(1)
     update = jax.jit(elastic_update, static_argnums=3)
     moved = update(jax.tree.map(lambda leaf: leaf + 1, a), a, b, 0.25)
@@ -118,7 +118,7 @@ def test_replicas_keep_their_own_shardings():
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
-def test_a_non_finite_replica_harms_nobody(bad, caplog):
+def test_a_non_finite_replica_affects_no_peer(bad, caplog):
     diverged = model(1) | {"w": model(1)["w"].at[-1, -1].set(bad)}
     (healthy, _), peers = exchange_once(model(0), diverged, wire_dtype="bfloat16")
     assert_equal(healthy, model(0))

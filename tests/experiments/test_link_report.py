@@ -290,7 +290,7 @@ def test_rows_of_a_table_are_measured_with_their_own_settings(tmp_path):
 
 
 def test_the_fastest_at_each_rate_is_named_with_its_lead_over_all_reduce(records):
-    """No communication is left out: with IID data, each worker reaches the accuracy alone."""
+    """`no_communication` is excluded: with IID data, each worker reaches the accuracy alone."""
     records[2] = record("100mbit", "elastic_gossip", 8.4, reached=[210, 25.0])
     assert link_report.fastest(records) == [
         "At 100mbit, of the protocols that communicate, elastic_gossip p = 1/32 reached 90% first, "

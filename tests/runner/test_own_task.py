@@ -169,7 +169,7 @@ def test_gradient_accumulation_gives_the_result_of_the_whole_batch(backend):
     np.testing.assert_allclose(parts, whole, atol=1e-5)
 
 
-def test_a_stream_of_shards_visits_each_example_once_a_pass_wherever_it_is_cut():
+def test_a_sharded_stream_visits_each_example_once_per_pass_however_it_is_split():
     stream = ShardStream(np.arange(20).reshape(2, 10))
     whole = stream.batches(1, 2, 1, 10, 3, seed=0).ravel()
     assert all(sorted(one) == list(range(10, 20)) for one in whole.reshape(3, 10))

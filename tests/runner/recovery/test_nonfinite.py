@@ -32,7 +32,7 @@ from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.replicas import copy_replica
 
-CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 updates an epoch
+CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 steps an epoch
 _MOST = 4  # steps at which workers diverge in one test
 
 
@@ -401,7 +401,7 @@ def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):
 @pytest.mark.slow
 def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     """It is made of the instructions of `training.train_epoch`, and of no others."""
-    monkeypatch.undo()  # what poisons
+    monkeypatch.undo()  # the fault injection
     setup = run.set_up(dataclasses.replace(CONFIG, epochs=1), digits, Programs(digits))
     list(loop.epochs_of_one(setup, run.start(setup)))
     loop.watched_epoch(setup, run.start(setup))

@@ -30,7 +30,7 @@ def test_a_failed_execution_is_not_reported_as_bad_input(text, kind):
 
 @pytest.mark.parametrize("kind", [ValueError, JaxRuntimeError])
 @pytest.mark.parametrize("text", OUT_OF_MEMORY)
-def test_a_lack_of_memory_is_a_message(text, kind, capsys):
+def test_running_out_of_memory_ends_in_a_message(text, kind, capsys):
     with pytest.raises(SystemExit) as ended, reported():
         raise kind(text)
     assert ended.value.code == 2
@@ -44,7 +44,7 @@ def test_bad_input_stays_bad_input_whatever_it_contains(text, capsys):
     assert capsys.readouterr().err == f"error: {text}\n"
 
 
-def test_a_peer_that_is_lost_while_the_backend_starts_is_told_from_a_missing_device():
+def test_a_peer_lost_during_backend_start_is_distinguished_from_a_missing_device():
     prefix = "Unable to initialize backend 'cuda': "
     assert is_runtime_failure(RuntimeError(f"{prefix}UNAVAILABLE: Socket closed"))
     assert not is_runtime_failure(RuntimeError(f"{prefix}FAILED_PRECONDITION: No visible GPU devices"))

@@ -89,14 +89,12 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     theirs = jax.tree.map(lambda leaf: leaf[np.array(LEFT)], isolated.state)
     same = functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-6)
     jax.tree.map(same, left.state.params, theirs.params)
-    # Momentum grows to 20, where float32 has no steps as small as 1e-6.
+    # Momentum grows to 20, where float32 has a resolution coarser than 1e-6.
     jax.tree.map(functools.partial(same, rtol=2**-23), left.state, theirs)
     assert own is not None
     assert metrics is not None
     free: dict[str, Any] = {"seconds": 0}
-    if (
-        config.communication.peers == "graph"
-    ):  # whose routes are in use whether somebody is there or not
+    if config.communication.peers == "graph":  # its routes are active even without their workers
         free["bytes_sent_per_worker"] = 0
     assert own._replace(**free).flat() == pytest.approx(metrics._replace(**free).flat(), rel=1e-5)
     (here, there) = evaluation.result(three, left), evaluation.result(whole, isolated)

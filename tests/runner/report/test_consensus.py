@@ -22,7 +22,7 @@ def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are
 def test_disagreement_shrinks_by_the_factor_of_the_spectral_gap(name):
     graph = GRAPHS[name]
     assert graph.measured == pytest.approx(graph.bound, rel=0.01)
-    whole = np.arange(0, 41, graph.period)  # at the end of each period no disagreement is above it
+    whole = np.arange(0, 41, graph.period)  # it bounds the disagreement after each period
     assert (graph.left[whole] <= graph.bound**whole * (1 + 1e-9)).all()
 
 

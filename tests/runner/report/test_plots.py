@@ -31,7 +31,7 @@ def test_a_plot_has_labelled_axes_and_names_instead_of_codes(plot, found):
         assert not [name for name in names if re.search(r"[A-Z]{2}-\d", name)]
 
 
-def test_no_legend_of_this_project_s_tables_needs_a_code():
+def test_no_legend_of_the_projects_tables_needs_a_code():
     for table in filter(labels.abbreviations, tables.load_all()):
         names = labels.legend_names([RowRuns(table, row, Length(1), ()) for row in table.rows])
         assert not [name for name, row in zip(names, table.rows, strict=True) if row.label in name]
@@ -145,8 +145,6 @@ def test_published_scores_are_plotted_beside_full_runs_only(epochs, is_shown, fo
 
 
 @pytest.mark.parametrize(("p", "is_shown"), [(1.0, False), (1 / 32, True)])
-def test_single_runs_list_the_settings_that_differ_from_their_protocol_s_defaults(
-    p, is_shown, tmp_path
-):
+def test_single_runs_list_the_settings_that_differ_from_the_protocol_defaults(p, is_shown, tmp_path):
     rows = rows_of(tmp_path, f"A = {{ protocol = 'noloco', p = {p} }}")
     assert ("| --p |" in single_runs.build(rows).pages["runs"].text) == is_shown

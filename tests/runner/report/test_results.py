@@ -38,7 +38,7 @@ def test_tables_of_a_group_share_their_runs(found):
     assert found.runs(ALPHA, row)[0].records == found.runs(MNIST, of_main)[0].records
 
 
-def test_a_record_without_the_table_s_metric_is_refused(tmp_path, monkeypatch):
+def test_a_record_without_the_tables_metric_is_refused(tmp_path, monkeypatch):
     path = write_run(tmp_path, MNIST, MNIST.rows[0], 0.97)
     metric = dataclasses.replace(MNIST.metric, name="f1")
     monkeypatch.setattr(Table, "metric", property(lambda _: metric))

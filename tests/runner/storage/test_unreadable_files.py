@@ -244,7 +244,7 @@ def test_an_unreadable_record_is_not_run_again(what, place):
 
 @pytest.fixture
 def mnist(shared, place) -> Path:
-    """A copy, to be had by --data-dir; of its examples only what is asked for is read."""
+    """A copy for --data-dir; only the requested examples are read."""
     copy = place / "mnist" / "3.0.1"
     shutil.copytree(shared / "data" / "tfds" / "mnist" / "3.0.1", copy, copy_function=shutil.copyfile)
     for path in (place / "mnist", copy):
@@ -253,7 +253,7 @@ def mnist(shared, place) -> Path:
 
 
 @pytest.mark.parametrize("what", ["mnist", "mnist/3.0.1", "mnist/3.0.1/features.json", "records"])
-def test_a_dataset_that_may_not_be_read_is_not_called_damaged(what, mnist, place):
+def test_a_dataset_without_read_permission_is_not_reported_as_damaged(what, mnist, place):
     (test_records,) = mnist.glob("mnist-test*")
     path = test_records if what == "records" else place / what
     allow = forbid(path)
@@ -271,7 +271,7 @@ def test_an_io_error_of_a_dataset_is_not_called_damage(mnist, place):
         datasets.load("mnist", place)
 
 
-def test_a_dataset_in_another_format_is_called_that(mnist, place):
+def test_a_dataset_in_another_format_is_reported_as_such(mnist, place):
     info = mnist / "dataset_info.json"
     info.write_text(info.read_text().replace('"array_record"', '"riegeli"'))
     for path in mnist.glob("mnist-*"):

@@ -179,7 +179,7 @@ def damage(path: Path) -> None:
 @pytest.mark.parametrize(
     ("row", "backend"),
     [
-        # Learning rates that change, and a centre: states that others do not have.
+        # These have extra state: a learning-rate schedule, and a centre.
         *((ROWS[name], "vmap") for name in ("halved", "elastic_averaging")),
         *((row, "vmap") for row in list(ROWS.values())[:3]),
         (GOSSIP, "pmap"),
@@ -213,7 +213,7 @@ def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     assert job.checkpoints(tmp_path).epochs() == []
     assert not sweep.run_missing([job], tmp_path, console, deadline=25)
     assert job.checkpoints(tmp_path).epochs() == [1, 2]
-    # Time may be up when the last epoch has been trained: that is the end.
+    # If the deadline passes during the last epoch, the run still finishes.
     assert sweep.run_missing([job], tmp_path, console, deadline=25)
     assert now == [30]
     assert outcome_of(job, tmp_path) == plain_outcome(job)
@@ -316,7 +316,7 @@ def test_rows_that_differ_in_p_alpha_tau_peers_and_seed_share_a_program(digits):
     ):
         assert programs(dataclasses.replace(config, **fixed), 9) is not program, fixed
     assert programs(config, 10) is not program
-    # Its period is a part of EASGD's program, and so is what of its rounds it uses.
+    # EASGD's period is compiled into its program, as is the part of the rounds that it uses.
     easgd = dataclasses.replace(config, protocol="elastic_averaging")
     assert programs(easgd, 9) is not programs(dataclasses.replace(easgd, period=2), 9)
 
@@ -478,7 +478,7 @@ def test_a_damaged_record_stops_before_anything_is_trained(monkeypatch, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("damaged", "from_epoch"), [((2,), 1), ((1, 2), 0)])
-def test_a_damaged_checkpoint_is_named_and_the_one_before_taken(
+def test_a_damaged_checkpoint_is_named_and_the_previous_one_used(
     damaged, from_epoch, plain_outcome, monkeypatch, tmp_path
 ):
     (job,) = jobs(GOSSIP)
@@ -574,7 +574,7 @@ def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, monkeyp
     assert journal.record(progress).settings["on_nan"] == on_nan
 
 
-def test_an_unsupported_on_nan_falls_back_to_the_row_s():
+def test_an_unsupported_on_nan_falls_back_to_that_of_the_row():
     both = jobs(HEALTHY, 'C = { protocol = "all_reduce" }', on_nan="isolate")
     assert [job.config.faults.on_nan for job in both] == ["isolate", "stop"]
 
@@ -622,7 +622,7 @@ def test_seeds_train_together_only_if_none_loses_progress(saved, are_together, t
     assert (len(list(sweep._batches(wanted, tmp_path, 3))) == 1) == are_together
 
 
-def test_a_healthy_run_s_record_serves_every_on_nan(monkeypatch, tmp_path):
+def test_the_record_of_a_healthy_run_serves_every_on_nan(monkeypatch, tmp_path):
     (job,) = jobs(HEALTHY, on_nan="isolate")
     finish([job], tmp_path)
     assert read(job, tmp_path).settings["on_nan"] == "stop"

@@ -15,7 +15,7 @@ from gossip_jax.runner.sweep import table_file, toml_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Published, Row, Table
 
-# Of paper/README.md in the shared material: "MNIST set-up" and "CIFAR-10 set-up".
+# The thesis's experimental set-ups for MNIST and CIFAR-10.
 SET_UP: dict[str, dict[str, Any]] = {
     "mnist": {
         "dataset": "mnist",
@@ -79,7 +79,7 @@ def published(shared) -> dict[str, list[dict[str, str]]]:
     return {path.stem: read(path) for path in (shared / "paper").glob("*.csv")}
 
 
-def test_there_is_a_table_for_each_one_of_the_thesis(published):
+def test_every_table_of_the_thesis_has_a_table_file(published):
     assert [table.name for table in all_tables()] == sorted(published, key=NAMES.index)
 
 
@@ -87,7 +87,7 @@ NAMES = [table.name for table in all_tables()]
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
+def test_a_table_has_the_rows_of_the_thesis_in_order(name, published):
     table = named_tables.load(name)
     assert [row.label for row in table.rows] == [line["label"] for line in published[name]]
     for row, line in zip(table.rows, published[name], strict=True):
@@ -97,7 +97,7 @@ def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
             "single_worker", "no_communication"
         ), label
         assert config.training.workers == int(line["workers"]), label
-        # With a fixed period τ, every worker initiates contact at every τ-th update.
+        # With a fixed period τ, every worker initiates contact at every τ-th step.
         has_period = line.get("tau") not in (None, "", "1")
         assert config.options.period == (int(line["tau"]) if has_period else 1), label
         if has_period:
@@ -111,7 +111,7 @@ def test_a_table_has_the_rows_of_the_thesis_s_in_their_order(name, published):
 
 
 @pytest.mark.parametrize(("table", "row"), all_rows(), ids=lambda value: getattr(value, "label", None))
-def test_a_row_has_the_thesis_s_set_up(table, row):
+def test_a_row_has_the_set_up_of_the_thesis(table, row):
     assert {name: row.run(seed=0)[name] for name in SET_UP[table.group]} == SET_UP[table.group]
 
 
@@ -133,7 +133,7 @@ def test_runs_have_the_same_name_exactly_if_they_have_the_same_settings(length):
         assert (name == other_name) == (settings == other_settings), (name, other_name)
 
 
-def test_runs_of_other_lengths_have_other_names_and_those_of_other_seeds_the_same():
+def test_a_run_name_depends_on_length_but_not_on_seed():
     for _, row in all_rows():
         names = [row.name(row.run(**{"seed": 0} | length)) for length in LENGTHS]
         assert names[0] == names[1]
@@ -157,7 +157,7 @@ def test_a_row_that_sets_another_setting_has_a_name_of_its_own():
     assert len({row.name(row.run(seed=0)) for row in table.rows}) == 1 + len(own)
 
 
-def test_a_row_s_settings_override_the_table_s():
+def test_row_settings_override_table_settings():
     text = table_of("A = { p = 1, halve_after = [2] }", "B = {}", settings="p = 0.5\nwidth = 8")
     a, b = table_file.parse("t", text).rows
     assert (
@@ -170,7 +170,7 @@ def test_a_row_s_settings_override_the_table_s():
         b.config.architecture.width,
         b.config.optimization.halve_after,
     ) == (0.5, 8, ())
-    # A whole number is as good as any, and does not make another run of it.
+    # An integer and the equal float describe the same run.
     (same,) = table_file.parse(
         "t", table_of("A = { p = 1.0, halve_after = [2] }", settings="width = 8")
     ).rows
@@ -207,7 +207,7 @@ def test_a_table_may_have_the_rows_of_another_with_settings_of_its_own():
     assert {row.published for row in others} != {Published()}
 
 
-def test_on_nan_is_in_a_run_s_name_only_if_its_row_sets_it():
+def test_on_nan_is_in_a_run_name_only_if_its_row_sets_it():
     given = table_file.parse("t", table_of("A = { on_nan = 'isolate' }", "B = {}"))
     for row in given.rows:
         name = row.name(row.config)
@@ -317,7 +317,7 @@ def test_an_unknown_table_is_refused_with_the_known_names():
         assert name in str(error.value)
 
 
-def test_rows_are_selected_by_label_in_the_table_s_order():
+def test_rows_are_selected_by_label_in_table_order():
     table = named_tables.load("mnist_protocols")
     assert [row.label for row in table.select(["NC-4", "AR-4"])] == ["AR-4", "NC-4"]
     assert table.select(None) == table.rows
@@ -431,7 +431,7 @@ def test_a_table_of_steps_can_be_shortened_by_steps_only():
 
 
 @pytest.mark.parametrize("name", ["My table (2)", ".hidden", "表", "a\udcffb", "x" * 240, "plain"])
-def test_a_copy_is_the_same_table_without_the_files_that_it_was_made_of(name, tmp_path):
+def test_a_copy_of_a_table_needs_none_of_its_source_files(name, tmp_path):
     (tmp_path / "rows.toml").write_text(table_of("A = { p = 0.5, published = { mean = 0.5 } }"))
     (tmp_path / f"{name}.toml").write_text("rows = 'rows'\n[settings]\nwidth = 8  # narrow")
     table = table_file.read(tmp_path / f"{name}.toml")

@@ -61,9 +61,9 @@ def read(path: Path) -> Results:
     return Results(path, [IMAGES, LANGUAGE])
 
 
-def test_the_best_choice_follows_the_metric_s_direction():
+def test_the_best_choice_follows_the_direction_of_the_metric():
     scores = {(0.01,): 0.5, (0.1,): 0.7, (1.0,): 0.7}
-    assert tuning.best(ACCURACY, scores) == (0.1,)  # of equals, the lowest rate
+    assert tuning.best(ACCURACY, scores) == (0.1,)  # ties go to the lowest rate
     assert tuning.best(LOSS, scores) == (0.01,)
 
 
@@ -74,7 +74,7 @@ def test_nan_is_the_worst_score():
 
 
 def test_a_run_that_diverged_is_never_the_best(results):
-    """The first of several: `max` and `min` pass over a NaN that comes later."""
+    """It comes first, because `max` and `min` skip a NaN that comes later."""
     for table in (IMAGES, LANGUAGE):
         write(results, table, table.rows[0].label, float("nan"), 0.01)
         assert read(results).runs(table, table.rows[0])[0].choice == (0.1,)
@@ -110,7 +110,7 @@ def test_a_table_can_choose_by_the_mean_replica(results):
 
 
 def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
-    """The best may be among those to come."""
+    """The best rate may be one that has not run yet."""
     for rate, is_full in ((0.01, False), (0.1, True)):
         write(tmp_path, IMAGES, "DP-1", 0.5, rate)
         found = read(tmp_path)
@@ -119,12 +119,12 @@ def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
         assert ("†" in note) == (not is_full)
 
 
-def test_only_another_on_nan_action_than_the_table_s_marks_a_row(tmp_path):
+def test_a_row_is_marked_only_if_its_on_nan_action_differs_from_the_table(tmp_path):
     table = table_file.parse("own", HEAD + "epochs = 3\non_nan = 'continue'\n[rows]\nA = {}\n")
     (row,) = table.rows
     write(tmp_path, table, "A", 0.4, 0.01)
     path = write(tmp_path, table, "A", 0.5, 0.1)
-    write(tmp_path, table, "A", 0.5, 0.1, seed=1)  # one seed that was helped is enough
+    write(tmp_path, table, "A", 0.5, 0.1, seed=1)  # one recovered seed is enough
     for said, is_full in (("stop", True), ("continue", True), ("restart", False)):
         record = records.read(path)
         records.write(path, dataclasses.replace(record, settings=record.settings | {"on_nan": said}))
@@ -156,7 +156,7 @@ P_VARIES = table_file.parse(
 )
 
 
-def test_the_test_score_does_not_choose(results):
+def test_the_test_score_does_not_affect_the_choice(results):
     """The rate that validates best is taken, though another seed, or the test set, says otherwise."""
     write(results, IMAGES, "DP-1", 0.99, 0.01, seed=1)
     assert read(results).runs(IMAGES, IMAGES.rows[0])[0].choice == (0.1,)
@@ -226,7 +226,7 @@ def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
     write(tmp_path / "stopped", IMAGES, "DP-1", 0.5, 0.01)  # before the second rate was tried
     assert SweepOptions(out=tmp_path / "stopped").jobs(IMAGES, selected, [1]) == tried
     *others, job = SweepOptions(out=results).jobs(IMAGES, selected, [1])
-    assert others == tried  # also then: what a choice rests on may be of older code
+    assert others == tried  # even then: the choice may rest on outdated runs
     assert (job.config.optimization.learning_rate, job.config.training.seed) == (0.1, 1)
     assert job.record(results) is not None
 
@@ -322,7 +322,7 @@ def test_shared_settings_apply_only_to_rows_that_use_them():
         ),
     ],
 )
-def test_the_project_s_tables_have_the_intended_protocols(name, protocols):
+def test_the_projects_tables_have_the_intended_protocols(name, protocols):
     of_group = [table for table in tables.load_all() if table.group == name]
     found = [row for table in of_group for row in table.rows]
     assert sorted({row.config.communication.protocol for row in found}) == protocols.split()
@@ -335,7 +335,7 @@ def test_the_project_s_tables_have_the_intended_protocols(name, protocols):
     else:
         assert {row.config.training.workers for row in found} == {4, 8}
         assert {row.config.task.name for row in found} == {"text"}
-    # Rows of one protocol and another division are the same otherwise, and no two are one.
+    # Rows of one protocol differ only in their partition, and no two rows are equal.
     assert len({row.name(row.run(0)) for row in found}) == len(found)
 
 

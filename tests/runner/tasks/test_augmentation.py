@@ -14,7 +14,7 @@ KEY = jax.random.key(7)
 
 
 def augmented(images: np.ndarray, offsets: Any, flips: Any, padding: int) -> np.ndarray:
-    """Image after image, in NumPy."""
+    """The reference implementation: one image at a time, in NumPy."""
     _, height, width, _ = images.shape
     crops = []
     for image, (top, left), flip in zip(images, offsets, flips, strict=True):
@@ -25,7 +25,7 @@ def augmented(images: np.ndarray, offsets: Any, flips: Any, padding: int) -> np.
 
 
 def assert_uniform(cells: np.ndarray, num_cells: int) -> None:
-    """Chi-squared; of uniform cells, it rejects one sample in a million."""
+    """A chi-squared test that rejects a uniform sample with probability 1e-6."""
     counts = np.bincount(cells, minlength=num_cells)
     assert len(counts) == num_cells
     assert stats.chisquare(counts).pvalue > 1e-6
@@ -45,7 +45,7 @@ def test_by_default_an_image_moves_by_four_pixels_at_most_and_is_padded_with_bla
     white = jnp.full((300, 32, 32, 1), 255, jnp.uint8)
     result = np.asarray(random_crop_and_flip(KEY, white))
     offsets, flips = map(np.asarray, draw(KEY, 300, 4))
-    down, right = (4 - offsets).T  # how far what is seen moves, before the flip
+    down, right = (4 - offsets).T  # the shift of the content, before the flip
     right = np.where(flips, -right, right)
     at = np.arange(32)
     rows, columns = ((shift[:, None] <= at) & (at < 32 + shift[:, None]) for shift in (down, right))
@@ -53,7 +53,7 @@ def test_by_default_an_image_moves_by_four_pixels_at_most_and_is_padded_with_bla
     assert {*down} == {*right} == {*range(-4, 5)}
 
 
-def test_every_offset_and_flip_is_equally_likely_whatever_the_others():
+def test_offsets_and_flips_are_uniform_and_independent():
     offsets, flips = map(np.asarray, draw(KEY, 100_000, 4))
     cells = np.ravel_multi_index((*offsets.T, flips), (9, 9, 2))
     assert_uniform(cells, 9 * 9 * 2)
@@ -75,7 +75,7 @@ def test_another_key_gives_other_draws():
 
 @pytest.mark.parametrize("transform", [jax.vmap, jax.pmap, "scan"])
 @pytest.mark.slow_but_one
-def test_workers_together_get_what_each_gets_alone(transform, rng):
+def test_augmenting_all_workers_at_once_equals_augmenting_each(transform, rng):
     keys = jax.random.split(KEY, 4)
     images = rng.integers(0, 256, (4, 5, 8, 8, 1)).astype(np.uint8)
     if transform == "scan":

@@ -1,4 +1,4 @@
-"""A convolution on CPU: JAX's gradients, computed in a way that is fast within a loop, too."""
+"""The CPU convolution has JAX's gradients, and stays fast inside a loop."""
 
 import re
 
@@ -15,7 +15,7 @@ from gossip_jax.runner.tasks.images.models import PreActBlock
     ("size", "stride", "height"), [(3, 1, 8), (3, 2, 8), (3, 2, 7), (1, 2, 8), (1, 2, 5)]
 )
 def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, height, rng):
-    """Of the kernels, strides and paddings that the ResNet has, and of odd sizes."""
+    """For the ResNet's kernels, strides and paddings, and for odd sizes."""
     x = rng.normal(size=(5, height, height + 2, 3)).astype(np.float32)
     kernel = rng.normal(size=(size, size, 3, 4)).astype(np.float32)
     padding = [(size // 2, size // 2)] * 2
@@ -37,8 +37,8 @@ def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, heig
         np.testing.assert_allclose(found, wanted, rtol=0, atol=2e-5)
 
 
-def test_no_convolution_within_a_loop_takes_its_axes_in_an_order_that_is_slow_on_cpu():
-    """XLA computes all but b01f_01io->b01f by loops of its own there, which take 40 times as long."""
+def test_no_convolution_in_a_loop_uses_a_layout_that_is_slow_on_cpu():
+    """In a loop, XLA runs all layouts but b01f_01io->b01f with generic code that is 40 times slower."""
     block = PreActBlock(features=4, stride=2)
     x = jnp.zeros((2, 8, 8, 3))
     variables = block.init(jax.random.key(0), x, train=True)

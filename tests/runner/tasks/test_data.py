@@ -1,4 +1,4 @@
-"""Datasets are whole, divided without loss or overlap, and damage is noticed."""
+"""Datasets are complete and split without loss or overlap, and damage is detected."""
 
 import shutil
 import subprocess
@@ -177,7 +177,7 @@ def test_training_on_digits_and_text_imports_no_optional_package():
 
 
 @pytest.mark.parametrize("num_validation", [0, -1, 100, 101])
-def test_something_must_be_left_to_train_on_and_to_validate_with(num_validation):
+def test_training_and_validation_sets_must_not_be_empty(num_validation):
     with pytest.raises(ValueError, match="1 to 99"):
         data.hold_out(numbered(100), num_validation, jax.random.key(0))
 

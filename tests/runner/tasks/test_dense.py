@@ -11,7 +11,7 @@ from gossip_jax.runner.tasks.images.models import MLP
 
 
 def test_the_gradients_of_multiply_are_those_that_jax_derives(rng):
-    """Of small whole numbers, whose sums are exact in any order."""
+    """With small integers, whose sums are exact in any order."""
     shapes = (2, 5, 784), (2, 784, 1024), (2, 5, 1024)
     arguments = [rng.integers(-8, 8, shape).astype(np.float32) for shape in shapes]
 

@@ -72,7 +72,7 @@ def test_mnist_is_the_same_from_either_source(shared, tmp_path):
         hasher = Hasher(split)
         back = np.argsort(sorted(range(len(examples.label)), key=hasher.hash_key))
         published[split] = Examples(examples.image[back], examples.label[back])
-    # Of the original, as it has been known since 1998.
+    # Known values of the original dataset.
     assert published["train"].label[:10].tolist() == [5, 0, 4, 1, 9, 2, 1, 3, 1, 4]
     assert published["test"].label[:10].tolist() == [7, 2, 1, 0, 4, 1, 4, 9, 5, 9]
     write(tmp_path, published, ".gz")

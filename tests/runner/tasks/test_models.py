@@ -1,4 +1,4 @@
-"""The pre-activation ResNet is the thesis's: its parameters, where they start, and what it computes."""
+"""The pre-activation ResNet has the thesis's parameters, initialisation and outputs."""
 
 import itertools
 from functools import partial
@@ -109,22 +109,23 @@ def test_the_resnet_has_the_parameters_of_the_thesis(initial):
     assert len(jax.tree.leaves(initial["batch_stats"])) == 16 * 2
 
 
-def test_every_weight_starts_he_normal(initial):
+def test_weights_are_initialised_he_normal(initial):
     kernels = [leaf for leaf in jax.tree.leaves(initial["params"]) if leaf.ndim > 1]
     assert len(kernels) == 21
     for kernel in map(np.asarray, kernels):
         fan_in = np.prod(kernel.shape[:-1])
         # Two bounds of five standard errors for each of 21 kernels: one seed in 40,000 would fail. A
-        # normal cut at two standard deviations, as flax's own, ends at 2.3 of what are then its own.
+        # normal truncated at two standard deviations, as in flax, ends at 2.3 of its own standard
+        # deviations.
         standard = kernel.ravel().astype(np.float64) * (fan_in / 2) ** 0.5
         assert abs(standard.mean()) < 5 * standard.size**-0.5
         assert abs(standard.std() - 1) < 5 * (2 * standard.size) ** -0.5
         assert np.abs(standard).max() > 2.5
 
 
-def test_biases_norms_and_running_statistics_start_as_they_should(initial):
+def test_biases_norms_and_running_statistics_have_their_initial_values(initial):
     bias = np.abs(initial["params"]["Dense_0"]["bias"])
-    # Of ten uniform values, one reaches a quarter of the bound but in one seed of a million.
+    # One of ten uniform values reaches a quarter of the bound, except with probability 1e-6.
     assert 0.25 * 512**-0.5 < bias.max() <= 512**-0.5
     start = {"scale": 1, "bias": 0, "mean": 0, "var": 1}
     for collection, names in (("params", {"scale", "bias"}), ("batch_stats", {"mean", "var"})):
@@ -147,7 +148,7 @@ def test_images_of_any_size_give_logits(shape):
 
 @pytest.mark.parametrize("train", [True, False])
 @pytest.mark.slow_but_one  # the first of which shares its program with the test below
-def test_the_network_computes_what_its_description_says(train, trained, images):
+def test_the_network_matches_its_reference_implementation(train, trained, images):
     logits, _ = apply(trained, images, train=train)
     expected = resnet(trained, images, train)
     # float32 through 18 layers: the logits, of about 10, agree to some 1e-5 of it.

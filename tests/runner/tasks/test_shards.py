@@ -24,7 +24,7 @@ KEY = keys.run_key(0)
 
 
 def divided(kind: Any, num_workers: int = 16, alpha: float = 0.1, seed: int = 0) -> np.ndarray:
-    """Labels of 640 examples of ten equal classes, divided: int [W, n]; each is known by its number."""
+    """Shards 640 examples of ten equal classes; returns the example indices, int [W, n]."""
     numbers = np.arange(640)
     return shards.divide(numbers, numbers % 10, num_workers, kind, alpha, keys.run_key(seed))
 
@@ -50,12 +50,12 @@ def test_every_example_is_in_one_shard_and_all_shards_are_of_one_size(kind, num_
 def test_iid_shards_keep_the_order_of_the_examples():
     found = set_up(seed=3).shards
     content = np.asarray(found.image).tobytes() + np.asarray(found.label).tobytes()
-    # Of the version before there were other shards.
+    # As in the release that had only IID shards.
     before = "a5819ca887504345f2201bf26109789063232111d549d14e3448a4a43cabce35"
     assert hashlib.sha256(content).hexdigest() == before
 
 
-def test_by_label_a_worker_has_as_few_classes_as_can_be():
+def test_sharding_by_label_gives_each_worker_the_fewest_classes():
     counts = shards.label_counts(divided("by_label", num_workers=10) % 10)
     assert sorted(counts.max(axis=1)) == [64] * 10
     assert not np.array_equal(counts, np.diag([64] * 10)), "which worker has which class is drawn"
@@ -70,7 +70,7 @@ def test_the_smaller_alpha_the_fewer_classes_a_worker_has():
 
 
 def test_the_proportions_are_those_of_a_dirichlet_distribution():
-    """Of a worker's share of a class, E[q²] = (α + 1) / (K (K α + 1)); the first worker finds all."""
+    """A worker's class share has E[q²] = (α + 1) / (K (K α + 1)); the first worker is unconstrained."""
     alpha, num_classes, squares = 0.5, 10, list[np.ndarray]()
     numbers = np.arange(40_000)
     for seed in range(40):
@@ -88,8 +88,8 @@ def test_the_seed_determines_the_shards(kind):
     assert not np.array_equal(divided(kind, seed=1), divided(kind))
 
 
-def test_a_partition_is_pinned():
-    """Whoever has these numbers has the same shards on another machine."""
+def test_a_partition_matches_golden_values():
+    """The same values mean the same shards on another machine."""
     counts = shards.label_counts(divided("dirichlet", num_workers=4, alpha=0.5) % 10)
     assert counts.tolist() == [
         [11, 23, 0, 1, 8, 51, 40, 0, 23, 3],

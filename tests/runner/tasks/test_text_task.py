@@ -38,7 +38,7 @@ def promotion():
 
 @pytest.fixture
 def file(tmp_path) -> Path:
-    """A text of which the next byte is always known."""
+    """A text whose next byte is always predictable."""
     path = tmp_path / "alphabet.txt"
     path.write_bytes(LETTERS)
     return path
@@ -65,13 +65,13 @@ def test_a_part_of_a_text_is_spread_over_all_of_it():
     assert len(found.train.text) * 16 < 26_000
 
 
-def test_the_data_are_known_by_their_hash():
+def test_the_data_is_identified_by_its_hash():
     found = windows.to_dataset(ALPHABET, 10**9, context=16).about
     expected = hashlib.sha256(LETTERS).hexdigest()
     assert found == {"text": "alphabet", "bytes": 52_000, "sha256": expected}
 
 
-def test_the_standard_library_of_this_python_is_there():
+def test_the_standard_library_is_available_as_a_text():
     found = corpus.standard_library()
     assert f"Python {sys.version_info.major}.{sys.version_info.minor}" in found.name
     assert Path(json.__file__).parents[1].joinpath("abc.py").read_bytes() in whole(found)
@@ -167,7 +167,7 @@ def test_a_text_that_is_too_short_is_refused():
         windows.to_dataset(ALPHABET, 10**9, context=100)
 
 
-def test_a_file_that_is_not_there_is_named(tmp_path):
+def test_a_missing_file_is_named(tmp_path):
     with pytest.raises(OSError, match=r"the text cannot be read: .*none\.txt: No such file"):
         Config(dataset="text", text_file=tmp_path / "none.txt").load()
     with pytest.raises(ValueError, match="--text-file must be left out with --dataset digits"):
@@ -224,8 +224,8 @@ def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(train_cli
     assert train_cli("--resume", "run", "--epochs", "4", "--text-file", renamed)[0] == 0
 
 
-def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
-    """What validates chooses settings: it must not be what tests."""
+def test_validation_and_test_use_their_own_windows(file):
+    """Validation data chooses settings, so it must differ from the test data."""
     config = Config(dataset="text", text_file=file, context=16, features=32, backend="vmap")
     dataset = config.load()
     setup = run.set_up(config, dataset)
@@ -233,7 +233,7 @@ def test_a_run_is_validated_and_tested_on_the_windows_for_that(file):
     assert setup.test is dataset.test
 
 
-def test_processes_that_read_another_text_are_told():
+def test_processes_that_read_different_texts_get_an_error():
     group = SimpleNamespace(broadcast=lambda text, name: text)
     setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False, group=group)
     training.require_same_data(cast(run.Setup, setup))
