@@ -110,8 +110,8 @@ def exchanges(received: np.ndarray, name: str, width: float = 680) -> str:
         ends = [(left, y), (width - 10, y)]
         drawn.append(line(ends, f'stroke="{COLORS[worker % 8]}" stroke-width="1.5"'))
         drawn.append(text(left - 10, y + 4, str(worker)))
-    for t, talk in enumerate(received | received.swapaxes(1, 2)):
-        for (i, k), lane in _lanes(np.argwhere(np.triu(talk))):
+    for t, contacts in enumerate(received | received.swapaxes(1, 2)):
+        for (i, k), lane in _lanes(np.argwhere(np.triu(contacts))):
             x = left + (t + 0.1) * step + 2.6 * lane
             ends = [(x, 14 + gap * i), (x, 14 + gap * k)]
             drawn.append(line(ends, 'stroke="currentColor" stroke-width="1.4" stroke-opacity=".75"'))

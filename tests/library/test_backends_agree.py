@@ -57,9 +57,9 @@ def test_the_gossip_step_gives_the_same_bits_in_every_backend(case, rng):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_rounds_drawn_by_each_worker_are_bit_identical(law, backend):
-    draw, key = law(5, p=0.5), gj.keys.run_key(0)
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_rounds_drawn_by_each_worker_are_bit_identical(make_schedule, backend):
+    draw, key = make_schedule(5, p=0.5), gj.keys.run_key(0)
     drawn = gj.place(5, backend).map(lambda key, step: draw(key, step).peer, (None, None))
     for step in range(1, 6):
         every = np.asarray(drawn(key, np.int32(step)))

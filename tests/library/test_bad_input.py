@@ -14,7 +14,7 @@ import gossip_jax as gj
 from tests.support.cases import BACKENDS, CASES, Case
 
 NAN = math.nan
-LAWS = (gj.uniform_peers, gj.pairing)
+SCHEDULES = (gj.uniform_peers, gj.pairing)
 NEED_ROUND = [case for case in CASES if case.needs_round]
 
 
@@ -31,20 +31,22 @@ def refused(error, *parts):
     return pytest.raises(error, match=".*".join(map(re.escape, parts)))
 
 
-@pytest.mark.parametrize("law", LAWS)
+@pytest.mark.parametrize("make_schedule", SCHEDULES)
 @pytest.mark.parametrize("value", [0, -1, 1.5, "4", None])
-def test_the_number_of_workers_must_be_a_positive_integer(law, value):
-    with refused(ValueError, law.__name__, "num_workers", "whole number of 1 or more", repr(value)):
-        law(value, 0.5)
+def test_the_number_of_workers_must_be_a_positive_integer(make_schedule, value):
+    with refused(
+        ValueError, make_schedule.__name__, "num_workers", "whole number of 1 or more", repr(value)
+    ):
+        make_schedule(value, 0.5)
     with refused(ValueError, "place", "num_workers", "whole number of 1 or more", repr(value)):
         gj.place(value, "vmap")
 
 
-@pytest.mark.parametrize("law", LAWS)
+@pytest.mark.parametrize("make_schedule", SCHEDULES)
 @pytest.mark.parametrize("value", [-0.1, 1.1, NAN, math.inf, 2])
-def test_a_probability_is_between_zero_and_one(law, value):
-    with refused(ValueError, law.__name__, "p must", "[0, 1]", repr(value)):
-        law(4, value)
+def test_a_probability_is_between_zero_and_one(make_schedule, value):
+    with refused(ValueError, make_schedule.__name__, "p must", "[0, 1]", repr(value)):
+        make_schedule(4, value)
 
 
 @pytest.mark.parametrize("protocol", [gj.elastic_gossip, gj.elastic_averaging])

@@ -73,16 +73,16 @@ def test_each_sum_is_an_integer_sum_over_one_pair_or_matching(over_gloo, num_wor
 
 @pytest.mark.parametrize("num_devices", [1, 4, 5])
 def test_warm_up_connects_all_devices_and_every_pair(num_devices, monkeypatch):
-    devices, psum, talked = jax.devices()[:num_devices], jax.lax.psum, list[list[int]]()
+    devices, psum, summed_groups = jax.devices()[:num_devices], jax.lax.psum, list[list[int]]()
 
     def sum_of(x, axis_name, axis_index_groups=None):
-        talked.extend(axis_index_groups or [list(range(num_devices))])
+        summed_groups.extend(axis_index_groups or [list(range(num_devices))])
         return psum(x, axis_name, axis_index_groups=axis_index_groups)
 
     monkeypatch.setattr(jax, "devices", lambda: devices)
     monkeypatch.setattr(jax.lax, "psum", sum_of)
     gloo.compile_warm_up(jax.devices())()
     everyone = list(range(num_devices))
-    assert talked[0] == everyone
+    assert summed_groups[0] == everyone
     every_two = set(map(frozenset, itertools.combinations(everyone, 2)))
-    assert {frozenset(group) for group in talked[1:] if len(group) > 1} == every_two
+    assert {frozenset(group) for group in summed_groups[1:] if len(group) > 1} == every_two

@@ -145,13 +145,13 @@ def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_wor
         graphs.complete,
         graphs.base_k,
     )
-    for family, law in itertools.product(families, ("every", "in_turn", "at_random")):
+    for family, schedule_name in itertools.product(families, ("every", "in_turn", "at_random")):
         graph = family(num_workers)
-        if law == "every" and family is not graphs.base_k:
+        if schedule_name == "every" and family is not graphs.base_k:
             check(gj.schedules.static(graph), where, "awc", rng, 1)
-        elif law == "in_turn":
+        elif schedule_name == "in_turn":
             check(gj.schedules.round_robin(graph), where, "atc", rng, 2)
-        elif law == "at_random":
+        elif schedule_name == "at_random":
             check(gj.schedules.random_turn(graph, 0.7), where, "awc", rng, 2)
 
 

@@ -19,7 +19,7 @@ import gossip_jax as gj
 
 ERROR = 1e-6
 SAMPLES = 60_000
-Law = dict[tuple[int, ...], float]  # the probability of each round, as its peers
+Distribution = dict[tuple[int, ...], float]  # the probability of each round, as its peers
 
 WEIGHTS = np.array([[9, 1, 2, 0], [3, 9, 3, 3], [0, 1, 9, 0], [5, 0, 5, 9.0]])  # diagonal: ignored
 
@@ -31,19 +31,21 @@ def sample(draw: gj.CommunicationSchedule, num_rounds: int = SAMPLES, seed: int 
     return np.asarray(jax.jit(jax.vmap(draw, (None, 0)))(gj.keys.run_key(seed), steps).peer)
 
 
-def assert_drawn_from(law: Law, peers: np.ndarray) -> None:
+def assert_drawn_from(distribution: Distribution, peers: np.ndarray) -> None:
     """Pearson's chi-square test of whole rounds: each worker's distribution, and independence."""
     counts = Counter(map(tuple, peers.tolist()))
-    assert sum(law.values()) == pytest.approx(1)
-    assert counts.keys() <= {round for round, probability in law.items() if probability > 0}
-    rounds = [round for round, probability in law.items() if probability > 0]
-    expected = np.array([law[round] for round in rounds]) * len(peers)
+    assert sum(distribution.values()) == pytest.approx(1)
+    assert counts.keys() <= {round for round, probability in distribution.items() if probability > 0}
+    rounds = [round for round, probability in distribution.items() if probability > 0]
+    expected = np.array([distribution[round] for round in rounds]) * len(peers)
     assert expected.min() > 5, "too few samples for the chi-square test"
     if len(rounds) > 1:
         assert stats.chisquare([counts[round] for round in rounds], expected).pvalue > ERROR
 
 
-def law_of_uniform_peers(num_workers: int, p: float, weights: np.ndarray | None = None) -> Law:
+def uniform_peers_distribution(
+    num_workers: int, p: float, weights: np.ndarray | None = None
+) -> Distribution:
     weights = np.ones((num_workers, num_workers)) if weights is None else weights
     weights = weights * (1 - np.eye(num_workers))
     choices = [
@@ -70,32 +72,36 @@ def matchings_of(workers: tuple[int, ...]) -> list[dict[int, int]]:
     ]
 
 
-def law_of_pairing(num_workers: int, p: float) -> Law:
-    law: Law = collections.defaultdict(float)
+def pairing_distribution(num_workers: int, p: float) -> Distribution:
+    distribution: Distribution = collections.defaultdict(float)
     matchings = matchings_of(tuple(range(num_workers)))
     for matching, coins in itertools.product(matchings, itertools.product([0, 1], repeat=num_workers)):
         peers = tuple(matching.get(i, -1) if coins[i] else -1 for i in range(num_workers))
-        law[peers] += float(np.prod([p if coin else 1 - p for coin in coins])) / len(matchings)
-    return law
+        distribution[peers] += float(np.prod([p if coin else 1 - p for coin in coins])) / len(matchings)
+    return distribution
 
 
 @pytest.mark.parametrize("p", [0.3, 1.0])
 @pytest.mark.parametrize("num_workers", [2, 3, 4])
 @pytest.mark.slow_but_one
 def test_uniform_peers_has_the_documented_distribution(num_workers, p):
-    assert_drawn_from(law_of_uniform_peers(num_workers, p), sample(gj.uniform_peers(num_workers, p)))
+    assert_drawn_from(
+        uniform_peers_distribution(num_workers, p), sample(gj.uniform_peers(num_workers, p))
+    )
 
 
 @pytest.mark.parametrize("p", [0.6, 1.0])
 def test_weighted_peers_are_drawn_in_proportion_and_those_of_weight_zero_never(p):
-    assert_drawn_from(law_of_uniform_peers(4, p, WEIGHTS), sample(gj.uniform_peers(4, p, 1, WEIGHTS)))
+    assert_drawn_from(
+        uniform_peers_distribution(4, p, WEIGHTS), sample(gj.uniform_peers(4, p, 1, WEIGHTS))
+    )
 
 
 @pytest.mark.parametrize("p", [0.5, 1.0])
 @pytest.mark.parametrize("num_workers", [2, 3, 4, 5, 6])
 @pytest.mark.slow_but_one
 def test_pairing_has_the_documented_distribution(num_workers, p):
-    assert_drawn_from(law_of_pairing(num_workers, p), sample(gj.pairing(num_workers, p)))
+    assert_drawn_from(pairing_distribution(num_workers, p), sample(gj.pairing(num_workers, p)))
 
 
 @pytest.mark.parametrize(("num_workers", "count"), [(4, 3), (5, 15), (6, 15), (7, 105), (8, 105)])
@@ -107,13 +113,15 @@ def test_pairing_draws_every_perfect_matching_equally_often(num_workers, count):
 
 
 @pytest.mark.parametrize("num_workers", [5, 8])
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
 @pytest.mark.slow_but_one
-def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(law, num_workers):
+def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(make_schedule, num_workers):
     """For a W too large to test the distribution of whole rounds."""
     p = 1 / 32
-    peers = sample(law(num_workers, p))
-    takes_part = (num_workers - 1) / num_workers if law is gj.pairing and num_workers % 2 else 1
+    peers = sample(make_schedule(num_workers, p))
+    takes_part = (
+        (num_workers - 1) / num_workers if make_schedule is gj.pairing and num_workers % 2 else 1
+    )
     for worker, picks in enumerate(peers.T):
         active = int((picks >= 0).sum())
         assert stats.binomtest(active, SAMPLES, p * takes_part).pvalue > ERROR
@@ -122,10 +130,10 @@ def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(law, num_w
         assert stats.chisquare(np.delete(counts, worker)).pvalue > ERROR
 
 
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_consecutive_rounds_and_runs_of_other_seeds_are_independent(law):
-    peers = sample(law(3, p=0.5))
-    for other in (np.roll(peers, 1, axis=0), sample(law(3, p=0.5), seed=1)):
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_consecutive_rounds_and_runs_of_other_seeds_are_independent(make_schedule):
+    peers = sample(make_schedule(3, p=0.5))
+    for other in (np.roll(peers, 1, axis=0), sample(make_schedule(3, p=0.5), seed=1)):
         picks = Counter(zip(peers[:, 0].tolist(), other[:, 0].tolist(), strict=True))  # of worker 0
         table = np.array([[picks[one, two] for two in (-1, 1, 2)] for one in (-1, 1, 2)])
         expected = np.outer(table.sum(axis=1), table.sum(axis=0)) / table.sum()
@@ -133,18 +141,18 @@ def test_consecutive_rounds_and_runs_of_other_seeds_are_independent(law):
         assert stats.chisquare(table.ravel(), expected.ravel(), ddof=4).pvalue > ERROR
 
 
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_contacts_happen_only_at_multiples_of_the_period(law):
-    peers = sample(law(4, p=1.0, period=3), num_rounds=9)
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_contacts_happen_only_at_multiples_of_the_period(make_schedule):
+    peers = sample(make_schedule(4, p=1.0, period=3), num_rounds=9)
     assert (peers >= 0).all(axis=1).tolist() == [False, False, True] * 3
     assert (peers[[0, 1, 3, 4]] == -1).all()
 
 
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_p_of_zero_is_silent_and_so_is_one_worker(law, num_workers):
-    assert (sample(law(num_workers, p=0.0), 500) == -1).all()
-    assert (sample(law(1, p=1.0), 500) == -1).all()
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_p_of_zero_is_silent_and_so_is_one_worker(make_schedule, num_workers):
+    assert (sample(make_schedule(num_workers, p=0.0), 500) == -1).all()
+    assert (sample(make_schedule(1, p=1.0), 500) == -1).all()
 
 
 @pytest.mark.parametrize(
@@ -177,16 +185,16 @@ def test_a_schedule_gives_the_same_bits_eagerly_jitted_and_vmapped(draw):
 @pytest.mark.parametrize("num_workers", [1, 2, 3, 4])
 @pytest.mark.parametrize("p", [0.0, 0.3, 1.0])
 def test_contact_probability_matches_the_distribution(num_workers, p):
-    draws: list[tuple[gj.CommunicationSchedule, Law]] = [
-        (gj.uniform_peers(num_workers, p), law_of_uniform_peers(num_workers, p)),
-        (gj.pairing(num_workers, p), law_of_pairing(num_workers, p)),
+    draws: list[tuple[gj.CommunicationSchedule, Distribution]] = [
+        (gj.uniform_peers(num_workers, p), uniform_peers_distribution(num_workers, p)),
+        (gj.pairing(num_workers, p), pairing_distribution(num_workers, p)),
     ]
     if num_workers == 4:
-        law = law_of_uniform_peers(4, p, WEIGHTS)
-        draws.append((gj.uniform_peers(4, p, weights=WEIGHTS), law))
-    for draw, law in draws:
+        distribution = uniform_peers_distribution(4, p, WEIGHTS)
+        draws.append((gj.uniform_peers(4, p, weights=WEIGHTS), distribution))
+    for draw, distribution in draws:
         want = np.zeros((num_workers, num_workers))
-        for peers, probability in law.items():
+        for peers, probability in distribution.items():
             for i, k in {(min(i, k), max(i, k)) for i, k in enumerate(peers) if k >= 0}:
                 want[[i, k], [k, i]] += probability
         np.testing.assert_allclose(draw.contact_probability(), want, atol=1e-12)
@@ -208,9 +216,9 @@ GOLDEN_WEIGHTED = [[-1, 3, 1, 0], [2, 2, 1, 2], [-1, -1, 1, -1], [-1, 3, 1, 0]]
 GOLDEN_PAIRING = [[-1, 2, 1, 4, 3], [4, 3, -1, 1, 0], [-1, -1, 4, -1, -1], [-1, -1, 0, 4, 3]]
 
 
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_draws_are_the_same_with_64_bit_types_enabled(law):
-    draw = law(5, p=0.5)
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_draws_are_the_same_with_64_bit_types_enabled(make_schedule):
+    draw = make_schedule(5, p=0.5)
     rounds = [np.asarray(draw(gj.keys.run_key(0), step).peer) for step in range(1, 9)]
     with jax.enable_x64(True):
         wide = [np.asarray(draw(gj.keys.run_key(0), step).peer) for step in range(1, 9)]

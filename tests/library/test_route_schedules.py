@@ -114,10 +114,12 @@ def test_random_turn_draws_turns_uniformly_and_independently(p):
     drawn = np.asarray(sample(gj.schedules.random_turn(graph, p)).routes)
     assert set(drawn.sum(axis=1).tolist()) == ({0, 1} if p < 1 else {1})
     which = np.where(drawn.any(axis=1), drawn.argmax(axis=1) + 1, 0)
-    law = [1 - p] * (p < 1) + [p / 3] * 3
+    chances = [1 - p] * (p < 1) + [p / 3] * 3
     pairs = collections.Counter(itertools.pairwise(which.tolist()))
-    expected = {pair: SAMPLES * law[pair[0] - (p == 1)] * law[pair[1] - (p == 1)] for pair in pairs}
-    assert len(pairs) == len(law) ** 2
+    expected = {
+        pair: SAMPLES * chances[pair[0] - (p == 1)] * chances[pair[1] - (p == 1)] for pair in pairs
+    }
+    assert len(pairs) == len(chances) ** 2
     total = sum(pairs.values()) / sum(expected.values())
     found = stats.chisquare([pairs[k] for k in pairs], [total * expected[k] for k in pairs])
     assert found.pvalue > ERROR
@@ -212,19 +214,19 @@ def test_a_time_varying_graph_cannot_use_all_routes_at_once(graph):
 def test_arguments_of_route_schedules_are_checked():
     ring = gj.graphs.ring(3)
     wrong: Any = "ring(3)"
-    for law in (
+    for make_schedule in (
         gj.schedules.static,
         gj.schedules.round_robin,
         lambda graph: gj.schedules.random_turn(graph, 0.5),
     ):
         with pytest.raises(ValueError, match=r"graph must be a gossip_jax\.Graph; got str"):
-            law(wrong)
-    for law in (
+            make_schedule(wrong)
+    for make_schedule in (
         gj.schedules.static,
         gj.schedules.round_robin,
         lambda graph, period: gj.schedules.random_turn(graph, 0.5, period),
     ):
         with pytest.raises(ValueError, match="period must be a whole number of 1 or more"):
-            law(ring, 0)
+            make_schedule(ring, 0)
     with pytest.raises(ValueError, match=r"p must be a number in \[0, 1\]"):
         gj.schedules.random_turn(ring, 1.5)

@@ -47,10 +47,10 @@ def test_results_have_their_annotated_shapes(function, arguments):
 
 
 @pytest.mark.parametrize(
-    "law", [DRAW, gj.pairing(5, 0.5), gj.schedules.static(RING), gj.schedules.round_robin(CHAIN)]
+    "schedule", [DRAW, gj.pairing(5, 0.5), gj.schedules.static(RING), gj.schedules.round_robin(CHAIN)]
 )
-def test_schedule_probabilities_have_their_annotated_shapes(law):
-    for method in (law.route_probability, law.contact_probability):
+def test_schedule_probabilities_have_their_annotated_shapes(schedule):
+    for method in (schedule.route_probability, schedule.contact_probability):
         assert isinstance(
             method(), get_type_hints(getattr(gj.CommunicationSchedule, method.__name__))["return"]
         )

@@ -40,9 +40,9 @@ def test_counted_traffic_is_the_sum_over_exchanges(num_workers, rng):
 
 
 @pytest.mark.parametrize("num_workers", [2, 5, 8])
-@pytest.mark.parametrize("law", [gj.uniform_peers, gj.pairing])
-def test_expected_traffic_is_the_mean_of_counted_traffic(law, num_workers):
-    draw, updates, runs = law(num_workers, p=0.3, period=2), 5, 4000
+@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+def test_expected_traffic_is_the_mean_of_counted_traffic(make_schedule, num_workers):
+    draw, updates, runs = make_schedule(num_workers, p=0.3, period=2), 5, 4000
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 2, runs * 2)  # each run as 2 x 2 steps
     expected = traffic.expected_point_to_point(draw, PARAMS, updates)
     per_run = np.asarray(gj.in_contact(rounds)).reshape(runs // 2, 4, num_workers, num_workers)

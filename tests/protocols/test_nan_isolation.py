@@ -22,11 +22,11 @@ def test_a_nonfinite_replica_affects_only_its_receivers(case, backend, num_worke
     spared = infected = 0
     rounds = telling_peers(rng, num_workers) + [random_peers(rng, num_workers, 0.2) for _ in range(4)]
     for step, peer in enumerate(rounds, start=case.period):
-        round, sick = gj.Round(peer, step), int(rng.integers(num_workers))
+        round, diverged = gj.Round(peer, step), int(rng.integers(num_workers))
         well = np.asarray(update((healthy, case.state(center)), updates, round)[0])
-        for illness in (np.nan, np.inf):
+        for nonfinite in (np.nan, np.inf):
             params, u = healthy.copy(), updates.copy()
-            params[sick] = u[sick] = illness
+            params[diverged] = u[diverged] = nonfinite
             actual, state = update((params, case.state(center)), u, round)
             actual = np.asarray(actual)
             with np.errstate(invalid="ignore"):
@@ -34,7 +34,7 @@ def test_a_nonfinite_replica_affects_only_its_receivers(case, backend, num_worke
                     peer, step, params.astype(float), u.astype(float), center[0]
                 )
             taken = ~np.isfinite(want).all(axis=1)
-            assert taken[sick]
+            assert taken[diverged]
             # A replica that is all NaN or infinite must not become finite again.
             assert not np.isfinite(actual[taken]).any()
             np.testing.assert_array_equal(actual[~taken], well[~taken])

@@ -187,8 +187,8 @@ def test_push_is_pull_with_the_picks_reversed(situation):
     st.integers(1, 2**31 - 1),
 )
 @pytest.mark.slow
-def test_schedules_draw_valid_rounds(law, num_workers, p, period, seed, step):
-    draw = law(num_workers, p, period)
+def test_schedules_draw_valid_rounds(make_schedule, num_workers, p, period, seed, step):
+    draw = make_schedule(num_workers, p, period)
     round = draw(gj.keys.run_key(seed), step)
     peer, workers = np.asarray(round.peer), np.arange(num_workers)
     assert peer.shape == (num_workers,)
@@ -198,10 +198,10 @@ def test_schedules_draw_valid_rounds(law, num_workers, p, period, seed, step):
     if step % period or p == 0 or num_workers == 1:
         assert (peer == -1).all()
     elif p == 1:
-        assert (peer >= 0).sum() >= num_workers - (law is gj.pairing) * (num_workers % 2)
-    if law is gj.pairing:
+        assert (peer >= 0).sum() >= num_workers - (make_schedule is gj.pairing) * (num_workers % 2)
+    if make_schedule is gj.pairing:
         assert contacts(peer).sum(axis=1).max(initial=0) <= 1
-    again = law(num_workers, p, period)(gj.keys.run_key(seed), step)
+    again = make_schedule(num_workers, p, period)(gj.keys.run_key(seed), step)
     np.testing.assert_array_equal(again.peer, peer)
 
 

@@ -47,8 +47,8 @@ def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, p
     updates = math.lcm(draw.graph.num_turns * period, *pace)
     rounds = training.draw_rounds(draw, gj.keys.run_key(0), 1, updates)
     absent = np.arange(1, updates + 1)[:, None] % np.array(pace) != 0
-    hears = np.asarray(initiated(absence.mask_workers(rounds, absent))).any(axis=0)
-    number, group = connected_components(hears, connection="strong")
+    receives = np.asarray(initiated(absence.mask_workers(rounds, absent))).any(axis=0)
+    number, group = connected_components(receives, connection="strong")
     expected = {tuple(np.flatnonzero(group == one).tolist()) for one in range(number)}
     assert set(groups_in_turn(draw.graph, period, pace)) == expected
 

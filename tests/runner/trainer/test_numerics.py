@@ -25,7 +25,7 @@ from tests.library.test_peer_schedules import GOLDEN_PAIRING, GOLDEN_UNIFORM, GO
 from tests.support.fabricated import accuracy_of
 
 FLAGS = ["--width", "8", "--epochs", "2", "--p", "0.5", "--backend", "vmap"]
-LAWS = {
+SCHEDULES = {
     "uniform": (gj.uniform_peers(4, 0.5), GOLDEN_UNIFORM),
     "weighted": (gj.uniform_peers(4, 0.5, weights=WEIGHTS), GOLDEN_WEIGHTED),
     "pairing": (gj.pairing(5, 0.5), GOLDEN_PAIRING),
@@ -47,9 +47,9 @@ def setting(name: str, value: Any) -> Iterator[None]:
         jax.config.update(name, before)
 
 
-@pytest.fixture(params=LAWS)
-def law(request) -> tuple[gj.CommunicationSchedule, Any]:
-    return LAWS[request.param]
+@pytest.fixture(params=SCHEDULES)
+def schedule_case(request) -> tuple[gj.CommunicationSchedule, Any]:
+    return SCHEDULES[request.param]
 
 
 def drawn(draw: gj.CommunicationSchedule) -> list[list[int]]:
@@ -57,9 +57,9 @@ def drawn(draw: gj.CommunicationSchedule) -> list[list[int]]:
 
 
 @pytest.mark.slow_but_one
-def test_rounds_are_independent_of_jax_settings(law):
+def test_rounds_are_independent_of_jax_settings(schedule_case):
     """Drawn one by one, jitted, and for a whole epoch, as a run does it."""
-    draw, want = law
+    draw, want = schedule_case
     of_run = drawn(draw)
     of_nothing_here = {
         "jax_random_seed_offset": 7,
