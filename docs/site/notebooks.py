@@ -1,6 +1,7 @@
 """Converts notebooks to pages, with their output, by running them when the site is built."""
 
 import functools
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -28,13 +29,16 @@ def executed(name: str) -> Any:
       nbclient.exceptions.CellExecutionError: a cell raised an error.
     """
     notebook = jupytext.read(FOLDER / f"{name}.py")
-    client = nbclient.NotebookClient(
-        notebook,
-        timeout=300,
-        resources={"metadata": {"path": str(ROOT)}},
-        config=Config({"KernelManager": {"transport": "ipc"}}),  # no other user can connect
-    )
-    return client.execute()
+    with tempfile.TemporaryDirectory() as private:
+        # Unix sockets, which nobody else can connect to. By default they would appear in the checkout.
+        kernel = {"transport": "ipc", "ip": f"{private}/kernel"}
+        client = nbclient.NotebookClient(
+            notebook,
+            timeout=300,
+            resources={"metadata": {"path": str(ROOT)}},
+            config=Config({"KernelManager": kernel}),
+        )
+        return client.execute()
 
 
 def page(name: str) -> str:

@@ -216,7 +216,7 @@ def _measures(name: str) -> str:
 
 _DOCUMENTED = {
     "Optimizers": "decentralise.decentralise optimizer.apply_gradients decentralise.DecentralisedState "
-    "delayed.delayed stacked.stacked Protocol upgrade_state",
+    "delayed.delayed InFlight stacked.stacked Protocol upgrade_state",
     "Workers": "workers.place workers.Placement Mapped workers.IdleDevicesWarning axis.worker_index",
     "Rounds": "rounds.Round rounds.initiated rounds.in_contact mixing.mixing_matrix schedules",
     "Graphs": "graphs.Graph graphs.from_edges graphs.matcha graphs.spectral_gap "
