@@ -113,7 +113,7 @@ def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, run_tr
     assert bool(unused) == ("--protocol" in arguments), "these have no use for --p"
     others = [line for line in (shown + message).splitlines() if line not in unused]
     warnings = [line for line in others if line.startswith("warning: ")]
-    says = "warning: --period 10 is beyond the run's 9 updates: no worker will ever talk to another"
+    says = "warning: --period 10 exceeds the run's 9 steps: the workers will never communicate"
     assert warnings == ([says] if warns else [])
 
 

@@ -21,7 +21,7 @@ def routes_of(graph: str, routes: str | None) -> str:
 @functools.cache  # so that a program compiled for a schedule serves every seed
 def communication_schedule(
     num_workers: int, p: float, period: int, peers: str | None, graph: str, routes: str | None
-) -> gj.Draw:
+) -> gj.CommunicationSchedule:
     """Returns the schedule that the settings of these names describe."""
     if peers != "graph":
         draw = gj.pairing if peers == "pairing" else gj.uniform_peers
@@ -32,14 +32,14 @@ def communication_schedule(
         made = make_graph(graph, num_workers)
     match routes_of(graph, routes):
         case "in_turn":
-            return gj.in_turn(made, period)
+            return gj.schedules.round_robin(made, period)
         case "at_random":
-            return gj.at_random(made, p, period)
+            return gj.schedules.random_turn(made, p, period)
         case "matcha":
             found = gj.graphs.matcha(_as_matchings(made), p)
-            return gj.independently(found.graph, found.probabilities, period)
+            return gj.schedules.bernoulli(found.graph, found.probabilities, period)
         case _:
-            return gj.every(made, period)
+            return gj.schedules.static(made, period)
 
 
 def make_graph(name: str, num_workers: int) -> gj.Graph:
