@@ -9,9 +9,12 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Float, Int, Int32, Shaped
 
+from gossip_jax import _finite
 from gossip_jax._mesh import on_own_mesh
 from gossip_jax._typing import jitted
-from gossip_jax.wire import wide
+from gossip_jax.wire import at_least_float32
+
+_LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this
 
 
 def num_correct(
@@ -82,7 +85,7 @@ def consensus_distance(params: Any) -> Float[Array, ""]:
 
     Args:
       params: stacked parameters, with leaves [W, ...]. All floating-point leaves count, so leave out
-        the optimizer's state.
+        the optimizer's state. A mask of `-inf` or `finfo.min` that all workers hold adds nothing.
 
     Returns:
       A scalar in the parameters' dtype, but at least float32.
@@ -97,7 +100,7 @@ def consensus_distance(params: Any) -> Float[Array, ""]:
 @on_own_mesh
 @jitted()
 def _distance(leaves: list[Array]) -> Array:
-    squares = [_mean_square_distance(_real(wide(leaf))) for leaf in leaves]
+    squares = [_mean_square_distance(_real(at_least_float32(leaf))) for leaf in leaves]
     is_wide = any(square.dtype == jnp.float64 for square in squares)
     total = jnp.float64 if is_wide else jnp.float32
     return jnp.sqrt(sum((square.astype(total) for square in squares), start=jnp.zeros((), total)))
@@ -107,7 +110,9 @@ def _mean_square_distance(leaf: Array) -> Array:
     # On CPU, a product sums a few long rows ten times faster than XLA's reduction.
     num_workers = len(leaf)
     total = jnp.einsum("w,w...->...", jnp.ones(num_workers, leaf.dtype), leaf, precision="highest")
-    return jnp.sum(jnp.square(leaf - total[None] / num_workers)) / num_workers
+    # If only some workers hold a mask in an entry, the others still make the distance infinite.
+    deviation = jnp.where(leaf <= _LOWEST, 0, leaf - total[None] / num_workers)
+    return jnp.sum(jnp.square(deviation)) / num_workers
 
 
 def _stacked(owner: str, leaves: list[Any]) -> list[Any]:
@@ -145,4 +150,7 @@ def _first(leaf: Array) -> Array:
 
 
 def _mean(leaf: Array) -> Array:
-    return wide(leaf).mean(axis=0)
+    if jnp.iscomplexobj(leaf):
+        return leaf.mean(axis=0)
+    total = (at_least_float32(leaf) * _finite.summand_scale(len(leaf))).sum(axis=0)
+    return _finite.mean_from_scaled_sum(total, len(leaf))

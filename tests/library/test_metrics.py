@@ -131,3 +131,13 @@ def test_the_parameters_of_a_single_worker_are_refused(of):
     for params in ({"w": jnp.zeros((5, 3)), "b": jnp.zeros(3)}, {"scale": jnp.zeros(())}):
         with pytest.raises(ValueError, match="params must be those of all workers"):
             of(params)
+
+
+@pytest.mark.parametrize(("dtype", "num_workers"), [("float32", 3), ("float32", 4), ("bfloat16", 3)])
+def test_a_frozen_mask_survives_the_mean_and_adds_no_distance(dtype, num_workers):
+    mask = jnp.array([0, jnp.finfo(dtype).min, -jnp.inf], dtype)
+    weights, masks = jnp.arange(num_workers, dtype=dtype), jnp.stack([mask] * num_workers)
+    assert metrics.mean_replica(masks).tolist() == mask.tolist()
+    assert metrics.consensus_distance((weights, masks)) == pytest.approx(np.arange(num_workers).std())
+    for entry in (1, 2):  # which one worker does not share
+        assert not jnp.isfinite(metrics.consensus_distance(masks.at[0, entry].set(0)))
