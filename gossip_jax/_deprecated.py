@@ -9,6 +9,7 @@ To rename something public, add a row to `OLD_NAMES`. Then put
 
 import inspect
 import pkgutil
+import sys
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -38,10 +39,17 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "uniform_peers": "gossip_jax.schedules:uniform_peers",
     },
     "gossip_jax.draws.peers": {
+        "_CompiledPairing": "gossip_jax.schedules.peers:_FactorisedPairing",
+        "_Pairing": "gossip_jax.schedules.peers:_UniformPairing",
+        "_UniformPeers": "gossip_jax.schedules.peers:_UniformPeers",
         "pairing": "gossip_jax.schedules:pairing",
         "uniform_peers": "gossip_jax.schedules:uniform_peers",
     },
     "gossip_jax.draws.routes": {
+        "_AtRandom": "gossip_jax.schedules.routes:_RandomTurn",
+        "_Every": "gossip_jax.schedules.routes:_Static",
+        "_InTurn": "gossip_jax.schedules.routes:_RoundRobin",
+        "_Independently": "gossip_jax.schedules.routes:_Bernoulli",
         "at_random": "gossip_jax.schedules:random_turn",
         "every": "gossip_jax.schedules:static",
         "in_turn": "gossip_jax.schedules:round_robin",
@@ -133,7 +141,8 @@ OLD_NAMES: dict[str, dict[str, str]] = {
 }
 """For each module, or class as "module:Class", its old names and their replacements.
 
-A replacement is a name in the same module or class or, for a module, any "module:name".
+A replacement is a name in the same module or class or, for a module, any "module:name". Private
+names are those of classes that pickles refer to.
 """
 
 _Class = TypeVar("_Class", bound=type)
@@ -143,12 +152,25 @@ def module_getattr(module: str) -> Callable[[str], Any]:
     """Returns the `__getattr__` that serves a module's old names."""
 
     def __getattr__(name: str) -> Any:
+        if name == "__all__":  # without it, `from module import *` would miss the old names
+            return _exported(module)
         new = OLD_NAMES[module].get(name)
         if new is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         return pkgutil.resolve_name(new if ":" in new else f"{module}:{new}")
 
     return __getattr__
+
+
+def _exported(module: str) -> list[str]:
+    """A module's public names, old and new, without the classes and functions of other packages."""
+
+    def is_foreign(value: Any) -> bool:
+        is_definition = inspect.isclass(value) or inspect.isfunction(value)
+        return is_definition and not value.__module__.startswith("gossip_jax")
+
+    own = [name for name, value in vars(sys.modules[module]).items() if not is_foreign(value)]
+    return [name for name in (*own, *OLD_NAMES[module]) if not name.startswith("_")]
 
 
 def with_old_members(cls: _Class) -> _Class:

@@ -34,6 +34,7 @@ __all__ = [
     "weighted_neighbour_sum",
     "when",
 ]
+__all__ += list(_deprecated.OLD_NAMES[__name__])  # pyright: ignore[reportUnsupportedDunderAll]
 __getattr__ = _deprecated.module_getattr(__name__)
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]

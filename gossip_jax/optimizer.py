@@ -18,7 +18,7 @@ class Optimizer(optax.GradientTransformationExtraArgs):
       apply: equivalent to `update` followed by `optax.apply_updates`; `apply_gradients` calls it.
     """
 
-    apply: Apply | None
+    apply: Apply | None = None  # `_replace` bypasses `__new__`, and its result must use `update`
 
     def __new__(cls, init: Callable[..., Any], update: Callable[..., Any], apply: Apply | None = None):
         """Creates the pair `(init, update)`, with `apply` as an attribute."""

@@ -129,6 +129,10 @@ class Round:
         for name, value in fields.items():
             object.__setattr__(self, name, value)
 
+    def __setstate__(self, fields: dict[str, Any]) -> None:
+        """For pickle. Version 0.2.0 stored `inactive` as `away`."""
+        self._set(**_with_new_names(fields))
+
     @property
     def num_workers(self) -> int:
         """W, the number of workers."""
@@ -147,8 +151,7 @@ class Round:
         """
         round = object.__new__(type(self))
         own = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        old_names = _deprecated.OLD_NAMES[f"{__name__}:Round"]
-        fields = {old_names.get(name, name): value for name, value in fields.items()}
+        fields = _with_new_names(fields)
         if unknown := fields.keys() - own.keys():
             raise TypeError(f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(own)}")
         round._set(**own | fields)
@@ -168,6 +171,11 @@ class Round:
 
 
 _LEAVES = ("peer", "step", "routes", "inactive")
+
+
+def _with_new_names(fields: dict[str, Any]) -> dict[str, Any]:
+    old_names = _deprecated.OLD_NAMES[f"{__name__}:Round"]
+    return {old_names.get(name, name): value for name, value in fields.items()}
 
 
 def silent_round(num_workers: int, step: Values) -> Round:

@@ -3,7 +3,9 @@
 import dataclasses
 import importlib
 import operator
+import pickle
 import pkgutil
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -71,3 +73,23 @@ def test_old_names_of_fields_and_members():
     step = gj.health.watching(lambda state, batch, round, key: (state / 0, state))
     watched, _ = step(gj.health.Watched(jnp.ones(()), sick_from=jnp.int32(0)), None, round, None)
     assert watched.sick_from == 1
+
+
+@pytest.mark.parametrize("module", [owner for owner in _deprecated.OLD_NAMES if ":" not in owner])
+def test_a_star_import_has_the_old_and_the_new_names(module):
+    imported = {}
+    exec(f"from {module} import *", imported)
+    for old, new in _deprecated.OLD_NAMES[module].items():
+        assert (old in imported) != old.startswith("_")
+        assert not new.isidentifier() or new in imported
+
+
+def test_schedules_and_rounds_pickled_by_version_0_2_0_load():
+    schedules, round = pickle.loads(Path(__file__).with_name("schedules_0_2_0.pickle").read_bytes())
+    ring = gj.graphs.ring(4)
+    expected = [gj.uniform_peers(4, 0.5), gj.pairing(4, 0.5), gj.pairing(4, 0.5, among="compiled")]
+    expected += [gj.every(ring), gj.in_turn(ring), gj.at_random(ring, 0.5)]
+    for found, new in zip(schedules, [*expected, gj.independently(ring, [0.5, 0.5])], strict=True):
+        assert (type(found), vars(found)) == (type(new), vars(new))
+    assert round.inactive.tolist() == [True, False, False, False]
+    assert gj.mixing_matrix(round)[0].tolist() == [1, 0, 0, 0]

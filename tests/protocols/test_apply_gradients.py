@@ -171,3 +171,9 @@ def test_a_silent_step_of_diloco_does_not_copy_the_outer_state_under_vmap(apply)
         return sum(i.opcode == "copy" and "257,257" in i.shape for i in found)
 
     assert copies(cases.optimizer_of("diloco", MOMENTUM, W)) <= copies(MOMENTUM)
+
+
+def test_an_update_that_was_replaced_is_the_one_that_runs():
+    optimizer = gj.decentralise(optax.sgd(0.1), gj.local_sgd(2))
+    replaced = optimizer._replace(update=lambda grads, state, params: (2 * grads, state))
+    assert gj.apply_gradients(replaced, jnp.ones(()), (), jnp.ones(()))[0] == 3
