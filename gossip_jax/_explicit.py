@@ -71,9 +71,8 @@ class ExplicitMapped:
         return self._in_either_style(lambda jitted, given: jitted.lower(*given), arguments)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(
-            object.__getattribute__(self, "_auto"), name
-        )  # other methods of jitted functions
+        """The other methods of a jitted function."""
+        return getattr(object.__getattribute__(self, "_auto"), name)
 
     def _in_either_style(self, use: Callable[[Any, Any], Any], arguments: Any) -> Any:
         def attempt(is_explicit: bool) -> Any:

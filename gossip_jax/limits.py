@@ -22,6 +22,9 @@ MAX_MIXING_ENTRIES = 2**26
 MAX_MATCHA_WORKERS = 256
 """Workers in `graphs.matcha`, which solves 500 eigenvalue problems."""
 
+MAX_FRAGMENTS = 4096
+"""Fragments of `streaming_diloco`. Each that is not empty is compiled separately."""
+
 
 def check(owner: str, quantity: str, value: int, limit: int) -> None:
     """Raises ValueError, naming the quantity and its limit, if `value` is above `limit`."""

@@ -108,8 +108,7 @@ def train_epoch(
     lockstep: str | None = None,
     wrap: Callable[[Update], Update] | None = None,
 ) -> Callable[..., tuple[Any, Array]]:
-    """Returns one worker's epoch as a compiled loop: `(state, shard, rounds, key) -> (state, mean
-    loss)`.
+    """Returns one worker's epoch as one loop: `(state, shard, rounds, key) -> (state, mean loss)`.
 
     The shard is this worker's part of the training set, a pytree of arrays [n, ...]. It is shuffled in
     every epoch, and examples that do not fill a last batch are left out of that epoch. Share `rounds`
@@ -236,9 +235,7 @@ def _kinds(rounds: Round, lockstep: str | None, is_small: bool) -> tuple[list[ra
     counts = rounds.num_routes
     count = routes_in_use(rounds).sum(axis=1)
     is_one_kind = 0 not in counts or not max(counts)
-    if (
-        lockstep is not None and not is_one_kind
-    ):  # one of several runs may communicate while others are silent
+    if lockstep is not None and not is_one_kind:  # one run may communicate while others are silent
         return [range(1), counts], lax.pmax((count > 0).astype(jnp.int32), lockstep)
     if is_small or lockstep is not None:
         return [counts], jnp.zeros_like(count)

@@ -21,8 +21,8 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
     workers, and so do replicas that start equal.
 
     `gj.decentralise` does two things that `optax.chain` cannot. It also averages the loss and the other
-    inputs that some optimizers take from a worker's batch (`value=`, `grad=`, `obj_fn=`),
-    as `reduce_on_plateau`, `polyak_sgd`, `momo` and `sophia` do. And if the optimizer is an
+    inputs that some optimizers take from a worker's batch (`value=`, `grad=`, `obj_fn=`), as
+    `reduce_on_plateau`, `polyak_sgd`, `momo` and `sophia` do. And if the optimizer is an
     `optax.MultiSteps`, it runs one all-reduce per accumulated gradient, not one per micro-batch; except
     with a `should_skip_update_fn`, which must see the same gradients on all workers.
 

@@ -70,8 +70,7 @@ def diloco(
       wire_dtype: "bfloat16" or "float16", to round Δ and its mean to that dtype and halve the bytes.
       compressor: a compressor from `gj.compression` for Δ, such as `quantise_std(4)`. With error
         feedback: what it leaves out is stored, in one more copy of the parameters, and added to the
-          next
-        Δ. Messages go to all other workers, so they save bytes only if compressed by more than W / 2.
+        next Δ. Messages go to all workers, so they save bytes only if compressed by more than W / 2.
       key: the key of random compressors, equal on all workers. Default: `gj.keys.run_key(0)`.
 
     Returns:

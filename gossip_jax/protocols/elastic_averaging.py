@@ -1,5 +1,4 @@
-"""Elastic Averaging SGD, synchronous (Zhang, Choromanska, LeCun, 2015,
-https://arxiv.org/abs/1412.6651).
+"""Elastic Averaging SGD, synchronous (Zhang et al., 2015, https://arxiv.org/abs/1412.6651).
 
 every τ steps:  θ_i ← θ_i + u_i - α (θ_i - c),    c ← c + α Σ_i (θ_i - c)
 if staggered, the sum is over the workers whose turn it is

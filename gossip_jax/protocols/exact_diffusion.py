@@ -1,5 +1,6 @@
-"""Exact diffusion (Yuan et al., 2019, https://arxiv.org/abs/1702.05122), and D² (Tang et al., 2018,
-https://arxiv.org/abs/1803.07068), which differs in its weights.
+"""Exact diffusion (Yuan et al., 2019, https://arxiv.org/abs/1702.05122), and D².
+
+D² (Tang et al., 2018, https://arxiv.org/abs/1803.07068) differs only in its weights.
 
 θ'_i = Σ_k w̄_ik (θ_k + u_k + c_k),    c_i ← θ'_i - θ_i - u_i,    w̄ = (I + w) / 2, or w for D²
 """

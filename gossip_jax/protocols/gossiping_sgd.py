@@ -19,8 +19,7 @@ from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 def gossiping_sgd(
     variant: Literal["pull", "push"] = "pull", axis_name: str = "workers", wire_dtype: Any = None
 ) -> Protocol:
-    """Gossiping SGD: a worker averages its parameters with those that it pulls, or that are pushed to
-    it.
+    """Gossiping SGD: a worker averages its parameters with those that it pulls or others push.
 
     *Pull*: worker i moves by `u_i - ½ (θ_i - θ_k)` towards the peer k that it selected; the peer does
     not move. *Push*: worker i sends θ_i to the peer that it selected; a worker that receives replicas

@@ -31,8 +31,7 @@ class TrackingState(NamedTuple):
 
 
 def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") -> Protocol:
-    """Gradient tracking: workers mix parameters and directions, so that each follows the mean
-    direction.
+    """Gradient tracking: workers mix parameters and directions, to follow the mean direction.
 
     On non-IID data, D-PSGD misses the optimum at any constant step size, because the workers' own
     gradients are not zero there. Here a worker moves by `s = u + c`, where the correction c approaches

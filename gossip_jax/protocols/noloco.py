@@ -37,9 +37,9 @@ def noloco(
 
     Every worker has its own outer parameters φ_i. If `round.step % τ == 0`, the workers that the round
     pairs average their change `Δ = θ + u - φ` and their φ. With the rates a (`momentum`), b
-    (`learning_rate`) and c (`pull`), `δ_i ← a δ_i + b mean(Δ) + c (mean(φ) - φ_i)` and `φ_i ← φ_i +
-    δ_i`, and the worker continues from φ_i. Two replicas, Δ and φ, travel each way. A worker without a
-    peer takes the outer step alone.
+    (`learning_rate`) and c (`pull`), `δ_i ← a δ_i + b mean(Δ) + c (mean(φ) - φ_i)` and
+    `φ_i ← φ_i + δ_i`, and the worker continues from φ_i. Two replicas, Δ and φ, travel each way. A
+    worker without a peer takes the outer step alone.
 
     Use the schedule `gj.schedules.pairing(W, p=1, period=τ)`, or another with the same period τ.
     Contacts at other steps are ignored, and with a different period, `round_robin` may pair the same

@@ -36,8 +36,8 @@ def quasi_global_momentum(
 
     On non-IID data, a momentum of each worker's own gradients drives replicas apart. Here the momentum
     m follows the change `θ' - θ` after mixing, to which the other workers contribute: `v = β m + u`,
-    `θ' = Σ_k w_ik (θ_k + v_k)` and `m ← μ m + (1 - μ) (θ' - θ)`. With `nesterov`, a worker moves by `u
-    + β v` instead of v. This sends as much as `dpsgd("atc")`, and equals it for β = 0.
+    `θ' = Σ_k w_ik (θ_k + v_k)` and `m ← μ m + (1 - μ) (θ' - θ)`. With `nesterov`, a worker moves by
+    `u + β v` instead of v. This sends as much as `dpsgd("atc")`, and equals it for β = 0.
 
     The paper keeps m in units of gradients, so that steps follow a change of the learning rate at once.
     Here m is in units of updates. That is the same while the learning rate is constant; if it is not,

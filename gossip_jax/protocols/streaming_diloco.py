@@ -16,7 +16,7 @@ import optax
 from jax import Array
 from jaxtyping import Key
 
-from gossip_jax import _finite, checks, exchange, traffic
+from gossip_jax import _finite, checks, exchange, limits, traffic
 from gossip_jax._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.migration import upgrade_state
@@ -47,9 +47,7 @@ class StreamingState(NamedTuple):
     # The outer optimizer's state for the whole of φ. Its arrays that do not mirror a parameter, such as
     # step counts, have a last axis with one entry per fragment.
     optimizers: Any
-    flight: (
-        Any  # the outer gradients Δ that were sent but not yet applied, like φ; None without a delay
-    )
+    flight: Any  # the outer gradients Δ that were sent but not applied, like φ; None without a delay
     error: Any = None  # this worker's error-feedback buffer, like φ; None without a compressor
 
 
@@ -82,7 +80,7 @@ def streaming_diloco(
       outer: any optax optimizer. It sees the parameters' own tree, and its schedules count the outer
         steps of each fragment. Default: SGD with learning rate 0.7 and Nesterov momentum 0.9.
       period: the communication period τ, a multiple of `fragments`.
-      fragments: P, 1 or more.
+      fragments: P, from 1 to `limits.MAX_FRAGMENTS`.
       delay: the steps between sending and applying a fragment: 0 or more, and less than τ / P.
       merge: m, in [0, 1): the weight of a worker's own parameters.
       axis_name: the worker axis.
@@ -126,6 +124,7 @@ def streaming_diloco(
     outer = nesterov() if outer is None else outer
     check_outer(_NAME, outer)
     count = checks.at_least_one(_NAME, "fragments", fragments)
+    limits.check(_NAME, "fragments", count, limits.MAX_FRAGMENTS)
     period = checks.at_least_one(_NAME, "period", period)
     if period % count:
         raise ValueError(f"{_NAME}: period must be a multiple of fragments, {count}; got {period}")

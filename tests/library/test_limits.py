@@ -55,3 +55,8 @@ def test_traffic_counted_in_batches_equals_traffic_counted_at_once(monkeypatch):
     found = traffic.point_to_point(rounds, np.zeros(3))
     assert found.exchanges == expected.exchanges > 0
     np.testing.assert_array_equal(found.bytes_sent, expected.bytes_sent)
+
+
+def test_too_many_fragments_are_refused():
+    with pytest.raises(ValueError, match=f"fragments must be at most {limits.MAX_FRAGMENTS}; got"):
+        gj.streaming_diloco(period=10**9, fragments=10**9)
