@@ -1,5 +1,10 @@
 """`python -m experiments.report`: `gossip-jax report` with the thesis's claims and the slow links."""
 
+from gossip_jax import cli
+
+if __name__ == "__main__":
+    cli.start_up()
+
 import dataclasses
 from pathlib import Path
 
@@ -13,7 +18,6 @@ from gossip_jax.runner.report.build import build, default_command
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util import xla
 
 
 @dataclasses.dataclass(frozen=True)
@@ -26,7 +30,6 @@ class Options(report.Options):
 
 def main() -> None:
     """Runs the command. Exits with 2 on bad input."""
-    xla.configure()
     report.run(tyro.cli(Options, prog="python -m experiments.report"), tables.load_all, build_report)
 
 

@@ -1,5 +1,10 @@
 """`python -m experiments.table NAME`: `gossip-jax table` for this project's tables and results."""
 
+from gossip_jax import cli
+
+if __name__ == "__main__":
+    cli.start_up()
+
 import dataclasses
 from pathlib import Path
 from typing import Annotated
@@ -8,7 +13,6 @@ import tyro
 
 from experiments import tables
 from gossip_jax.cli import table
-from gossip_jax.runner.util import xla
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -24,7 +28,6 @@ class Options(table.Options):
 
 def main() -> None:
     """Runs the command. Exits with 2 on bad input, and with 130 or 143 after a signal."""
-    xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.table")
     table.run(options, tables.find, "python -m experiments.report")
 

@@ -25,13 +25,18 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Runs a subcommand. `arguments` default to those of the process."""
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     command = _parser().parse_args(arguments[:1] or ["--help"]).command
+    start_up()
+    importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
+
+
+def start_up() -> None:
+    """Prepares the process for a command. Call it before the command is imported."""
     if importlib.util.find_spec("fcntl") is None:
         raise SystemExit("error: gossip-jax needs Linux, macOS, or Windows with WSL")
     # A KeyboardInterrupt can be lost inside an import, so Ctrl-C ends the process until `make_console`.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     importlib.import_module("gossip_jax.runner.util.xla").configure()
-    importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -103,3 +103,12 @@ def test_closing_the_terminal_stops_the_run_but_not_under_nohup(before, is_handl
         assert signal.getsignal(signal.SIGHUP) == before
     finally:
         signal.signal(signal.SIGHUP, was)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["experiments.table", "experiments.report"])
+def test_ctrl_c_while_an_experiment_command_is_imported_ends_it_without_a_traceback(module):
+    start = f"import runpy; runpy.run_module({module!r}, run_name='__main__')"
+    command = [sys.executable, "-c", INTERRUPTED_IMPORT.replace('cli.main(["train", "--help"])', start)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, timeout=PATIENCE)
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, b"")
