@@ -7,6 +7,7 @@ import math
 import jax
 import numpy as np
 import pytest
+import safetensors.numpy
 import scipy.special
 
 from gossip_jax.cli import export, finetune
@@ -142,3 +143,13 @@ def test_transformers_and_peft_give_the_held_out_loss_of_the_exports(trained, ex
     for logits in transformers_oracle.logits(folders, tokens[:, :-1]):
         chosen = np.take_along_axis(scipy.special.log_softmax(logits, -1), tokens[:, 1:, None], -1)
         assert -chosen.mean() == pytest.approx(scores_of(run)["aggregate_loss"], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_pretrained_weights_are_loaded_and_exported_in_their_own_dtype(trained, exported):
+    run, _ = trained("run", *LORA, "--steps", 2, "--sample-tokens", 0)
+    expected = safetensors.numpy.load_file("model/model.safetensors")["model.norm.weight"]
+    in_file = safetensors.numpy.load_file(exported(run, "model.safetensors"))["frozen.norm.weight"]
+    for found in (load_model(run)["frozen"]["norm"]["weight"], in_file):
+        assert found.dtype == expected.dtype == jax.numpy.bfloat16
+        assert found.tobytes() == expected.tobytes()
