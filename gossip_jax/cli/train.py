@@ -16,7 +16,8 @@ from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.tasks.custom import describe_in_child
+from gossip_jax.runner.tasks.loading import Source, UserCodeError
 from gossip_jax.runner.util import memory, numerics
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
@@ -62,14 +63,16 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
     memory.return_large_blocks()
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        config = training.configure(config, make_console(quiet=bool(processes.process_id)))
-        local_workers = processes.workers_per_process(config.training.workers)
-        if processes.is_distributed and config.asynchrony.asynchronous:
-            raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
         if processes.is_distributed:
             make_cpu_devices(1)
+            config = _with_task_info(config)
         else:
-            training.make_devices(config, local_workers)
+            training.make_devices(config)
+        config = training.configure(config, make_console(quiet=bool(processes.process_id)))
+        processes.workers_per_process(config.training.workers)
+        if processes.is_distributed and config.asynchrony.asynchronous:
+            raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
+        training.connect(config)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
         out = str(training.directory_of(config))
     return supervise(
@@ -78,6 +81,14 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         _shared_settings(config, processes),
         out,
     )
+
+
+def _with_task_info(config: Config) -> Config:
+    """Describes a user's task without importing it: it may use JAX, which a supervisor must not."""
+    data = config.data
+    if data.task is None or data.task_info is not None:
+        return config
+    return config.replace(task_info=describe_in_child(Source(data.task, data.task_args, data.task_dir)))
 
 
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:

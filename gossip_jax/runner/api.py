@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 
 from gossip_jax.runner import resume, training
-from gossip_jax.runner.config import DEFAULTS, Config
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import xla
@@ -40,8 +40,7 @@ def train(
     Args:
       task: a `Task`; "FILE.py:NAME" or "MODULE:NAME"; or None for the task that `config` names. Only a
         task given by name can later be resumed or exported by the command line.
-      config: the settings. With `resume`, those that differ from their defaults override the stored
-        ones.
+      config: the settings. With `resume`, those that were given override the stored ones.
       quiet: print nothing.
 
     Raises:
@@ -58,12 +57,12 @@ def train(
         config = config.replace(task=task)
     if config.output.resume is not None:
         stored = resume.stored_config(config.output.resume)
-        changes = {name: config[name] for name in DEFAULTS if config[name] != DEFAULTS[name]}
-        config = resume.checked(stored, stored.replace(**changes))
+        config = resume.checked(stored, stored.replace(**config.given()))
     console = Console(markup=False, emoji=False, highlight=False, quiet=quiet)
-    config = training.configure(config, console)
     with contextlib.suppress(RuntimeError):  # the caller has used JAX already: its devices stay
-        training.make_devices(config, config.training.workers)
+        training.make_devices(config)
+    config = training.configure(config, console)
+    training.connect(config)
     out = training.directory_of(config)
     with contextlib.ExitStack() as held:
         started = training.prepare(config, out, console, held)

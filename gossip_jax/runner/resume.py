@@ -26,6 +26,11 @@ def checked(stored: Config, config: Config) -> Config:
     """
     path = stored.output.resume
     assert path is not None
+    if (task := stored.data.task) and ":" not in task and config.data.task_object is None:
+        raise ValueError(
+            f"the task of the run in {path} was passed from Python, so resume it there: "
+            f"train(task, Config(resume={str(path)!r}))"
+        )
     intervals = {"checkpoint_every", "checkpoint_seconds"}
     changed = {name for name in intervals if config[name] != stored[name]}
     if len(changed) == 1:  # it replaces the other
@@ -66,7 +71,8 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
 def hint(out: Path, config: Config, **changed: Any) -> str:
     """Returns the command that resumes a run, with `changed` and the settings not yet stored in it."""
     if config.data.task_object is not None:
-        return f"resume with: train(task, Config(resume={str(out)!r}))"
+        settings = "".join(f", {name}={value!r}" for name, value in changed.items())
+        return f"resume with: train(task, Config(resume={str(out)!r}{settings}))"
     directory, command = RunDirectory(out), ["gossip-jax train --resume", shlex.quote(str(out))]
     stored = directory.read_config() if directory.has_config else config
     shown = {*names_of("result"), "data_dir", "task_dir", "ray"}

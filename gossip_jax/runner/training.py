@@ -14,6 +14,7 @@ from rich.console import Console
 from gossip_jax.runner import resume
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.validation import check_ranges
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.recovery.lost_process import restore_snapshot, save_snapshot
 from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
@@ -53,15 +54,26 @@ def configure(given: Config, console: Console) -> Config:
     return config
 
 
-def make_devices(config: Config, local_workers: int) -> None:
-    """On CPU, creates the devices of each local worker if the settings need them."""
+def make_devices(config: Config) -> None:
+    """On CPU, creates the devices of a single process if the settings need them.
+
+    Call it before `configure`, which imports a user's task: its code may use JAX, which fixes the
+    number of devices.
+    """
+    check_ranges(config)
     settings = config.training
     if config.asynchrony.ray is not None:
-        pool.connect(config)
-    elif settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
-        make_cpu_devices(local_workers * settings.devices_per_worker)
+        return
+    if settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
+        make_cpu_devices(settings.workers * settings.devices_per_worker)
     elif config.asynchrony.asynchronous and settings.backend == "auto":
-        make_cpu_devices(local_workers)
+        make_cpu_devices(settings.workers)
+
+
+def connect(config: Config) -> None:
+    """Connects this process to the cluster of `--ray`, if there is one."""
+    if config.asynchrony.ray is not None:
+        pool.connect(config)
 
 
 def directory_of(config: Config) -> Path:

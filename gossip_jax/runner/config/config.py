@@ -74,13 +74,21 @@ class Config:
             given = settings.get(group) or kind()
             changed = dataclasses.replace(given, **changes[group]) if changes[group] else given
             object.__setattr__(self, group, changed)
+        object.__setattr__(self, "_named", frozenset(settings.keys() & FIELDS.keys()))
 
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, _GROUP_OF[name]), name)
 
     def replace(self, **settings: Any) -> "Config":
         """Returns a copy with other values of some settings."""
-        return dataclasses.replace(self, **settings)
+        copy = dataclasses.replace(self, **settings)
+        vars(copy)["_named"] |= vars(self)["_named"]
+        return copy
+
+    def given(self) -> dict[str, Any]:
+        """Returns the settings that differ from their defaults, or were given a value by name."""
+        named = {name for name in vars(self)["_named"] if self[name] is not None}
+        return self.select(name for name in FIELDS if name in named or self[name] != DEFAULTS[name])
 
     def select(self, names: Iterable[str]) -> dict[str, Any]:
         """Returns the settings with these names."""
@@ -213,7 +221,9 @@ def as_json(value: Any) -> Any:
 
 
 def _as_declared(name: str, value: Any) -> Any:
-    """Accepts a string for a path and a list for a tuple."""
+    """Accepts a string for a path, a list for a tuple, and NumPy's scalars."""
+    if isinstance(value, np.generic):
+        return value.item()
     if isinstance(value, str) and FIELDS[name].type == Path | None:
         return Path(value)
     return tuple(value) if isinstance(value, list) else value

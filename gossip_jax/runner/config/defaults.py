@@ -56,11 +56,10 @@ def filled(config: "Config") -> "Config":
         defaults["peers"] = "graph"
     elif spec.rounds == "pairs":
         defaults |= {"peers": "pairing", "p": 1.0}
-    defaults |= {**spec.defaults, **task.defaults}
+    defaults |= {**task.defaults, **spec.defaults}  # a protocol's own momentum replaces the task's
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
     if config.data.task is not None:
-        info = TaskInfo(task.metrics, tuple(sorted(task.defaults.items())))
-        defaults |= {"task_dir": Path.cwd(), "task_info": info}
+        defaults |= {"task_dir": Path.cwd(), "task_info": TaskInfo.of(task)}
     data = config.data
     if "task_dir" in task.reads or any(
         p and not p.is_absolute() for p in (data.text_file, data.data_dir)

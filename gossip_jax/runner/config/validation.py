@@ -1,9 +1,10 @@
 """Checks of settings. Each error names the flag, the allowed values and the value given."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from gossip_jax import checks
 from gossip_jax.protocols import SPECS
@@ -63,6 +64,9 @@ def check_ranges(config: "Config") -> None:
     _require(0 <= seed < 2**32, "seed", "in [0, 2^32)", seed)
     protocol = config.communication.protocol
     _require(protocol in SPECS, "protocol", f"one of {', '.join(SPECS)}", protocol)
+    for name, choices in _choices(type(config)).items():
+        if config[name] not in choices:  # the command line has checked these, but Python has not
+            _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
     if config.communication.p is not None:
         checks.in_range("train", "--p", config.communication.p, "[0, 1]")
     if config.options.alpha is not None:
@@ -120,11 +124,29 @@ def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
         raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
 
 
+@functools.cache
+def _choices(config_type: type) -> dict[str, tuple[Any, ...]]:
+    """Returns the values of each setting that is declared as a `Literal`, with None if optional."""
+    found = {}
+    for group in get_type_hints(config_type).values():
+        for name, kind in get_type_hints(group).items():
+            if get_origin(kind) is Literal:
+                found[name] = get_args(kind)
+            elif get_args(kind) and get_origin(get_args(kind)[0]) is Literal:
+                found[name] = (*get_args(get_args(kind)[0]), None)
+    del found["model"], found["protocol"]  # they have checks of their own
+    return found
+
+
 def _check_task(config: "Config") -> None:
     data, task, model = config.data, config.task, config.architecture.model
     named = f"with --dataset {data.dataset}" if data.task is None else f"with --task {data.task}"
     if data.task is None:
         _require(not data.task_args, "task_args", "left out without --task", _listed(data.task_args))
+    if data.task_object is not None:
+        _require(
+            not data.task_args, "task_args", "left out with a Task object", _listed(data.task_args)
+        )
     if "text_file" not in task.reads:
         _require(data.text_file is None, "text_file", f"left out {named}", data.text_file)
     if task.labels is None:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import multiprocessing
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset, number_of
+from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
 from gossip_jax.runner.tasks.loading import Source, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
@@ -26,6 +28,11 @@ class TaskInfo:
     metrics: tuple[Metric, ...]
     defaults: tuple[tuple[str, Any], ...] = ()
 
+    @classmethod
+    def of(cls, task: Task | TaskSpec) -> "TaskInfo":
+        """Returns that of a task."""
+        return cls(tuple(task.metrics), tuple(sorted(task.defaults.items())))
+
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values."""
         return {"metrics": [*map(dataclasses.asdict, self.metrics)], "defaults": dict(self.defaults)}
@@ -38,6 +45,37 @@ class TaskInfo:
             return cls(metrics, tuple(sorted(content["defaults"].items())))
         except (KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"task_info must hold metrics and defaults; got {content!r}") from error
+
+
+def describe_in_child(source: Source) -> TaskInfo:
+    """Imports a task in a forked process, so that this one creates no JAX backend.
+
+    Raises:
+      ValueError: as `Source.load`.
+    """
+    reader, writer = multiprocessing.Pipe(duplex=False)
+
+    def describe() -> None:
+        jax.config.update("jax_platforms", "cpu")  # other processes may hold the accelerators
+        try:
+            writer.send(TaskInfo.of(source.load()))
+        except ValueError as error:
+            writer.send(str(error))
+        except KeyboardInterrupt:  # the parent reports it
+            pass
+
+    child = multiprocessing.get_context("fork").Process(target=describe)
+    with writer:
+        child.start()
+    try:
+        with reader:
+            answer = reader.recv()
+    except EOFError:
+        answer = f"--task {source.reference} ended the process that imported it"
+    child.join()
+    if isinstance(answer, str):
+        raise ValueError(answer)
+    return answer
 
 
 def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
@@ -107,9 +145,17 @@ def _load_frozen(source: Source) -> Any:
 
 def _labels(source: Source, examples: Any) -> Any:
     """Returns the classes of examples, or None if the task has none."""
-    labels = source.load().labels
-    with user_code(f"the labels function of {source.reference}"):
-        return None if labels is None else np.asarray(labels(examples))
+    labels, what = source.load().labels, f"the labels function of {source.reference}"
+    if labels is None:
+        return None
+    with user_code(what):
+        found = np.asarray(labels(examples))
+    expected = f"{what} must return an integer from 0 to {MAX_CLASSES - 1} for each example"
+    if found.dtype.kind not in "biu" or found.shape != (number_of(examples),):
+        raise ValueError(f"{expected}; got {found.dtype}{list(found.shape)}")
+    if not 0 <= int(found.min()) <= int(found.max()) < MAX_CLASSES:
+        raise ValueError(f"{expected}; got {found.min()} to {found.max()}")
+    return found
 
 
 def _learner(task: Task, frozen: Any) -> Learner:
@@ -165,7 +211,7 @@ def _pair(result: Any, function: str, expected: str) -> tuple[Any, Any]:
 def _in_batches(
     score: Callable[[Any], dict[str, Array]], examples: Any, task: Task
 ) -> dict[str, Array]:
-    """Scores all examples, one batch at a time: the mean of each metric, or the sum if it `is_mean`."""
+    """Scores all examples, one batch at a time: the mean of each metric, as `Metric.of` expects it."""
     total = number_of(examples)
     size = min(task.eval_batch_size, total)
     full = total - total % size
@@ -175,7 +221,7 @@ def _in_batches(
         weighted.append((total - full, score(jax.tree.map(lambda leaf: leaf[full:], examples))))
 
     def combine(metric: Metric) -> Any:
-        weight = (lambda n: 1.0) if metric.is_mean else (lambda n: n / total)
-        return sum(weight(n) * scores[metric.name].sum() for n, scores in weighted)
+        divisor = 1 if metric.is_mean else total
+        return sum(n / divisor * scores[metric.name].sum() for n, scores in weighted)
 
     return {metric.name: combine(metric) for metric in task.metrics}

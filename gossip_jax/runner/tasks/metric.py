@@ -17,7 +17,8 @@ class Metric:
       name: its key in the result of `score`, and in records, as in `rank0_accuracy`.
       label: its name in tables and plots. Default: `name`.
       is_higher_better: whether the best replica has the highest value.
-      is_mean: whether `score` returns a sum over examples, to be divided by their number.
+      is_mean: whether a built-in task's `score` returns a sum over examples, to be divided by their
+        number. It makes no difference to a `Task`, whose `score` always returns means.
       is_share: whether it lies in [0, 1]; reports show it as a percentage.
       has_perplexity: whether it is a cross-entropy in nats, whose exponential is also shown.
       format: format specification for the terminal.
