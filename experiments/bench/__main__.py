@@ -11,7 +11,18 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import commands, compiling, exchanges, limits, loop, steps, tables, tpu
+from experiments.bench import (
+    commands,
+    compiling,
+    exchanges,
+    limits,
+    loop,
+    peers,
+    steps,
+    tables,
+    torch_group,
+    tpu,
+)
 from experiments.bench.limits import Rates
 from gossip_jax import checks, traffic
 from gossip_jax.limits import checked_workers
@@ -30,7 +41,7 @@ from gossip_jax.runner.util.cli import (
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 
-Section = Literal["steps", "overhead", "scaling", "compile", "exchanges", "commands", "tpu"]
+Section = Literal["steps", "overhead", "scaling", "peers", "compile", "exchanges", "commands", "tpu"]
 BackendName = Literal["pmap", "shard_map", "vmap"]
 _EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
 
@@ -46,7 +57,9 @@ class Bench:
     sections: tuple[Section, ...] = ("steps", "exchanges")
     """What to measure. steps: the trainer's step against a hand-written one. overhead: a protocol's
     silent step against the bare optimizer, in the README's loop. scaling: that loop with more and more
-    workers. compile: the trainer's compile time for 16 workers. exchanges: communication alone.
+    workers. peers: steps a second beside PyTorch DDP and decent-dp, with four workers on the CPU and
+    the first of --backends; needs pip install '.[peers]'.
+    compile: the trainer's compile time for 16 workers. exchanges: communication alone.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
@@ -70,6 +83,9 @@ class Bench:
     updates: int = 16
     """Steps in one timing."""
 
+    peer_updates: int = 96
+    """Steps in one timing of peers, which must include several exchanges at p = 1/32."""
+
     repeats: int = 3
     """Timings of each case, after one warm-up."""
 
@@ -78,7 +94,7 @@ class Bench:
 
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
-        for name in ("width", "updates", "repeats"):
+        for name in ("width", "updates", "peer_updates", "repeats"):
             checks.at_least_one("bench", flag(name), getattr(self, name))
         for name in ("workers", "scaling_workers"):
             for number in getattr(self, name):
@@ -102,6 +118,8 @@ def main() -> None:
             os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
         make_cpu_devices(max(*bench.workers, *(number for number, _ in _EXCHANGED)))
         require_devices()
+        if "peers" in bench.sections:
+            peers.check_platform()
         found: dict[str, Any] = {"options": dataclasses.asdict(bench) | {"out": str(out)}}
         found["made_on"] = describe_environment(gj.place(1, devices=jax.devices()[:1]))
         write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
@@ -140,6 +158,11 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             placements = [gj.place(n, layout, devices=jax.devices()) for n in bench.scaling_workers]
             if rows := [loop.scaling(name, workers, *timing) for workers in placements]:
                 yield "scaling", rows, tables.scaling(rows)
+    if "peers" in bench.sections:
+        libraries = torch_group.installed()
+        for backend in [one for one in bench.backends if _fits(peers.NUM_WORKERS, one)][:1]:
+            rows = peers.measure(libraries, backend, bench.width, bench.peer_updates, bench.repeats)
+            yield "peers", rows, tables.peers(rows, torch_group.describe_missing(libraries))
     if "compile" in bench.sections:
         for backend in bench.backends:
             if _fits(compiling.NUM_WORKERS, backend):

@@ -29,14 +29,14 @@ def init(key: Array, num_inputs: int, width: int, num_classes: int) -> Any:
     return params, jax.tree.map(jnp.zeros_like, params)
 
 
-def loss(params: Any, image: Array, label: Array, key: Array) -> Array:
+def loss(params: Any, image: Array, label: Array, key: Array, product: Any = multiply) -> Array:
     """The mean cross-entropy of a batch: uint8 [B, height, width, 1], int32 [B]."""
     keys = jax.random.split(key, len(params))
     x = (image.reshape(len(image), -1).astype(jnp.float32) / 255 - MEAN) / STD
     for layer, (param, key) in enumerate(zip(params, keys, strict=True)):
         keep = 0.5 if layer else 0.8
         x = jnp.where(jax.random.bernoulli(key, keep, x.shape), x / keep, 0)
-        x = multiply(x, param["kernel"]) + param["bias"][None]
+        x = product(x, param["kernel"]) + param["bias"][None]
         x = x if layer == len(params) - 1 else jax.nn.relu(x)
     picked = jnp.take_along_axis(x, label[:, None], axis=1)[:, 0]
     return (jax.nn.logsumexp(x, axis=1) - picked).mean()

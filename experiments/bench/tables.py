@@ -6,6 +6,7 @@ from experiments.bench import compiling, loop
 from experiments.bench.commands import Command
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
+from experiments.bench.peers import NUM_WORKERS, Speed
 from experiments.bench.steps import Step
 from experiments.bench.tpu import Compiled
 from gossip_jax.runner.util.grids import Grid, fraction
@@ -75,6 +76,20 @@ def scaling(rows: Sequence[loop.Scaling]) -> Grid:
     ]
     header = ("W", "backend", "devices", "ms", "ms / W", "compile s", "MB")
     return Grid(f"Scaling, {rows[0].protocol}", header, tuple(lines))
+
+
+def peers(rows: Sequence[Speed], note: str) -> Grid:
+    """Steps a second, and their ratios to those of each PyTorch library."""
+    lines = [
+        (
+            f"{row.program}: {row.protocol}",
+            f"{row.steps_per_second:.1f}",
+            *(f"{speedup:.2f}" for speedup in row.speedups.values()),
+        )
+        for row in rows
+    ]
+    header = ("program", "steps/s", *(f"x {library}" for library in rows[0].speedups))
+    return Grid(f"Peers, W = {NUM_WORKERS}, {rows[0].backend}", header, tuple(lines), note)
 
 
 def compile_times(rows: Sequence[compiling.Compiled]) -> Grid:
