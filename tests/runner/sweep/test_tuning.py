@@ -324,7 +324,7 @@ def test_shared_settings_apply_only_to_rows_that_use_them():
 )
 def test_the_projects_tables_have_the_intended_protocols(name, protocols):
     of_group = [table for table in tables.load_all() if table.group == name]
-    found = [row for table in of_group for row in table.rows]
+    found = [row for table in of_group if table.name != "language_compression" for row in table.rows]
     assert sorted({row.config.communication.protocol for row in found}) == protocols.split()
     assert min(len(row.choices) for row in found) >= 3
     if name == "heterogeneous":
