@@ -3,6 +3,7 @@
 import argparse
 import importlib
 import importlib.util
+import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -26,7 +27,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     command = _parser().parse_args(arguments[:1] or ["--help"]).command
     start_up()
-    importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
+    try:
+        importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
+    except BrokenPipeError:  # as after `--help | head`; the output of a run survives that by itself
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        raise SystemExit(128 + signal.SIGPIPE) from None
 
 
 def start_up() -> None:

@@ -2,14 +2,18 @@
 
 import contextlib
 import dataclasses
+import inspect
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated
 
 import tyro
 
+from gossip_jax.cli import _help
 from gossip_jax.runner import resume, training
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.elastic import discovery
 from gossip_jax.runner.elastic.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.elastic.options import ProcessOptions
@@ -24,6 +28,7 @@ from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.stopwatch import Stopwatch, seconds_of_process
 
 _PROGRAM = "gossip-jax train"
+_TITLES = {"architecture": "model", "options": "protocol"}  # of groups in the help
 
 
 @dataclasses.dataclass(frozen=True)
@@ -45,6 +50,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     supervisor's codes if a process is lost.
     """
     make_console()  # messages may hold any path
+    if {"-h", "--help"} & {*(sys.argv[1:] if arguments is None else arguments)}:
+        groups = {_TITLES.get(name, name): group for name, group in GROUPS.items()}
+        description = inspect.cleandoc(Options.__doc__ or "")
+        print(_help.in_one_column(_PROGRAM, description, groups | {"processes": ProcessOptions}))
+        raise SystemExit(0)
     options = tyro.cli(Options, prog=_PROGRAM, args=arguments)
     config = options.run
     if config.output.resume is not None:

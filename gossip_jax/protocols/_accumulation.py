@@ -1,6 +1,7 @@
 """Support for gradient accumulation with `optax.MultiSteps` inside a protocol."""
 
 import copy
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -25,6 +26,16 @@ def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
         return step(updates, state, params, **extra_args)
 
     return wrapped
+
+
+def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
+    """Keeps `optimizer_step=` from a user's `update` that takes no such argument."""
+    parameters = inspect.signature(update).parameters
+    if "optimizer_step" in parameters or any(
+        one.kind is one.VAR_KEYWORD for one in parameters.values()
+    ):
+        return update
+    return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)
 
 
 def _is_accumulator(node: Any) -> bool:

@@ -57,6 +57,7 @@ class Protocol(optax.GradientTransformationExtraArgs):
         goes_by_step: bool = False,
         make_apply: Callable[[Any], Apply] | None = None,
     ):
+        update = _accumulation.tolerating_optimizer_step(update)
         protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
         protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
         protocol.goes_by_step, protocol.make_apply = goes_by_step, make_apply

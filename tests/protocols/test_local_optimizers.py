@@ -135,3 +135,17 @@ def test_optax_finds_the_parameters_in_every_state(variant):
     )
     by_shape = {(5,): "a", (3, 7): "c"}
     assert jax.tree.leaves(found) == [by_shape.get(x.shape, "other") for x in jax.tree.leaves(state)]
+
+
+def test_a_users_update_without_keyword_arguments_works_with_accumulation():
+    def update(updates, state, params=None, *, round=None):
+        return 2 * updates, state
+
+    protocol = gj.Protocol(lambda params: (), update)
+    optimizer = gj.decentralise(optax.MultiSteps(optax.sgd(1.0), 1), protocol, gj.uniform_peers(2, 0.5))
+
+    def step(params):
+        return gj.apply_gradients(optimizer, params, optimizer.init(params), params)[0]
+
+    with jax.numpy_dtype_promotion("standard"):  # MultiSteps divides by an integer
+        assert gj.place(2, "vmap").map(step)(jnp.ones(2)).tolist() == [-1, -1]

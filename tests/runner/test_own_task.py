@@ -213,3 +213,12 @@ def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
 def test_mistakes_in_a_task_are_named(changes, message):
     with pytest.raises(ValueError, match=message):
         trained_params(dataclasses.replace(LINE, **changes), SMALL)
+
+
+def test_a_random_key_in_the_model_state_survives_an_asynchronous_run(tmp_path):
+    def loss(params, batch, state):
+        return LINE.loss(params, batch), jax.random.split(state)[0]
+
+    task = dataclasses.replace(LINE, init=lambda key: (jnp.zeros(3), key), loss=loss)
+    finished = runner.train(task, SMALL.replace(asynchronous=True, out=tmp_path / "run"), quiet=True)
+    assert finished.scores["aggregate_loss"] < np.mean(Y**2)

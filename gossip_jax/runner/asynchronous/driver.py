@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import jax
 import numpy as np
@@ -22,6 +23,7 @@ from gossip_jax.runner.asynchronous.timeline import EventLog
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status
 from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.leaves import host_copy, is_key
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.loop import Epoch, Observer
 from gossip_jax.runner.trainer.run import Progress, Setup
@@ -92,10 +94,18 @@ def _stored_counters(journal: Journal) -> list[dict[str, int]]:
 def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
     """Splits a stacked state. A worker that was missing at the checkpoint gets another's replica."""
     stacked = setup.program.placement.gather(progress.state)
-    states = [jax.tree.map(lambda leaf, i=i: np.array(leaf[i]), stacked) for i in setup.workers]
+    states = [jax.tree.map(lambda leaf, i=i: host_copy(leaf[i]), stacked) for i in setup.workers]
     for worker in progress.isolated:
         states[worker] = states[worker]._replace(params=states[progress.workers[0]].params)
     return [Report(progress.epoch, state, own) for state, own in zip(states, counters, strict=True)]
+
+
+def _stack(*leaves: Any) -> Any:
+    return (
+        jax.numpy.stack(jax.device_put(leaves, jax.devices()[0]))
+        if is_key(leaves[0])
+        else np.stack(leaves)
+    )
 
 
 def _evaluate(setup: Setup, epoch: int, reports: list[Report], seconds_before: float) -> Epoch:
@@ -107,7 +117,7 @@ def _evaluate(setup: Setup, epoch: int, reports: list[Report], seconds_before: f
                 raise Diverged(
                     f"worker {worker} diverged: its parameters are not finite in epoch {epoch}"
                 )
-    state = jax.tree.map(lambda *leaves: np.stack(leaves), *(report.state for report in reports))
+    state = jax.tree.map(_stack, *(report.state for report in reports))
     scatter = setup.program.placement.scatter  # the optimizer's state is only saved
     progress = Progress(
         state._replace(params=scatter(state.params), model_state=scatter(state.model_state)),

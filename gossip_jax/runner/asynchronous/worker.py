@@ -11,12 +11,12 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-import numpy as np
 
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.util.files import brief
 from gossip_jax.training import WorkerState
@@ -212,7 +212,7 @@ class Worker:
 
 def _on_host(state: WorkerState) -> WorkerState:
     """Returns a copy: on CPU, a view would not survive the next step's donation."""
-    return jax.tree.map(np.array, state)
+    return jax.tree.map(host_copy, state)
 
 
 def _added(before: dict[str, int], peer: Peer) -> dict[str, int]:

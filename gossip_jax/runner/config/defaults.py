@@ -65,6 +65,8 @@ def filled(config: "Config") -> "Config":
         p and not p.is_absolute() for p in (data.text_file, data.data_dir)
     ):
         defaults["task_dir"] = Path.cwd()
+    if config.data.task_dir is not None:
+        config = config.replace(task_dir=config.data.task_dir.absolute())
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
     if config.asynchrony.ray is not None:
         config = config.replace(asynchronous=True)

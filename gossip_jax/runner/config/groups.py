@@ -27,7 +27,6 @@ from gossip_jax.workers import Backend
 
 LogName = Literal["tensorboard", "wandb"]
 OnNan = Literal["stop", "isolate", "restart", "continue"]
-DatasetName = str
 if TYPE_CHECKING:
     ProtocolName = str
     ModelName = str
@@ -36,6 +35,7 @@ else:
     ModelName = Literal[*dict.fromkeys(model for task in TASKS.values() for model in task.models)]
 
 _DATASETS = tyro.conf.arg(metavar="{" + ",".join([*TASKS, "FILE.npz", "FOLDER", "NAME"]) + "}")
+DatasetName = Annotated[str, _DATASETS]
 _PROTOCOLS = tyro.conf.arg(
     help="; ".join(["How workers communicate", *(f"{s.name}: {s.summary}" for s in SPECS.values())])
 )
@@ -45,7 +45,7 @@ _PROTOCOLS = tyro.conf.arg(
 class DataConfig:
     """The task, its data, and how the data is partitioned among workers."""
 
-    dataset: Annotated[DatasetName, _DATASETS] = field(default="digits", metadata=COMPILED)
+    dataset: DatasetName = field(default="digits", metadata=COMPILED)
     """The dataset of a built-in task. digits and quadratic need no download. text is a --text-file, or
     the source of Python's standard library. Your own images: an .npz file (x_train, y_train, x_test,
     y_test), a folder with a subfolder for each class, or the name of a prepared tensorflow-datasets

@@ -7,14 +7,14 @@ keeps the state that it had before that step, so that it affects nobody.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple, NoReturn
+from typing import NamedTuple, NoReturn
 
 import jax
 import numpy as np
 
 from gossip_jax.health import finite_workers
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.leaves import is_key
+from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.trainer import loop, run
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.replicas import copy_replica, donor_of
@@ -124,7 +124,7 @@ class _Replay:
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
         # Copied, because NumPy arrays may alias buffers that will be donated.
-        state = jax.tree.map(_copy, self._setup.program.placement.gather(before.state))
+        state = jax.tree.map(host_copy, self._setup.program.placement.gather(before.state))
         self._before = before._replace(state=state)
         self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
 
@@ -147,7 +147,7 @@ class _Replay:
     def _train(self, silent: Collection[int] = (), at: int = 0) -> tuple[Epoch, dict[int, int]]:
         """Returns the epoch, and the first non-finite step of each worker that newly diverged in it."""
         setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
-        state = setup.program.placement.scatter(jax.tree.map(_copy, self._before.state))
+        state = setup.program.placement.scatter(jax.tree.map(host_copy, self._before.state))
         start = self._before._replace(state=state, isolated=isolated)
         after, steps = loop.watched_epoch(setup, start, silent, at)
         found = zip(setup.workers, steps, strict=True)
@@ -205,11 +205,6 @@ class _Replay:
             state = copy_replica(state, donor, row, setup.config.spec.kept_at_restart, own)
         progress = after.progress._replace(state=state, isolated=self._before.isolated)
         return after._replace(progress=progress)
-
-
-def _copy(leaf: Any) -> Any:
-    """Returns a copy on the host; NumPy cannot hold random keys, which a model's state may have."""
-    return jax.numpy.copy(leaf) if is_key(leaf) else np.array(leaf)
 
 
 def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:

@@ -24,6 +24,11 @@ def by_name(tree: Any) -> dict[str, Any]:
     return {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
 
 
+def host_copy(leaf: Any) -> Any:
+    """Returns a copy as a NumPy array. Random keys, which NumPy cannot hold, stay JAX arrays."""
+    return jnp.copy(leaf) if is_key(leaf) else np.array(leaf)
+
+
 def to_host(tree: Any) -> dict[str, np.ndarray]:
     """Returns copies of the leaves as NumPy arrays, by name. Random keys become their raw data.
 
