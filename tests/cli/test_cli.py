@@ -268,7 +268,7 @@ def test_a_device_fault_is_not_reported_as_out_of_memory():
 
 @pytest.mark.slow
 def test_a_model_too_large_for_memory_ends_in_a_message(tmp_path):
-    wide = command("--width", str(10**8), "--out", str(tmp_path / "out"))
+    wide = command("--width", "65536", "--workers", "128", "--out", str(tmp_path / "out"))
     done = subprocess.run(wide, cwd=ROOT, capture_output=True, text=True, timeout=300)
     assert done.returncode == 2
     assert "out of memory" in done.stderr

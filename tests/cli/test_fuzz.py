@@ -15,7 +15,9 @@ import pytest
 
 from experiments import tables
 from gossip_jax.cli import train
-from gossip_jax.runner.config import DEFAULTS, Config
+from gossip_jax.runner import training
+from gossip_jax.runner.config import DEFAULTS
+from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import data
@@ -113,7 +115,7 @@ def refusal(function: Callable[..., Any], *arguments: Any) -> str | None:
 
 def odd_arguments(rng: np.random.Generator) -> list[str]:
     """Random settings: half have a value of their type or `Literal`, and half an arbitrary one."""
-    kinds = typing.get_type_hints(Config)
+    kinds = {name: kind for one in GROUPS.values() for name, kind in typing.get_type_hints(one).items()}
     fields = [name for name in DEFAULTS if name not in ("task_info", "task_object")]
     arguments = []
     for name in rng.choice(fields, int(rng.integers(1, 5)), replace=False):
@@ -130,7 +132,7 @@ def test_200_fuzzed_command_lines_end_with_a_message(ends, monkeypatch):
     def begun(*_: Any) -> None:
         raise SystemExit(0)
 
-    monkeypatch.setattr(train, "begin", begun)
+    monkeypatch.setattr(training, "begin", begun)
     codes = []
     for seed in range(200 * TIMES):
         arguments = odd_arguments(np.random.default_rng(seed))
@@ -152,7 +154,7 @@ def finished(tmp_path_factory, compiled_once) -> Path:
 @pytest.mark.slow
 def test_100_damaged_configs_end_with_a_message_or_resume(ends, finished, monkeypatch, tmp_path):
     # Other tests cover training with a valid config.
-    monkeypatch.setattr(train, "train", lambda *_: sys.exit(0))
+    monkeypatch.setattr(training, "train", lambda *_: sys.exit(0))
     whole, codes = (finished / "config.json").read_bytes(), []
     for seed in range(100 * TIMES):
         path = tmp_path / f"é {seed}"

@@ -90,7 +90,8 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
         "replicas/consensus_distance": metrics.consensus_distance,
         "traffic/exchanges": metrics.exchanges,
         "traffic/bytes_sent_per_worker": metrics.bytes_sent_per_worker,
-        "speed/updates_per_second": steps / seconds,
+        # Asynchronous workers can pass several epochs between two reports.
+        **({"speed/updates_per_second": steps / seconds} if seconds > 0 else {}),
     }
 
 

@@ -229,3 +229,9 @@ def test_scalars_are_tagged_by_group():
         "test/worker_loss/0": 1.0,
         "test/worker_loss/1": 2.0,
     }
+
+
+def test_an_epoch_that_took_no_time_has_no_speed():
+    metrics = EpochMetrics(2, 18, 1.0, {}, 0.1, 3, 1.0, seconds=0.5)
+    assert logs.epoch_scalars(metrics, previous=(9, 0.25))["speed/updates_per_second"] == 36
+    assert "speed/updates_per_second" not in logs.epoch_scalars(metrics, previous=(9, 0.5))

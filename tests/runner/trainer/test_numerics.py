@@ -127,7 +127,7 @@ def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli,
     assert train_cli(*FLAGS, "--out", "run")[0] == 0
     config = tmp_path / "run" / "config.json"
     before = config.read_bytes()
-    with setting(name, value):
+    with setting(name, value), jax.numpy_dtype_promotion("standard"):  # as users have it
         code, _, message = train_cli("--resume", "run", "--epochs", "3")
     assert code == 2
     assert f"{name} is {value}, but was {numerics.STANDARD[name]} in the checkpoint " in message
