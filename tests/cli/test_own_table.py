@@ -78,8 +78,8 @@ def test_a_table_of_an_own_task_is_reported_without_the_table_or_the_task(projec
     assert pictures == {*re.findall(r"figures/(.*?)\.png", text)} != set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dataset", ["tasks/pets.npz", "pets"])
-@pytest.mark.slow_but_one
 def test_data_is_found_beside_the_table_also_after_the_project_has_moved(dataset, project, called, rng):
     x, y = rng.integers(0, 256, (80, 4, 4), np.uint8), np.arange(80) % 2
     np.savez(project / "tasks" / "pets.npz", x_train=x, y_train=y, x_test=x, y_test=y)

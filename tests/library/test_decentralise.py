@@ -398,6 +398,7 @@ def test_every_optax_optimizer_preserves_the_exchange_or_is_refused():
     assert len(OF_OPTAX) > len(refused) + 20
 
 
+@pytest.mark.slow
 def test_nested_optimizers_draw_independent_rounds():
     """As with gossip within and between hosts: the two levels have different rounds."""
     for p_of_chips, p_of_hosts, want in (

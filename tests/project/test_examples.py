@@ -33,9 +33,8 @@ def test_every_example_is_tested():
     assert names - tested_elsewhere == set(MOST)
 
 
-@pytest.mark.parametrize(
-    "name", ["flax_nnx", *(pytest.param(n, marks=pytest.mark.slow) for n in MOST if n != "flax_nnx")]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MOST)
 def test_an_example_reaches_its_result_with_the_command_in_its_first_line(name):
     path = ROOT / "examples" / f"{name}.py"
     first = path.read_text(encoding="utf-8").splitlines()[0]

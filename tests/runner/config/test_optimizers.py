@@ -75,6 +75,7 @@ def test_a_protocols_own_randomness_depends_on_the_seed():
     assert (first_update(jnp.uint32(0)) != first_update(jnp.uint32(1))).any()
 
 
+@pytest.mark.slow
 def test_slow_momentum_follows_a_decaying_learning_rate():
     settings = Config(protocol="slowmo", workers=1, period=2, learning_rate=0.1, tenth_after=(1,))
     made = make_optimizer(settings.checked().compiled(), settings.checked().traced, updates_per_epoch=4)

@@ -106,6 +106,7 @@ def print_gpus(group: ProcessGroup, _: str) -> None:
     print(f"GPUs {jax.config.read('jax_cuda_visible_devices')}.")
 
 
+@pytest.mark.slow
 def test_processes_on_one_host_divide_its_gpus(fork, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
     monkeypatch.delenv("JAX_PLATFORMS", raising=False)

@@ -102,10 +102,10 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     assert here.scores["aggregate_accuracy"] == pytest.approx(there.scores["aggregate_accuracy"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protocol", ["local_sgd", "diloco", "streaming_diloco", "slowmo", "sparse_loco"]
 )
-@pytest.mark.slow_but_one
 def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors(protocol, digits):
     """The third of three workers is lost in the middle of a period."""
     settings = {"protocol": protocol, "period": 8, "width": 8, "epochs": 2, "backend": "vmap"}

@@ -53,6 +53,7 @@ def tensorboard(trained):
     trained(Path("run"), *RUN, "--log", "tensorboard")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tensorboard")
 def test_tensorboard_shows_what_a_run_measured():
     shown = shown_by_tensorboard()

@@ -219,6 +219,7 @@ def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     assert outcome_of(job, tmp_path) == plain_outcome(job)
 
 
+@pytest.mark.slow
 def test_provenance_has_an_entry_for_each_start(stop_after_each_epoch, tmp_path):
     (job,) = jobs(ROWS["no_communication"])
     stop_after_each_epoch([job], tmp_path)
@@ -233,6 +234,7 @@ def test_provenance_has_an_entry_for_each_start(stop_after_each_epoch, tmp_path)
         assert {"python", "jax", "gossip_jax"} <= set(start["versions"])
 
 
+@pytest.mark.slow
 def test_bytes_and_seconds_accumulate_across_resumes(stop_after_each_epoch, tmp_path):
     (job,) = jobs(GOSSIP)
     stop_after_each_epoch([job], tmp_path)
@@ -400,6 +402,7 @@ def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_pa
     assert len(losses) == 3
 
 
+@pytest.mark.slow
 def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1))
     finish(wanted, whole, together=2)
