@@ -93,7 +93,10 @@ def test_a_plain_install_of_the_wheel_runs_the_commands_in_an_empty_folder(built
     shutil.copy(ROOT / "examples" / "own_task.py", folder)
     command("launch --processes 2 -- --task own_task.py:regression --workers 2 --epochs 2 --out own")
     command("export own --out model.safetensors")
-    assert set(safetensors.numpy.load_file(folder / "model.safetensors")) == {"hidden", "out"}
+    assert set(safetensors.numpy.load_file(folder / "model.safetensors")) == {
+        "params.hidden",
+        "params.out",
+    }
     (folder / "my.table.toml").write_text(TABLE, encoding="utf-8")
     command("table my.table.toml --backend vmap --out results")
     (folder / "my.table.toml").unlink()
