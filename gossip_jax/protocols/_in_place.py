@@ -15,6 +15,8 @@ from gossip_jax.rounds import Round, routes_in_use
 
 Synchronise = Callable[..., tuple[Any, Any]]
 """(params after the local step, protocol state, round=, **extra_args) -> (params, protocol state)"""
+Update = Callable[[Any, Any, Any], tuple[Any, Any]]
+"""(grads, state, params) -> (updates, state)"""
 
 _MIN_SPLIT_SIZE = 2**16
 
@@ -41,34 +43,46 @@ def apply_by_round(
     **extra_args: Any,
 ) -> tuple[Any, Any]:
     """Runs a step that is compiled twice: for a silent round, and for any other."""
-
-    def step(carry: Any, **changes: Any) -> tuple[Any, Any]:
-        updates, state = optimizer.update(grads, carry[1], carry[0], **extra_args | changes)
-        return optax.apply_updates(carry[0], updates), state
-
-    round = extra_args.get("round")
+    update, round = functools.partial(optimizer.update, **extra_args), extra_args.get("round")
     if not _may_split(round, params, axis_name):
-        return step((params, state))
+        return step(update, grads, state, params)
     assert round is not None
-    silent = functools.partial(step, round=round.replace(num_routes=range(1)))
-    active = functools.partial(step, round=round.replace(num_routes=round.num_routes[1:]))
-    return either(routes_in_use(round).any(), active, silent, (params, state), axis_name)
+    silent = functools.partial(update, round=round.replace(num_routes=range(1)))
+    active = functools.partial(update, round=round.replace(num_routes=round.num_routes[1:]))
+    return either(routes_in_use(round).any(), active, silent, axis_name)(grads, state, params)
 
 
-def either(
-    predicate: Array,
-    if_true: Callable[[Any], Any],
-    if_false: Callable[[Any], Any],
-    carry: Any,
-    axis_name: Any,
-) -> Any:
-    """Like `lax.cond`, but both branches update `carry`, a pair `(params, state)`, in place."""
-    # A step may widen the state, as float32 gradients do with a bfloat16 momentum.
-    after = jax.eval_shape(if_false, carry)
-    if _types(after) != _types(jax.eval_shape(lambda: carry)):
-        return jax.lax.cond(predicate, if_true, if_false, carry)
-    carry = exchange.when(~predicate, if_false, carry, axis_name)
-    return exchange.when(predicate, if_true, carry, axis_name)
+def step(update: Update, grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
+    """Returns the parameters and the state after an update."""
+    updates, state = update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+
+def either(is_active: Array, active: Update, silent: Update, axis_name: Any) -> Apply:
+    """Returns a step that uses one of two updates, like `lax.cond` but in place."""
+
+    def silent_step(carry: Any) -> Any:
+        grads, state, params = carry
+        params, state = step(silent, grads, state, params)
+        return grads, state, params
+
+    def active_step(carry: Any) -> Any:
+        grads, state, params = carry
+        updates, state = active(grads, state, params)
+        # The updates are held during the exchange. In the gradients' place, they need no more memory.
+        held = updates if _types(updates) == _types(grads) else grads
+        return held, state, optax.apply_updates(params, updates)
+
+    def apply(*carry: Any) -> tuple[Any, Any]:
+        # A step may widen the state, as float32 gradients do with a bfloat16 momentum.
+        if _types(jax.eval_shape(silent_step, carry)) != _types(jax.eval_shape(lambda: carry)):
+            _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
+        else:
+            carry = exchange.when(~is_active, silent_step, carry, axis_name)
+            _, state, params = exchange.when(is_active, active_step, carry, axis_name)
+        return params, state
+
+    return apply
 
 
 def is_small(params: Any) -> bool:

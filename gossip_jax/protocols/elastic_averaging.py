@@ -128,17 +128,19 @@ def elastic_averaging(
         _arguments.check_all_trained(grads, params)
         round = checked(params, extra_args.get("round"))
 
-        def step(change: Callable[..., Any], carry: Any) -> tuple[Any, Any]:
-            params, (local_state, own) = carry
-            updates, local_state = local.update(grads, local_state, params, **extra_args)
-            updates, own = change(params, updates, own)
-            return optax.apply_updates(params, updates), (local_state, own)
+        def both(change: Callable[..., Any], grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
+            updates, local_state = local.update(grads, state[0], params, **extra_args)
+            updates, own = change(updates, state[1], params)
+            return updates, (local_state, own)
 
         if round.num_workers == 1 or _in_place.is_small(params):
-            return step(lambda p, u, own: update(u, own, p, round=round), (params, state))
-        active = functools.partial(step, lambda p, u, own: pull(p, round, (u, own)))
-        silent = functools.partial(step, lambda p, u, own: (u, own))
-        return _in_place.either(whose_turn(round).any(), active, silent, (params, state), axis_name)
+            whole = functools.partial(both, functools.partial(update, round=round))
+            return _in_place.step(whole, grads, state, params)
+        active = functools.partial(both, lambda u, own, p: pull(p, round, (u, own)))
+        silent = functools.partial(both, lambda u, own, p: (u, own))
+        return _in_place.either(whose_turn(round).any(), active, silent, axis_name)(
+            grads, state, params
+        )
 
     def make_apply(local: optax.GradientTransformation) -> Apply:
         return functools.partial(apply, local)

@@ -44,19 +44,29 @@ def test_synchronising_in_parts_gives_the_same_result(variant, apply, rng, monke
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), run(), at_once)
 
 
-@pytest.mark.parametrize("name", ["diloco", "local_sgd"])
+@pytest.mark.parametrize(
+    ("name", "local", "replicas"),
+    [
+        ("diloco", optax.set_to_zero(), 0.5),
+        ("local_sgd", optax.set_to_zero(), 0.5),
+        ("elastic_gossip", optax.sgd(0.1, 0.9), 2.1),  # the updates, and the peer's replica
+    ],
+)
 @pytest.mark.slow_but_one
-def test_synchronising_needs_less_than_half_a_replica_of_temporary_memory(name):
-    optimizer, place = cases.optimizer_of(name, optax.set_to_zero(), W), gj.place(W, "pmap")
+def test_communicating_needs_little_temporary_memory(name, local, replicas):
+    optimizer, place = cases.optimizer_of(name, local, W), gj.place(W, "pmap")
     params = [jax.ShapeDtypeStruct((1024, 1024), jnp.float32)] * 6
     sharding = jax.NamedSharding(place.mesh, jax.P("workers"))
     stacked = jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((W, *leaf.shape), leaf.dtype, sharding=sharding),
         (params, jax.eval_shape(optimizer.init, params)),
     )
-    step = place.map(lambda p, state: gj.apply_gradients(optimizer, p, state, p), donate_argnums=(0, 1))
-    memory = step.lower(*stacked).compile().memory_analysis()
-    assert memory.temp_size_in_bytes < 0.5 * gj.traffic.num_bytes(params)
+
+    def step(params, state):
+        return gj.apply_gradients(optimizer, jax.tree.map(jnp.sin, params), state, params)
+
+    memory = place.map(step, donate_argnums=(0, 1)).lower(*stacked).compile().memory_analysis()
+    assert memory.temp_size_in_bytes < replicas * gj.traffic.num_bytes(params)
 
 
 def test_any_optax_optimizer_can_be_applied():
