@@ -43,6 +43,7 @@ from gossip_jax.runner.util.grids import Grid
 
 Section = Literal["steps", "overhead", "scaling", "peers", "compile", "exchanges", "commands", "tpu"]
 BackendName = Literal["pmap", "shard_map", "vmap"]
+_SCALED = ("all_reduce", "elastic_gossip", "diloco")
 _EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
 
 
@@ -153,7 +154,7 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
                 yield "overhead", rows, tables.overhead(rows)
     if "scaling" in bench.sections:
         timing = max(bench.width // 4, 1), bench.updates, bench.repeats
-        for name, backend in itertools.product(protocols, bench.backends):
+        for name, backend in itertools.product(bench.protocols or _SCALED, bench.backends):
             layout = "vmap" if backend == "vmap" else "auto"
             placements = [gj.place(n, layout, devices=jax.devices()) for n in bench.scaling_workers]
             if rows := [loop.scaling(name, workers, *timing) for workers in placements]:

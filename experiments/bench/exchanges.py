@@ -60,7 +60,8 @@ def measure(num_workers: int, backend: Any, leaves: int, size: int, repeats: int
     cases["all-reduce"] = lambda: mean(updates)
     sent["all-reduce"] = 2 * (num_workers - 1) * replica  # a ring
     seconds = {
-        kind: statistics.median(times) / _TIMES for kind, times in in_turn(cases, repeats).items()
+        kind: statistics.median(times) / _TIMES
+        for kind, times in in_turn("exchanges", cases, repeats).items()
     }
     rate = {kind: sent[kind] / seconds[kind] / 1e9 for kind in cases}
     return [

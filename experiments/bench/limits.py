@@ -41,7 +41,9 @@ def rates(repeats: int) -> Rates:
 
     copy = jax.jit(copy_repeatedly, static_argnums=1)
     cases = {"product": lambda: multiply(matrix), "copy": lambda: copy(memory, copies)}
-    usual = {name: statistics.median(times) for name, times in in_turn(cases, repeats).items()}
+    usual = {
+        name: statistics.median(times) for name, times in in_turn("machine", cases, repeats).items()
+    }
     operations, moved = products * 2 * _MATRIX**3, copies * 2 * _COPIED
     return Rates(operations / usual["product"] / 1e9, moved / usual["copy"] / 1e9)
 

@@ -1,5 +1,6 @@
 """The README's training loop: `decentralise` and `workers.map`, with one call for each step."""
 
+import functools
 import statistics
 import time
 from collections.abc import Sequence
@@ -99,7 +100,8 @@ def overhead(
             "update": _Loop(_optimizer(config), workers, width, uses_update=True),
             "apply": _Loop(_optimizer(config), workers, width),
         }
-        seconds = in_turn({k: lambda one=one: one.run(num_steps) for k, one in loops.items()}, repeats)
+        cases = {key: functools.partial(one.run, num_steps) for key, one in loops.items()}
+        seconds = in_turn(f"overhead of {name}", cases, repeats)
         # The first turn is a warm-up, and is not timed.
         timed = gj.training.draw_rounds(
             config.draw, gj.keys.run_key(0), num_steps + 1, num_steps * repeats
@@ -123,7 +125,8 @@ def overhead(
 def scaling(protocol: str, workers: gj.Placement, width: int, num_steps: int, repeats: int) -> Scaling:
     """Times a protocol that communicates once in eight steps, if it can skip steps. See `overhead`."""
     loop = _Loop(_optimizer(_configured(protocol, workers, _SCALING_FREQUENCY)), workers, width)
-    seconds = in_turn({protocol: lambda: loop.run(num_steps)}, repeats)[protocol]
+    name = f"{protocol} with {workers.num_workers} workers"
+    seconds = in_turn(name, {protocol: lambda: loop.run(num_steps)}, repeats)[protocol]
     return Scaling(
         workers.num_workers,
         workers.backend,

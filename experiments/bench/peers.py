@@ -69,7 +69,7 @@ def measure(
             cases["gossip_jax loop", label, backend] = _loop(config, backend, width, num_steps)
         peers = {library: (library, _TORCH_PROTOCOLS[library], "gloo") for library in libraries}
         cases |= {case: functools.partial(train, library) for library, case in peers.items()}
-        seconds = in_turn(cases, repeats)
+        seconds = in_turn("peers", cases, repeats)
     return [
         Speed(
             *case,

@@ -100,7 +100,7 @@ def measure(
         for p, draw in draws.items():
             rounds = typical_rounds(draw, updates)
             cases[protocol, p] = lambda program=program, rounds=rounds: program(rounds)
-    seconds = in_turn(cases, repeats)
+    seconds = in_turn("steps", cases, repeats)
     devices = 1 if backend == "vmap" else num_workers
     is_shared = devices == 1 or jax.devices()[0].platform == "cpu"  # CPU devices share one machine
     sizes = (NUM_INPUTS, width, width, width, CLASSES)
