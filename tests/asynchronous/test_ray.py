@@ -1,6 +1,5 @@
 """Everything that needs Ray. It runs in a network namespace without a route to the outside."""
 
-import importlib.util
 import json
 import os
 import signal
@@ -10,22 +9,16 @@ from pathlib import Path
 import pytest
 
 from experiments.asynchronous.cluster import ADDRESS, ROOT, ray_cluster
-from experiments.links import namespaces
 from gossip_jax.asynchronous import read_events
 from gossip_jax.runner.storage import records
+from tests.support.clusters import skip_without_isolated_ray
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def cluster():
-    if importlib.util.find_spec("ray") is None:
-        pytest.skip("needs the extra `ray`")
-    try:
-        with namespaces.network(1, namespaces.UNLIMITED):
-            pass
-    except OSError as error:
-        pytest.skip(f"Ray is only started in a network namespace: {error}")
+    skip_without_isolated_ray()
     with ray_cluster() as cluster:
         yield cluster
         assert cluster.unroutable_packets() == 0

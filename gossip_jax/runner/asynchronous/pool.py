@@ -5,6 +5,7 @@ import contextlib
 import functools
 import logging
 import os
+import sys
 import threading
 import time
 import uuid
@@ -137,7 +138,7 @@ class RayPool:
         """See `Pool`."""
         self._closed.set()
         if self._is_head_lost:
-            atexit.unregister(self._ray.shutdown)  # it would wait for the head
+            atexit.register(_exit_without_ray)
             return
         for actor in self._actors:
             self._ray.kill(actor)
@@ -151,6 +152,14 @@ class RayPool:
             with contextlib.suppress(self._ray.exceptions.RayError, OSError):
                 self._ray.util.list_named_actors()
                 self._head_answered = time.monotonic()
+
+
+def _exit_without_ray() -> None:
+    """Exits with 2. Without its head, Ray's shutdown hangs, and its threads crash Python's."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(2)
 
 
 def _load(config: Config, about: dict[str, Any]) -> LocalTraining:
