@@ -53,7 +53,7 @@ class Options:
     out: Path
     """The directory for the runs, one for each protocol."""
 
-    steps: int = 16
+    steps: int = 32
     """Training steps, each on four sequences of 64 tokens."""
 
     rate: str = "10mbit"
@@ -64,6 +64,9 @@ class Options:
 
     period: int = 8
     """DiLoCo's steps between synchronisations."""
+
+    outer_momentum: float = 0.9
+    """DiLoCo's outer momentum."""
 
     p: float = 1 / 16
     """Elastic Gossip's communication probability. Either worker can start an exchange, so 1 / (2 x
@@ -89,7 +92,10 @@ class Options:
 
     def arguments(self, folder: Path, protocol: Protocol) -> list[str]:
         """Returns the arguments of `gossip-jax finetune` that determine a run."""
-        own = {"diloco": f"--period {self.period}", "elastic_gossip": f"--p {self.p}"}
+        own = {
+            "diloco": f"--period {self.period} --outer-momentum {self.outer_momentum}",
+            "elastic_gossip": f"--p {self.p}",
+        }
         flags = (
             f"--protocol {protocol} {own.get(protocol, '')} --workers {_PROCESSES} "
             f"--steps {self.steps} --eval-every {self.steps} --eval-sequences {self.eval_sequences} "
