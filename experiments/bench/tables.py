@@ -36,10 +36,10 @@ def steps(rows: Sequence[Step]) -> Grid:
         for row in rows
     ]
     return Grid(
-        f"Steps, W = {rows[0].workers}, {rows[0].backend}\n"
-        f"arithmetic alone {arithmetic:.1f} ms, memory traffic alone {memory:.1f} ms",
+        f"Steps, W = {rows[0].workers}, {rows[0].backend}",
         ("protocol", "p", "ms", "x floor", "of limit", "compile s", "MB"),
         tuple(lines),
+        f"arithmetic alone {arithmetic:.1f} ms, memory traffic alone {memory:.1f} ms",
     )
 
 
@@ -114,9 +114,10 @@ def commands(rows: Sequence[Command]) -> Grid:
         for row in rows
     ]
     return Grid(
-        f"experiments.train, {rows[0].name}\n{rows[-1].took}",
+        f"experiments.train, {rows[0].name}",
         ("start", "s", "training s", "ratio", "peak MB"),
         tuple(lines),
+        rows[-1].took,
     )
 
 
