@@ -17,7 +17,7 @@ demo: $(STAMP)-plain  ## compares protocols on digits: a table and a plot
 setup: $(STAMP)-dev  ## creates .venv with the tools for development
 
 oracles: setup  ## adds torch and transformers, which some slow tests compare with
-	$(PIP) --editable '.[oracles]'
+	$(PIP) --no-compile --editable '.[oracles]'
 
 test: $(STAMP)-test  ## the default tests
 	$(BIN)/python -m pytest -n 2 -m "not slow"

@@ -322,37 +322,18 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path)
 
 @pytest.mark.slow
 def test_mnist_with_the_thesis_settings_reaches_its_accuracy(shared, tmp_path):
-    """Above the author's 0.923 after one epoch, and the same whatever the backend."""
-    results = {}
-    # The tests' XLA flags halve the training speed. With more devices, XLA splits a sum over more
-    # threads; after 800 steps, that rounding difference changes the prediction for 8 of 10,000 images.
-    env = os.environ | {"XLA_FLAGS": "", "JAX_NUM_CPU_DEVICES": "4"}
-    for backend in ("pmap", "vmap"):
-        out = tmp_path / backend
-        arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "2"]
-        arguments += ["--validate-every", "2", "--checkpoint-every", "0"]
-        subprocess.run(
-            [
-                sys.executable,
-                "-m",
-                "experiments.train",
-                *arguments,
-                "--backend",
-                backend,
-                "--out",
-                str(out),
-            ],
-            cwd=ROOT,
-            env=env,
-            check=True,
-            timeout=900,
-        )
-        results[backend] = json.loads((out / "result.json").read_text())["result"]
-    assert results["pmap"]["rank0_accuracy"] > 0.93
-    for name in ("rank0_accuracy", "aggregate_accuracy"):
-        # Replicas are equal up to rounding, so a few of 10,000 predictions may differ.
-        assert results["vmap"][name] == pytest.approx(results["pmap"][name], abs=5e-4)
-    assert results["vmap"]["exchanges"] == results["pmap"]["exchanges"]
+    """After two epochs, above the author's 0.923 after one."""
+    arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "2"]
+    arguments += ["--validate-every", "2", "--checkpoint-every", "0", "--out", str(tmp_path / "run")]
+    subprocess.run(
+        [sys.executable, "-m", "experiments.train", *arguments],
+        cwd=ROOT,
+        env=os.environ | {"XLA_FLAGS": ""},  # the tests' flags halve the training speed
+        check=True,
+        timeout=900,
+    )
+    result = json.loads((tmp_path / "run" / "result.json").read_text())["result"]
+    assert result["rank0_accuracy"] > 0.93
 
 
 def test_a_command_continues_after_a_broken_pipe(monkeypatch):

@@ -12,7 +12,7 @@ from experiments import table
 from experiments import tables as named_tables
 from gossip_jax.runner.sweep.job import Job
 from gossip_jax.runner.sweep.options import SweepOptions
-from tests.support.commands import run_module, stop_module
+from tests.support.commands import ENVIRONMENT, run_module, stop_module
 
 ROW, EXAMPLES = "GS-4-0.125", 2560  # an epoch is 20 steps
 
@@ -100,7 +100,10 @@ def start_of(path: Path) -> list[int]:
 
 
 @pytest.mark.slow
-def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(shared, tmp_path):
+def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
+    shared, tmp_path, monkeypatch
+):
+    monkeypatch.setitem(ENVIRONMENT, "XLA_FLAGS", "")  # the tests' flags halve the training speed
     epochs = 6
     length = ["--rows", ROW, "--epochs", str(epochs), "--train-examples", str(EXAMPLES)]
     length += ["--backend", "vmap", "--data-dir", str(shared / "data" / "tfds")]

@@ -4,6 +4,7 @@ Elastic Gossip's exchange is linear, θ' = A θ with A = I - α L, so the deriva
 the gradient of c·θ' is Aᵀ c. With α = ¼ and small integers, all of it is exact in every dtype.
 """
 
+import functools
 from typing import Any
 
 import jax
@@ -33,13 +34,17 @@ def of_types(array: np.ndarray) -> Any:
     return {name: jnp.asarray(array, dtype) for name, dtype in TYPES.items()}
 
 
-def check_derivatives(function: Any, matrix: np.ndarray, rng: np.random.Generator) -> None:
-    """Checks the derivatives of a function that multiplies stacked trees [W, 3] by a matrix."""
-    shape = (len(matrix), 3)
-    theta, tangent, cotangent = rng.integers(-4, 5, (3, *shape)).astype(np.float64)
-    _, moved = jax.jvp(function, (of_types(theta),), (of_types(tangent),))
-    _, pull_back = jax.vjp(function, of_types(theta))
-    (gradient,) = pull_back(of_types(cotangent))
+@functools.partial(jax.jit, static_argnums=0)
+def derivatives(move: Any, round: gj.Round, theta: Any, tangent: Any, cotangent: Any) -> Any:
+    _, moved = jax.jvp(moving(move, round), (theta,), (tangent,))
+    _, pull_back = jax.vjp(moving(move, round), theta)
+    return moved, *pull_back(cotangent)
+
+
+def check_derivatives(move: Any, round: gj.Round, matrix: np.ndarray, rng: np.random.Generator) -> None:
+    """Checks the derivatives of a step that multiplies stacked trees [W, 3] by a matrix."""
+    theta, tangent, cotangent = rng.integers(-4, 5, (3, len(matrix), 3)).astype(np.float64)
+    moved, gradient = derivatives(move, round, *map(of_types, (theta, tangent, cotangent)))
     for name, dtype in TYPES.items():
         assert moved[name].dtype == gradient[name].dtype == dtype
         np.testing.assert_array_equal(np.asarray(moved[name], np.float64), matrix @ tangent, name)
@@ -68,7 +73,7 @@ def test_derivatives_of_elastic_gossip_are_those_of_its_matrix(where, wire_dtype
         where = "two a device" if where.startswith("two") else "pmap"
     move = communicate(gj.elastic_gossip(ALPHA, wire_dtype=wire_dtype), placement(where, 4))
     for peer in PEERS.values():
-        check_derivatives(moving(move, gj.Round(peer)), matrix_of(peer), rng)
+        check_derivatives(move, gj.Round(peer), matrix_of(peer), rng)
 
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
@@ -95,4 +100,4 @@ def test_gradients_flow_backwards_along_directed_routes(where, rng, monkeypatch)
     for round in (rounds.all_routes(graph, 1), gj.schedules.round_robin(graph)(gj.keys.run_key(0), 1)):
         matrix = np.asarray(gj.mixing_matrix(round), np.float64)
         assert (matrix != matrix.T).any()
-        check_derivatives(moving(move, round), matrix, rng)
+        check_derivatives(move, round, matrix, rng)
