@@ -155,9 +155,9 @@ def decentralise(
         """Calls the `update` or `apply` of the combination with the round of the next step."""
         if not isinstance(state, DecentralisedState):
             raise TypeError(
-                f"decentralise: the state is of another optimizer, such as one without a schedule, or "
-                f"was restored without its types. Start from the state of init, or use that as the "
-                f"target when restoring; got {type(state).__name__}"
+                f"decentralise: the state belongs to another optimizer, such as one without a "
+                f"schedule, or was restored without its types. Start from the state of init, or use "
+                f"that as the target when restoring; got {type(state).__name__}"
             )
         count = optax.safe_increment(state.count)
         depth = extra_args.get("outer_rounds", 0)  # the number of enclosing calls of decentralise

@@ -23,11 +23,11 @@ class Mapped(Protocol):
     """A compiled function of all workers' values, as `Placement.map` returns it."""
 
     def __call__(self, *arguments: Any) -> Any:
-        """Runs it. The results are stacked: [W, ...]."""
+        """Runs the function on all workers. The results are stacked: [W, ...]."""
         ...
 
     def lower(self, *arguments: Any) -> jax.stages.Lowered:
-        """Lowers it for arguments like these, as the method of a jitted function does."""
+        """Lowers the mapped function for such arguments, like `jax.jit(...).lower`."""
         ...
 
 

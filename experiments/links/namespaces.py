@@ -48,11 +48,11 @@ def require_tools() -> None:
     missing = [tool for tool in ("ip", "tc") if shutil.which(tool) is None]
     if missing:
         raise OSError(
-            f"a slow network is made with {' and '.join(missing)}, which this machine lacks: install "
-            f"iproute2 (Debian: apt-get install iproute2)"
+            f"simulating a slow network needs {' and '.join(missing)}, which this machine lacks: "
+            f"install iproute2 (Debian: apt-get install iproute2)"
         )
     if os.geteuid() != 0:
-        raise OSError("a slow network is made of network namespaces, which only root can make")
+        raise OSError("simulating a slow network needs root, to create network namespaces")
 
 
 @contextlib.contextmanager

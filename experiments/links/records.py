@@ -80,7 +80,7 @@ def read(path: Path) -> LinkRecord:
         return LinkRecord(**content)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(
-            f"{path} is damaged, or of another version: move it elsewhere to have it measured again"
+            f"{path} is damaged or from another version: move it elsewhere to have it measured again"
         ) from error
 
 

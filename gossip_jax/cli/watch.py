@@ -93,7 +93,9 @@ def _find_runs(directories: Sequence[Path]) -> list[Path]:
     for directory in directories:
         require_local(directory, "the directory")
         if not directory.is_dir():
-            raise OSError(f"{directory} is no directory; name one that holds runs of gossip-jax train")
+            raise OSError(
+                f"{directory} is not a directory; name one that holds runs of gossip-jax train"
+            )
     # Unlike Path.rglob, os.walk tolerates a run deleting a checkpoint meanwhile.
     walked = itertools.chain.from_iterable(map(os.walk, directories))
     found = {Path(folder) for folder, _, files in walked if _is_run(Path(folder), files)}

@@ -161,5 +161,5 @@ def _checked_edges(num_workers: int, edges: Iterable[Any]) -> list[tuple[int, in
             )
         found[one, other] = None
         if len(found) > limits.MAX_EDGES:
-            raise ValueError(f"from_edges: there must be at most {limits.MAX_EDGES} edges; got more")
+            raise ValueError(f"from_edges: there can be at most {limits.MAX_EDGES} edges; got more")
     return list(found)

@@ -161,12 +161,12 @@ def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Jour
         )
     if len({*setup.group.all_gather(progress.epoch, "the first epoch")}) > 1:
         raise ValueError(
-            f"the processes see other checkpoints in {directory.path}: it must be the same directory, "
-            f"on a file system that they share"
+            f"the processes see different checkpoints in {directory.path}: it must be the same "
+            f"directory, on a file system that they share"
         )
     if progress.epoch > epochs:
         raise ValueError(
-            f"the run in {directory.path} has come to epoch {progress.epoch}: --epochs must be that or "
+            f"the run in {directory.path} has reached epoch {progress.epoch}: --epochs must be that or "
             f"more; got {epochs}"
         )
     # Before any file exists, which a restarted trainer would take for another run's.

@@ -127,7 +127,7 @@ def test_a_terminal_refreshes_until_all_runs_have_finished(monkeypatch):
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
-        (["nowhere"], "nowhere is no directory"),
+        (["nowhere"], "nowhere is not a directory"),
         (["empty"], "there is no run in empty"),
         (["gs://bucket/runs"], "is a URL"),
         (["empty", "--every", "0"], "--every"),

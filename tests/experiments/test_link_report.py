@@ -169,7 +169,7 @@ def test_records_survive_a_round_trip(records, tmp_path):
 def test_a_damaged_record_is_named(text, tmp_path):
     path = tmp_path / "one.json"
     path.write_text(text)
-    with pytest.raises(ValueError, match=r"one\.json is damaged, or of another version: move it"):
+    with pytest.raises(ValueError, match=r"one\.json is damaged or from another version: move it"):
         link_records.read(path)
 
 

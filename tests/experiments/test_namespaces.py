@@ -164,7 +164,7 @@ def test_addresses_differ():
 def test_namespaces_require_root(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda tool: f"/usr/sbin/{tool}")
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    with pytest.raises(OSError, match="only root can make"):
+    with pytest.raises(OSError, match="needs root"):
         namespaces.require_tools()
 
 

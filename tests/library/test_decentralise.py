@@ -329,7 +329,7 @@ def test_the_state_of_another_optimizer_is_refused():
     after = gj.decentralise(optax.adam(0.1), gj.elastic_gossip(0.5), gj.uniform_peers(2, p=1.0))
     params = jnp.ones((2, 3))
     state = jax.vmap(before.init)(params)
-    with pytest.raises(TypeError, match="the state is of another optimizer"):
+    with pytest.raises(TypeError, match="the state belongs to another optimizer"):
         jax.vmap(after.update, axis_name="workers")(params, state, params)
 
 

@@ -142,7 +142,7 @@ def test_base_graphs_average_exactly_after_a_period(k):
         product = np.eye(num_workers)
         for matrix in measures.mixing_matrices(graph):
             np.testing.assert_array_equal(matrix, matrix.T)
-            assert ((matrix > 0).sum(axis=1) <= k + 1).all(), "each talks to k others at most"
+            assert ((matrix > 0).sum(axis=1) <= k + 1).all(), "each has at most k peers"
             product = matrix @ product
         np.testing.assert_allclose(product, 1 / num_workers, rtol=0, atol=1e-12)
         if k == 1 and num_workers in PERIODS:

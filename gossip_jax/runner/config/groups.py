@@ -291,8 +291,8 @@ class OutputConfig:
     and change --on-nan, the devices, the paths of inputs, and the flags for checkpoints and logs."""
 
     checkpoint_every: int | None = field(default=None, metadata=PLACE | MAY_CHANGE)
-    """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. By default they
-    are written in the background, for 5% of the time. The last two and the best by validation are kept.
+    """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. Default: as
+    often as keeps writing below 5% of the run time. The last two and the best by validation are kept.
     """
 
     checkpoint_seconds: float | None = field(default=None, metadata=PLACE | MAY_CHANGE)

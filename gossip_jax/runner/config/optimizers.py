@@ -74,7 +74,7 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
     except Exception as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ValueError(
-            f"train: --optimizer-args {' '.join(arguments)}: {name} cannot be made with them: {reason}"
+            f"train: --optimizer-args {' '.join(arguments)}: {name} rejects them: {reason}"
         ) from error
 
 

@@ -24,5 +24,5 @@ NOT_STORED = {"not_stored": True}
 
 
 def added(value: Any) -> dict[str, Any]:
-    """Like `ADDED`, if the runs of older records had another value than the default."""
+    """Marks a setting that older records lack, and whose value in their runs was `value`."""
     return {"added": True, "earlier": value}

@@ -252,7 +252,7 @@ def _read(path: Path) -> Record:
     expected = set(Config().settings())
     if different := (set(record.settings) - set(numerics.STANDARD)) ^ expected:
         raise ValueError(
-            f"{path} is of another version: it lacks or adds the settings "
+            f"{path} is from another version: it lacks or adds the settings "
             f"{', '.join(sorted(different))}. Move it elsewhere to run it again"
         )
     if path.name != f"seed-{record.settings['seed']}.json":

@@ -73,7 +73,7 @@ def verify(path: Path) -> int:
 
 
 def read_notes(path: Path) -> Any:
-    """Returns the parsed notes."""
+    """Returns the JSON metadata of a checkpoint: its settings, metrics and provenance."""
     return strict_json.loads(_restore(path, {"notes": 0})["notes"].tobytes())
 
 

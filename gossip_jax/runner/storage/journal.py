@@ -202,7 +202,9 @@ class Journal:
             progress = self._progress(epoch, notes, None)
             _ = notes["metrics"], notes["provenance"]
         except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"the notes of the checkpoint {checkpoint.path} lack {error}") from error
+            raise ValueError(
+                f"the metadata of the checkpoint {checkpoint.path} lacks {error}"
+            ) from error
         return progress._replace(state=self._read_state(checkpoint)), notes
 
     def _read_state(self, checkpoint: Checkpoint) -> Any:

@@ -36,7 +36,7 @@ def require_free(path: Path) -> None:
     require_local(path, "--out")
     nearest = next(place for place in (path, *path.parents) if exists(place))
     if not nearest.is_dir():
-        raise ValueError(f"--out {path} cannot be used: {nearest} is no directory")
+        raise ValueError(f"--out {path} cannot be used: {nearest} is not a directory")
     if not os.access(nearest, os.W_OK):
         raise ValueError(f"--out {path} cannot be used: {nearest} cannot be written to")
     if path.is_dir() and any(file.name not in _LEFT_BY_A_KILLED_START for file in path.iterdir()):

@@ -103,7 +103,7 @@ class TrainedModel:
             self.validation = next((m for m in _metrics(notes) if m.epoch == self.epoch), None)
             self.workers = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
         except (KeyError, IndexError, TypeError, AttributeError) as error:
-            raise ValueError(f"the checkpoints of {run} have incomplete notes: {error}") from error
+            raise ValueError(f"the checkpoints of {run} have incomplete metadata: {error}") from error
 
     @property
     def task(self) -> Task | None:

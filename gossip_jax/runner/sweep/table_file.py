@@ -209,9 +209,11 @@ def _check_keys(content: dict[str, Any]) -> None:
         raise ValueError(f"{' and '.join(missing)} must be given")
     group, rows = content["group"], content["rows"]
     if not re.fullmatch(r"[a-z0-9_-]{1,255}", group):
-        raise ValueError(f"group names a directory, of a-z, 0-9, - and _; got {group!r}")
+        raise ValueError(
+            f"group is a directory name, and may contain only a-z, 0-9, - and _; got {group!r}"
+        )
     if not rows:
-        raise ValueError("there must be a row")
+        raise ValueError("it has no rows: add one under [rows]")
     if len(rows) > MAX_ROWS:
         raise ValueError(f"it has {len(rows):,} rows; the limit is {MAX_ROWS:,}")
     if len(longest := max((content["title"], *rows), key=len)) > MAX_LABEL:

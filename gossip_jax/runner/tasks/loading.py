@@ -78,7 +78,7 @@ def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
         with user_code(f"--task {reference}"):
             found = found(**settings)
     elif arguments:
-        raise ValueError(f"--task {reference} is no function, so it takes no --task-args")
+        raise ValueError(f"--task {reference} is not a function, so it takes no --task-args")
     if not isinstance(found, Task):
         raise ValueError(
             f"--task {reference} must be a gossip_jax.runner.Task, or a function that returns one; got "

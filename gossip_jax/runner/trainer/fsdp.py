@@ -63,7 +63,7 @@ class ShardedPlacement(gj.Placement):
         return jax.tree.map(put, tree)
 
     def gather(self, tree: Any) -> Any:
-        """As `Placement.gather`."""
+        """Returns the values of all workers on the host, with their shards joined."""
         return gj.Placement(**vars(self)).gather(tree)
 
     def local_view(self, tree: Any) -> Any:

@@ -183,7 +183,7 @@ def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
         ({"optimizer": "lion", "optimizer_args": ("learning_rate=1",)}, "is set by --learning-rate"),
         (
             {"optimizer": "adamw", "optimizer_args": ("weight_decay=much",)},
-            "--optimizer-args weight_decay=much: adamw cannot be made with them",
+            "--optimizer-args weight_decay=much: adamw rejects them",
         ),
         ({"optimizer_args": ("nesterov=no",)}, "nesterov must be true or false; got no"),
         ({"clip": -1.0}, "--clip must be 0 or more, and finite; got -1.0"),

@@ -93,7 +93,7 @@ def test_a_record_that_lacks_a_setting_is_refused(tmp_path):
     record = records.read(path)
     del record.settings["train_examples"]
     records.write(path, record)
-    with pytest.raises(ValueError, match=r"seed-0\.json is of another version.*train_examples"):
+    with pytest.raises(ValueError, match=r"seed-0\.json is from another version.*train_examples"):
         read(tmp_path)
 
 

@@ -234,7 +234,7 @@ MISTAKES = {
         "title = 'x'\ngroup = '../g'\n[rows]",
         ["table t: group", "a-z, 0-9", "'../g'"],
     ),
-    "no row": (table_of(), ["table t", "there must be a row"]),
+    "no row": (table_of(), ["table t", "it has no rows: add one under [rows]"]),
     "a baseline that is no row": (
         "title = 'x'\ngroup = 'g'\nbaseline = 'B'\n[rows]\nA = {}",
         ["table t: baseline must be A", "'B'"],

@@ -144,7 +144,7 @@ def test_a_bad_file_is_named_with_the_cause(name, content, says, files):
 def test_no_examples_at_all_are_refused(files):
     (files / IMAGES).write_bytes(header(0, 28, 28))
     (files / LABELS).write_bytes(header(0))
-    with pytest.raises(ValueError, match="one at least"):
+    with pytest.raises(ValueError, match="equal and not zero"):
         datasets.load("mnist", files)
 
 

@@ -71,7 +71,7 @@ def read(directory: Path, split: str) -> tuple[np.ndarray, np.ndarray]:
     if not 0 < len(image) == len(label):
         raise ValueError(
             f"{image_file.name} has {len(image)} images, and {label_file.name} {len(label)} labels: "
-            f"the counts must be equal, and one at least"
+            f"the counts must be equal and not zero"
         )
     if label.max() >= _NUM_CLASSES:
         raise ValueError(f"{label_file.name} has labels up to {label.max()} instead of 9")

@@ -115,7 +115,7 @@ class Tokenizer:
 
 
 def _compile(content: str) -> Any:
-    """An object that encodes and decodes, in tokenizers 1.x and in 0.x, which transformers requires."""
+    """Loads a `tokenizer.json`. Version 1.x of tokenizers needs it compiled; 0.x does not."""
     loaded: Any = tokenizers.Tokenizer.from_str(content)
     return loaded.compile() if hasattr(loaded, "compile") else loaded
 
