@@ -52,6 +52,26 @@ def seed_variation(full: Sequence[RowRuns]) -> str:
     )
 
 
+def worker_0_differences(full: Sequence[RowRuns]) -> str:
+    """Returns a sentence on how far worker 0's accuracies on MNIST are from the published ones."""
+    compared = {}  # by the scores, because tables share runs and published scores
+    for runs in full:
+        published, ours = runs.row.published.rank0, runs.scores("rank0")
+        if runs.table.group == "mnist" and published is not None and len(ours):
+            compared.setdefault(
+                (published, *ours), (100 * abs(ours.mean() - published), runs.row.label)
+            )
+    if not compared:
+        return ""
+    largest, label = max(compared.values())
+    median = np.median([difference for difference, _ in compared.values()])
+    return (
+        f"Over the rows on MNIST that were run in full ({len(compared)}), worker 0 differs from the "
+        f"published accuracy by {median:.2f} points in the median, and by {largest:.2f} at most "
+        f"({label})."
+    )
+
+
 def published_against_ours(full: Sequence[RowRuns]) -> str:
     """Returns a paragraph on which published scores lie within our prediction intervals."""
     compared = {}  # by the scores, because tables share runs and published scores

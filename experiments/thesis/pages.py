@@ -73,6 +73,7 @@ def agreement_paragraphs(every: Sequence[RowRuns]) -> list[str]:
         f"{len(long)} of them at its full length. They took {training_time(records.values())} of "
         f"training.",
         _NOTATION,
+        agreement.worker_0_differences(full),
         agreement.seed_variation(full),
         agreement.published_against_ours(full),
     ]

@@ -46,6 +46,13 @@ def test_a_published_score_outside_the_prediction_interval_is_named(seeds, is_ou
     assert ("Outside the interval: −0.60 points (AR-4, worker 0)" in agreement(tmp_path)) == is_outside
 
 
+def test_the_median_and_the_largest_difference_of_worker_0_are_given(tmp_path):
+    write(tmp_path, "AR-4", 0.9871)  # published: 0.9861
+    write(tmp_path, "EG-4-0.031", 0.9801, 0.9821)  # 0.9861
+    write(tmp_path, "NC-4", 0.9703)  # 0.9723
+    assert "by 0.20 points in the median, and by 0.50 at most (EG-4-0.031)" in agreement(tmp_path)
+
+
 def test_prediction_intervals_widen_with_the_number_of_published_scores(tmp_path):
     write(tmp_path, "AR-4", 0.98, 0.98042)  # outside an interval of 95%, but within one of 98%
     assert "Outside the interval" in agreement(tmp_path)
