@@ -26,7 +26,7 @@ class Overhead(NamedTuple):
     workers: int
     backend: str
     protocol: str
-    is_silent: bool  # whether no timed step communicated; some protocols communicate at every step
+    is_silent: bool  # whether no timed step communicated; some protocols cannot avoid it
     bare_milliseconds: float  # median
     update_ratio: float  # with optimizer.update and optax.apply_updates; median over repeats
     apply_ratio: float  # with gj.apply_gradients
