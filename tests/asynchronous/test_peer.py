@@ -255,6 +255,7 @@ def test_misuse_of_a_peer_is_named():
         peer.exchange(model(0))
 
 
+@pytest.mark.slow
 def test_without_ray_the_package_imports_and_ray_group_names_the_extra():
     program = (
         "import sys; sys.modules['ray'] = None; from gossip_jax import asynchronous; "

@@ -64,6 +64,7 @@ def loss_of(folder, tokens):
     return float(losses({"params": base.checkpoint.load()}, tokens).mean())
 
 
+@pytest.mark.slow
 def test_lora_lowers_the_held_out_loss_which_the_merged_export_reproduces(trained, exported):
     run, printed = trained("run", *LORA, "--steps", 6, "--prompt", "the [peer]", "--sample-tokens", 3)
     scores, tokens = scores_of(run), held_out_of(run)

@@ -57,6 +57,7 @@ def project(tmp_path, monkeypatch) -> Path:
     return tmp_path / "project"
 
 
+@pytest.mark.slow
 def test_a_table_of_an_own_task_is_reported_without_the_table_or_the_task(project, called):
     (project / "tasks" / "line.py").write_text(TASK)
     (path := project / "My table.toml").write_text(TABLE, encoding="utf-16")

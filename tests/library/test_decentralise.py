@@ -333,6 +333,7 @@ def test_the_state_of_another_optimizer_is_refused():
         jax.vmap(after.update, axis_name="workers")(params, state, params)
 
 
+@pytest.mark.slow
 def test_two_models_are_exchanged_as_one():
     """The documented actor-critic recipe: an optimizer for each model, and one exchange for both."""
     local = optax.partition(

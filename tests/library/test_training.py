@@ -173,6 +173,7 @@ def toy_epoch(**options: Any):
     return training.train_epoch(loss, optimizer, 4, **options), state, inputs, rounds
 
 
+@pytest.mark.slow
 def test_runs_in_lockstep_equal_separate_runs():
     """Two runs with rounds of their own, under vmap inside each worker."""
     together, state, inputs, rounds = toy_epoch(lockstep="runs")

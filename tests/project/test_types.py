@@ -47,6 +47,7 @@ def test_the_library_imports_none_of_the_trainers_dependencies():
     assert {"gossip_jax"} <= set(done.stdout.split()) <= {"gossip_jax", "jax", "jaxlib", "jaxtyping"}
 
 
+@pytest.mark.slow
 def test_the_type_checked_file_runs():
     from tests.support import users_file
 

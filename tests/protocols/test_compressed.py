@@ -32,6 +32,7 @@ RING = gj.schedules.static(gj.graphs.ring(2))
         pytest.param("sparseloco_unmodified", {"chunk": 16}, marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_sparse_loco_replays_the_trace_of_the_authors_code(trace, options, shared):
     protocol = SPECS["sparse_loco"].build(
         **{"compressor": "top_k", "fraction": 0.25, "bits": 4, "period": 3, "error_decay": 0.95},

@@ -54,6 +54,7 @@ def test_corrections_sum_to_zero_with_bfloat16_parameters(make, rng):
     np.testing.assert_allclose(np.asarray(correction, np.float64).sum(axis=0), 0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_random_sparsification_is_independent_of_the_threefry_setting(rng):
     start, rounds = rng.normal(size=(4, 13)), drawn(ring(4), 2)
     found = []

@@ -182,6 +182,7 @@ class Counted:
         return jax.tree.map(lambda leaf: leaf[rows.reshape(num_steps, batch_size)], (X, Y))
 
 
+@pytest.mark.slow
 def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
     task = dataclasses.replace(LINE, data=Dataset(Counted(), (X[200:], Y[200:])))
     with pytest.raises(ValueError, match="needs --steps"):

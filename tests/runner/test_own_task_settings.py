@@ -120,6 +120,7 @@ def test_labels_that_are_no_classes_are_refused(labels, got):
         set_up(dataclasses.replace(LINE, labels=labels))
 
 
+@pytest.mark.slow
 def test_divergence_is_found_although_the_state_holds_a_random_key(tmp_path):
     task = dataclasses.replace(
         LINE,

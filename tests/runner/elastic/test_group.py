@@ -152,7 +152,7 @@ def raise_once(group: ProcessGroup, _: str) -> None:
     ],
     ids=["NCCL", "out of memory", "bad input"],
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_only_a_failure_of_the_runtime_restarts_the_trainers(error, codes, says, fork, monkeypatch):
     monkeypatch.setenv("ERROR", error)
     processes = run_pair(fork, raise_once)

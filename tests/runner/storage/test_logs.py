@@ -117,6 +117,7 @@ def shown_by_wandb() -> list[dict[str, float]]:
     return found
 
 
+@pytest.mark.slow
 def test_wandb_logs_the_metrics_offline(train_cli, monkeypatch):
     pytest.importorskip("wandb", reason="needs the extra wandb")
     monkeypatch.delenv("WANDB_MODE", raising=False)

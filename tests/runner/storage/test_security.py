@@ -122,5 +122,5 @@ def test_only_whole_numbers_name_checkpoints(name, tmp_path):
 @pytest.mark.parametrize("group", ["../escaped", "/escaped", "a/b", "", ".", "a\\0b"])
 def test_a_table_group_cannot_name_another_directory(group):
     text = f'title = "T"\ngroup = "{group}"\n[rows]\nA = {{}}\n'
-    with pytest.raises(ValueError, match=r"group names a directory|not TOML"):
+    with pytest.raises(ValueError, match=r"group is a directory name|not TOML"):
         table_file.parse("t", text)

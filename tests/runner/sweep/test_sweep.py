@@ -254,6 +254,7 @@ def test_a_finished_run_never_runs_again(monkeypatch, tmp_path):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_a_run_that_two_tables_share_trains_once(monkeypatch, tmp_path):
     first = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     second = jobs('other_label = { protocol = "elastic_gossip", p = 0.25, alpha = 0.5 }')
@@ -411,6 +412,7 @@ def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole,
         assert outcome_of(job, tmp_path / "pieces") == outcome_of(job, whole)
 
 
+@pytest.mark.slow
 def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
     whole, monkeypatch, tmp_path
 ):
@@ -519,6 +521,7 @@ def test_a_checkpoint_of_other_settings_is_refused_before_anything_is_trained(mo
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 def test_a_row_that_never_communicates_gets_one_warning_for_all_seeds(tmp_path):
     seldom = 'A = { protocol = "elastic_gossip", period = 28 }'
     often = 'B = { protocol = "elastic_gossip", period = 27 }'
@@ -625,6 +628,7 @@ def test_seeds_train_together_only_if_none_loses_progress(saved, are_together, t
     assert (len(list(sweep._batches(wanted, tmp_path, 3))) == 1) == are_together
 
 
+@pytest.mark.slow
 def test_the_record_of_a_healthy_run_serves_every_on_nan(monkeypatch, tmp_path):
     (job,) = jobs(HEALTHY, on_nan="isolate")
     finish([job], tmp_path)
@@ -658,6 +662,7 @@ def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_pat
     require_alike(healthy, read(wanted[0], tmp_path / "alone"))
 
 
+@pytest.mark.slow
 def test_records_of_an_earlier_protocol_revision_get_a_warning(tmp_path, monkeypatch):
     wanted = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     assert "changed" not in finish(wanted, tmp_path) + finish(wanted, tmp_path)

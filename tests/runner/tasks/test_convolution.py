@@ -37,6 +37,7 @@ def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, heig
         np.testing.assert_allclose(found, wanted, rtol=0, atol=2e-5)
 
 
+@pytest.mark.slow
 def test_no_convolution_in_a_loop_uses_a_layout_that_is_slow_on_cpu():
     """In a loop, XLA runs all layouts but b01f_01io->b01f with generic code that is 40 times slower."""
     block = PreActBlock(features=4, stride=2)

@@ -148,6 +148,7 @@ def test_images_of_any_size_give_logits(shape):
 
 @pytest.mark.parametrize("train", [True, False])
 @pytest.mark.slow_but_one  # the first of which shares its program with the test below
+@pytest.mark.slow
 def test_the_network_matches_its_reference_implementation(train, trained, images):
     logits, _ = apply(trained, images, train=train)
     expected = resnet(trained, images, train)

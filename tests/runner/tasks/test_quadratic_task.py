@@ -47,10 +47,12 @@ def test_classes_have_different_optima():
     assert np.linalg.norm(mean - quadratic.optimum(DATASET.train)) > 0.1
 
 
+@pytest.mark.slow
 def test_all_reduce_converges_to_the_optimum():
     assert distances(protocol="all_reduce", shards="by_label").max() < 1e-3
 
 
+@pytest.mark.slow
 def test_workers_without_communication_converge_to_their_local_optima():
     alone = distances(protocol="no_communication", shards="by_label")
     assert alone.min() > 0.3

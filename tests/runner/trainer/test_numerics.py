@@ -123,6 +123,7 @@ def test_rounds_are_independent_of_environment_variables():
         for name, value in UNUSUAL.items()
     ],
 )
+@pytest.mark.slow
 def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli, tmp_path):
     assert train_cli(*FLAGS, "--out", "run")[0] == 0
     config = tmp_path / "run" / "config.json"
