@@ -5,7 +5,6 @@ import contextlib
 import functools
 import logging
 import os
-import sys
 import threading
 import time
 import uuid
@@ -21,6 +20,7 @@ from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.run import Setup
 from gossip_jax.runner.util import cache, extras, xla
+from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
 
@@ -156,10 +156,10 @@ class RayPool:
 
 def _exit_without_ray() -> None:
     """Exits with 2. Without its head, Ray's shutdown hangs, and its threads crash Python's."""
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError, ValueError):
-            stream.flush()
-    os._exit(2)
+    try:
+        flush_output()
+    finally:
+        os._exit(2)
 
 
 def _load(config: Config, about: dict[str, Any]) -> LocalTraining:

@@ -50,6 +50,7 @@ from gossip_jax.runner.elastic.rendezvous import Rendezvous
 from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
+from gossip_jax.runner.util.streams import flush_output
 
 _POLL_INTERVAL = 0.05  # seconds
 _CLOSE_TIMEOUT = 1.0  # seconds for the coordinator to read the last message
@@ -268,7 +269,7 @@ class Supervisor:
             min_processes=len(start.processes),
         )
         parent_end, child_end = socket.socketpair()
-        _flush()
+        flush_output()
         # A signal must reach the supervisor's handler here, and the original one in the child.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._handlers)
         if not (pid := os.fork()):
@@ -297,7 +298,7 @@ class Supervisor:
         except BaseException:
             traceback.print_exc()
         finally:
-            _flush()
+            flush_output()
             os._exit(code)
 
     def _check_heartbeat(self, trainer: _Trainer) -> None:
@@ -414,9 +415,3 @@ def _describe(start: Start, num_processes: int) -> str | None:
         subject = f"process {start.processes[0]} continues" if count == 1 else f"{who} continue"
         return f"{start.reason}; {subject} from {origin}"
     return f"starting with {who}; the others can join later" if count < num_processes else None
-
-
-def _flush() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError):  # the reader may be gone
-            stream.flush()
