@@ -23,7 +23,7 @@ test: $(STAMP)-test  ## the default tests
 	$(BIN)/python -m pytest -n 2 -m "not slow"
 
 test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
-	$(BIN)/python -m pytest -n 2 -m slow
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
 
 lint: setup
 	$(BIN)/ruff format --check .

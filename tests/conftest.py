@@ -56,6 +56,8 @@ jax.config.update("jax_numpy_dtype_promotion", "strict")
 jax.config.update("jax_numpy_rank_promotion", "raise")
 # Syncing is slow, and no test depends on it.
 os.fsync = lambda fd: None
+# Tracing allocates many objects, and at the default threshold the collector takes 7% of the time.
+gc.set_threshold(50_000)
 
 
 collect_ignore = ["support/users_file.py"]  # it has no tests, and computes on import

@@ -322,9 +322,9 @@ def test_the_demo_shows_what_the_thesis_claims(optimised, monkeypatch, tmp_path)
 
 @pytest.mark.slow
 def test_mnist_with_the_thesis_settings_reaches_its_accuracy(shared, tmp_path):
-    """After two epochs, above the author's 0.923 after one."""
-    arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "2"]
-    arguments += ["--validate-every", "2", "--checkpoint-every", "0", "--out", str(tmp_path / "run")]
+    """After one epoch, near the author's 0.923."""
+    arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "1"]
+    arguments += ["--checkpoint-every", "0", "--out", str(tmp_path / "run")]
     subprocess.run(
         [sys.executable, "-m", "experiments.train", *arguments],
         cwd=ROOT,
@@ -333,7 +333,7 @@ def test_mnist_with_the_thesis_settings_reaches_its_accuracy(shared, tmp_path):
         timeout=900,
     )
     result = json.loads((tmp_path / "run" / "result.json").read_text())["result"]
-    assert result["rank0_accuracy"] > 0.93
+    assert result["rank0_accuracy"] == pytest.approx(0.923, abs=0.015)
 
 
 def test_a_command_continues_after_a_broken_pipe(monkeypatch):

@@ -10,11 +10,8 @@ import pytest
 
 from experiments import table
 from experiments import tables as named_tables
-from gossip_jax.runner.sweep.job import Job
 from gossip_jax.runner.sweep.options import SweepOptions
-from tests.support.commands import ENVIRONMENT, run_module, stop_module
-
-ROW, EXAMPLES = "GS-4-0.125", 2560  # an epoch is 20 steps
+from tests.support.commands import run_module, stop_module
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
@@ -69,18 +66,13 @@ def test_an_unwritable_folder_is_named(out, fail, tmp_path):
     assert (tmp_path / "file").read_text() == "content"
 
 
-def job_of(out: Path, epochs: int) -> Job:
-    mnist = named_tables.load("mnist_protocols")
-    (job,) = SweepOptions(epochs=epochs, train_examples=EXAMPLES).jobs(mnist, mnist.select([ROW]), [0])
-    return job
-
-
 def test_a_damaged_record_is_named_and_left_alone(fail, tmp_path):
-    path = job_of(tmp_path, epochs=3).record_path(tmp_path)
+    mnist = named_tables.load("mnist_protocols")
+    (job,) = SweepOptions(epochs=3).jobs(mnist, mnist.select(["AR-4"]), [0])
+    path = job.record_path(tmp_path)
     path.parent.mkdir(parents=True)
     path.write_text('{"format": 1, "res')
-    length = ["--rows", ROW, "--epochs", "3", "--train-examples", str(EXAMPLES)]
-    message = fail(tmp_path, *length)
+    message = fail(tmp_path, "--rows", "AR-4", "--epochs", "3")
     assert f"{path} is damaged" in message
     assert "move it elsewhere" in message
     assert path.read_text() == '{"format": 1, "res'
@@ -99,44 +91,54 @@ def start_of(path: Path) -> list[int]:
     return [start["from_epoch"] for start in json.loads(path.read_text(encoding="utf-8"))["provenance"]]
 
 
+EPOCHS = 100  # many more than pass while a checkpoint is written
+DIGITS = """
+title = "Digits"
+group = "digits"
+[settings]
+width = 128
+[rows]
+GS = { protocol = "gossiping_sgd", p = 0.125 }
+"""
+
+
 @pytest.mark.slow
-def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
-    shared, tmp_path, monkeypatch
-):
-    monkeypatch.setitem(ENVIRONMENT, "XLA_FLAGS", "")  # the tests' flags halve the training speed
-    epochs = 6
-    length = ["--rows", ROW, "--epochs", str(epochs), "--train-examples", str(EXAMPLES)]
-    length += ["--backend", "vmap", "--data-dir", str(shared / "data" / "tfds")]
+def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(tmp_path):
+    file = tmp_path / "digits.toml"
+    file.write_text(DIGITS, encoding="utf-8")
+    digits = named_tables.load(str(file))
+    (job,) = SweepOptions(epochs=EPOCHS, train_examples=1024).jobs(digits, digits.select(["GS"]), [0])
     whole, stopped = tmp_path / "whole", tmp_path / "stopped"
-    job = job_of(stopped, epochs)
     checkpoints = job.checkpoints(stopped)
+
+    def train(out: Path) -> list[str]:
+        length = ["--epochs", str(EPOCHS), "--train-examples", "1024"]
+        return command(out, *length, "--backend", "vmap", of=str(file))
 
     def has_checkpoint(epoch: int) -> Callable[[], bool]:
         return lambda: max(checkpoints.epochs(), default=0) >= epoch
 
-    code, _, _ = stop_module(
-        *command(stopped, *length), signals=(signal.SIGKILL,), when=has_checkpoint(1)
-    )
+    code, _, _ = stop_module(*train(stopped), signals=(signal.SIGKILL,), when=has_checkpoint(1))
     assert code == -signal.SIGKILL
     killed_after = checkpoints.epochs()[-1]
-    assert 1 <= killed_after < epochs
+    assert 1 <= killed_after < EPOCHS
 
     code, shown, message = stop_module(
-        *command(stopped, *length),
+        *train(stopped),
         signals=(signal.SIGINT,),
         when=has_checkpoint(killed_after + 1),
     )
     assert code == 130, message
     assert message == "error: interrupted; run the same command to resume\n"
     interrupted_after = checkpoints.epochs()[-1]
-    assert killed_after < interrupted_after < epochs
+    assert killed_after < interrupted_after < EPOCHS
     lines = shown.splitlines()
     after = lines[lines.index("stopping after this epoch; Ctrl-C stops at once") + 1 :]
     assert len(after) <= 1  # a line is shown every few seconds
-    assert all(f"epoch {interrupted_after}/{epochs}," in line for line in after)
+    assert all(f"epoch {interrupted_after}/{EPOCHS}," in line for line in after)
 
     for out in (stopped, whole):
-        done = run_module(*command(out, *length))
+        done = run_module(*train(out))
         assert done.returncode == 0, done.stderr
     record = job.record_path(stopped)
     assert figures(record) == figures(job.record_path(whole))
@@ -144,7 +146,7 @@ def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
     assert not checkpoints.path.exists()
 
     before = record.read_bytes(), record.stat().st_mtime_ns
-    again = run_module(*command(stopped, *length))
+    again = run_module(*train(stopped))
     assert again.returncode == 0
     assert "1 of 1 runs are there already" in again.stdout
     assert (record.read_bytes(), record.stat().st_mtime_ns) == before

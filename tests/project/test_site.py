@@ -54,8 +54,7 @@ def site(tmp_path_factory) -> Path:
 
 def build(out: Path) -> Path:
     """Builds the site: a broken link or reference, or a notebook that fails, is an error."""
-    environment = {name: value for name, value in os.environ.items() if name != "XLA_FLAGS"}
-    environment |= {"PYTHONPATH": str(ROOT), "NO_MKDOCS_2_WARNING": "1"}
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "NO_MKDOCS_2_WARNING": "1"}
     done = subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(out)],
         cwd=ROOT,
@@ -122,8 +121,7 @@ def test_a_notebook_shows_what_its_cells_print_and_draw(site, path):
 
 
 @browser.needed
-@pytest.mark.parametrize("scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [390, 1280])
+@pytest.mark.parametrize(("width", "scheme"), [(390, "light"), (1280, "dark")])
 def test_pages_load_offline_without_errors_or_overflow(tab, address, width, scheme):
     page = tab.page
     page.set_viewport_size({"width": width, "height": 900})

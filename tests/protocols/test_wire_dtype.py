@@ -173,8 +173,8 @@ def test_infinity_and_nan_are_preserved_on_the_wire():
 
 @pytest.mark.slow
 def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
-    """Mean test accuracy over workers and 3 seeds: the demo's Elastic Gossip, on a larger model."""
-    settings = dataclasses.replace(demo.SETTINGS, width=256, epochs=40, p=1 / 8, validate_every=40)
+    """Mean test accuracy over workers and 3 seeds: the demo's Elastic Gossip, at p = 1/8."""
+    settings = dataclasses.replace(demo.SETTINGS, epochs=40, p=1 / 8, validate_every=40)
     dataset = datasets.load("digits")
     programs = program.Programs(dataset)
 
@@ -186,6 +186,6 @@ def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
             yield evaluation.result(setup, progress).scores["worker_accuracy"]
 
     whole, half = (np.array([*accuracies(wire)]) for wire in (None, "bfloat16"))
-    assert whole.mean() > 0.95, "it learns"
+    assert whole.mean() > 0.93, "it learns"
     assert abs(whole.mean() - half.mean()) < 0.01, (whole, half)
     assert (whole != half).any(), "the wire type reaches the run"

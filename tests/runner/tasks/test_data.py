@@ -75,19 +75,19 @@ def test_mnist_is_read_whole_and_has_the_statistics_of_the_thesis(shared):
 
 
 def cut_short(dataset: Path) -> None:
-    (records,) = dataset.glob("mnist-test*")
+    (records,) = dataset.glob("mnist-train*")
     records.write_bytes(records.read_bytes()[:100_000])
 
 
 def overwrite_a_block(dataset: Path) -> None:
-    (records,) = dataset.glob("mnist-test*")
+    (records,) = dataset.glob("mnist-train*")
     content = bytearray(records.read_bytes())
     content[200_000:200_100] = bytes(100)
     records.write_bytes(content)
 
 
 def remove_the_records(dataset: Path) -> None:
-    (records,) = dataset.glob("mnist-test*")
+    (records,) = dataset.glob("mnist-train*")
     records.unlink()
 
 
