@@ -81,7 +81,8 @@ def test_under_fsdp_each_device_compresses_and_sends_its_own_part(name, compress
 
     parts = hlo.computations(compiled.as_text() or "")[0].values()
     collectives = [one for part in parts for one in hlo.collectives(part)]
-    (between_workers,) = [one for one in collectives if "{0,4}" in one.line]
+    # XLA lists the devices of a collective, or names the axis of the mesh.
+    (between_workers,) = [one for one in collectives if re.search(r"\{(0,4|'workers')\}", one.line)]
     quarter = math.ceil(compressor.message(grads[0]).size / 4)
     assert size_in_bytes(between_workers) == quarter * (1 if name == "choco" else 2)
     assert max(map(size_in_bytes, collectives)) < grads[0].nbytes / 2, "the array is never gathered"

@@ -20,7 +20,6 @@ from tests.support.cases import (
     random_peers,
     telling_peers,
 )
-from tests.support.hlo import AS_IN_USE
 
 # A worker adds up at most eight terms, each of one product and of values up to 2: that many roundings.
 ROUNDINGS = 16
@@ -111,7 +110,8 @@ def test_parameters_without_leaves_pass_through(case):
     assert update(({}, case.state({})), {}, gj.Round([1, -1, 0], step=2))[0] == {}
 
 
-SGD = optax.sgd(0.1, momentum=0.9, nesterov=True)
+# Products with powers of two are exact, so it does not matter which of them XLA fuses with a sum.
+SGD = optax.sgd(0.125, momentum=0.5, nesterov=True)
 
 
 def trained_alone(optimizer: Any, backend: Any) -> np.ndarray:
@@ -120,9 +120,8 @@ def trained_alone(optimizer: Any, backend: Any) -> np.ndarray:
     params = rng.normal(size=(1, 5)).astype(np.float32)
     grads = rng.normal(size=(1, 6, 5)).astype(np.float32)
     rounds = gj.Round(np.full((6, 1), -1), np.arange(1, 7))
-    mapped: Any = gj.place(1, backend).map(toy.scan_updates(optimizer), (0, 0, None))
-    arguments = params, grads, rounds
-    return np.asarray(mapped.lower(*arguments).compile(compiler_options=AS_IN_USE)(*arguments))
+    mapped = gj.place(1, backend).map(toy.scan_updates(optimizer), (0, 0, None))
+    return np.asarray(mapped(params, grads, rounds))
 
 
 @functools.cache

@@ -8,7 +8,7 @@ import numpy as np
 import optax
 
 import gossip_jax as gj
-from tests.support.cases import Case
+from tests.support.cases import Case, updates_of
 
 BATCH_SIZE, UPDATES, EXAMPLES = 4, 5, 22  # of one worker, in one epoch: two examples are left over
 
@@ -42,13 +42,8 @@ def scan_updates(optimizer: Any) -> Any:
     """One worker's parameters after a step for each row of `grads`: `(params, grads, rounds)`."""
 
     def many(params: Any, grads: Any, rounds: gj.Round) -> Any:
-        def step(carry, inputs):
-            params, state = carry
-            grads, round = inputs
-            updates, state = optimizer.update(grads, state, params, round=round)
-            return (optax.apply_updates(params, updates), state), None
-
-        return jax.lax.scan(step, (params, optimizer.init(params)), (grads, rounds))[0][0]
+        steps, _ = updates_of(optimizer)(params, grads, rounds)
+        return jax.tree.map(lambda leaf: leaf[-1], steps)
 
     return many
 
