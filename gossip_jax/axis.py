@@ -96,7 +96,12 @@ def shared(value: Any, axis_name: AxisName) -> Array:
     A conditional on the result stays a conditional. On a batched predicate, vmap runs all branches.
     """
     replicas = bound(axis_name).replicas
-    return value if replicas is None else lax.pmax(value, replicas)
+    if replicas is None:
+        return value
+    # This is `lax.pmax`, which jax 0.12.2 cannot lower under vmap on a mesh with Explicit axes.
+    return jax.tree.map(
+        lambda leaf: lax.all_gather(jnp.asarray(leaf)[None], replicas, tiled=True).max(0), value
+    )
 
 
 def is_on_cpu() -> bool:

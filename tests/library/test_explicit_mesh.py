@@ -146,9 +146,9 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("variant", VARIANTS)
-@pytest.mark.parametrize("shape", [(4,), (2, 2)])
+@pytest.mark.parametrize("shape", [(2, 2), (4,)])
 def test_protocol_options_and_schedules_lower_on_explicit_axes(variant, shape):
     mesh = jax.make_mesh(shape, ("workers", "data")[: len(shape)])
     with jax.set_mesh(mesh):
