@@ -11,8 +11,7 @@ from jax import Array, lax
 from gossip_jax import _finite, axis, wire
 from gossip_jax._conditional import varying
 from gossip_jax._mesh import inner_axes
-from gossip_jax._transport import stack_replicas
-from gossip_jax.axis import Axis, AxisName
+from gossip_jax.axis import Axis, AxisName, stack_replicas
 
 _MAX_UNROLLED_ROWS = 16
 

@@ -12,7 +12,7 @@ from jax.typing import ArrayLike
 
 from gossip_jax import axis, wire
 from gossip_jax._mesh import inner_axes
-from gossip_jax.axis import Axis
+from gossip_jax.axis import Axis, stack_replicas
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph
 
@@ -111,14 +111,6 @@ class Transport:
         unpaired = set(range(self._workers.num_devices)) - partner.keys()
         groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
         return lax.psum(message, self._workers.devices, axis_index_groups=groups) - message
-
-
-def stack_replicas(array: Array, workers: Axis) -> Array:
-    """Returns the arrays of all workers on this device, [R, ...]."""
-    if workers.replicas is None:
-        return array[None]
-    # Untiled, `all_gather` would put an Explicit sharding on the wrong dimension.
-    return lax.all_gather(array[None], workers.replicas, tiled=True)
 
 
 def _has_several_processes() -> bool:

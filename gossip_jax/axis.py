@@ -90,18 +90,24 @@ def worker_index(axis_name: AxisName = "workers") -> Int32[Array, ""]:
     return bound(axis_name).worker()
 
 
+def stack_replicas(array: Array, workers: Axis) -> Array:
+    """Returns the arrays of all workers on this device, [R, ...]."""
+    if workers.replicas is None:
+        return array[None]
+    # Untiled, `all_gather` would put an Explicit sharding on the wrong dimension.
+    return lax.all_gather(array[None], workers.replicas, tiled=True)
+
+
 def shared(value: Any, axis_name: AxisName) -> Array:
     """Tells `jax.vmap` that a value is equal on all workers. Nothing is sent between devices.
 
     A conditional on the result stays a conditional. On a batched predicate, vmap runs all branches.
     """
-    replicas = bound(axis_name).replicas
-    if replicas is None:
+    workers = bound(axis_name)
+    if workers.replicas is None:
         return value
     # This is `lax.pmax`, which jax 0.12.2 cannot lower under vmap on a mesh with Explicit axes.
-    return jax.tree.map(
-        lambda leaf: lax.all_gather(jnp.asarray(leaf)[None], replicas, tiled=True).max(0), value
-    )
+    return jax.tree.map(lambda leaf: stack_replicas(jnp.asarray(leaf), workers).max(0), value)
 
 
 def is_on_cpu() -> bool:
