@@ -18,8 +18,8 @@ def page(results: Results) -> Page:
     counts = ", ".join(f"{version}: {count}" for version, count in sorted(versions.items()))
     unused = ", ".join(escaping.code_span("/".join(path.parts[-4:])) for path in results.unused)
     parts = [
-        "Results repeat bit-exactly only with the same versions, the same processor, and as many cores "
-        "and CPU devices: the rounding of a matrix product can depend on the number of threads.",
+        "Results repeat bit-exactly only with the same versions, XLA flags and processor, and as many "
+        "cores and CPU devices: the rounding of a matrix product can depend on the number of threads.",
         f"Records by the version of gossip_jax that began them: {escaping.markdown(counts)}."
         * bool(counts),
         grid(records).markdown(),

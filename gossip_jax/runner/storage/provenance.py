@@ -15,7 +15,7 @@ import jax
 
 import gossip_jax
 from gossip_jax import Placement
-from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util import strict_json, xla
 
 _PACKAGES = ("jax", "jaxlib", "optax", "flax", "numpy", "tensorflow-datasets", "scikit-learn")
 
@@ -32,6 +32,7 @@ def describe_environment(placement: Placement) -> dict[str, Any]:
         # Both counts set how XLA splits a matrix product among threads, which changes its rounding.
         "cores": _cores(),
         "local_devices": jax.local_device_count(),
+        "xla_flags": xla.flags(),  # some choose other kernels, which round differently
         "versions": versions(),
         "commit": commit(),
     }

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from gossip_jax import place
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage import provenance, records
@@ -16,6 +17,13 @@ RESULTS = Path(__file__).parents[3] / "results"
 
 def settings(**given):
     return Config(**given).checked().settings()
+
+
+def test_the_xla_flags_are_recorded(monkeypatch):
+    placement = place(2, "vmap")
+    monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_experimental_ynn_fusion_type=")
+    described = provenance.describe_environment(placement)
+    assert described["xla_flags"] == "--xla_cpu_experimental_ynn_fusion_type="
 
 
 def test_all_records_of_the_project_are_current():
