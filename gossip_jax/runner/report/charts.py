@@ -85,10 +85,19 @@ def chart(x: Axis, y: Axis, panels: Iterable[Panel]) -> Chart:
     x = _fitted(x, [series.x for series in every])
     y = _fitted(y, [values for series in every for values in _heights(series)])
 
-    def spanned(series: Series) -> Series:
+    def placed(series: Series) -> Series:
+        if series.name and _is_outside(series, y):
+            series = dataclasses.replace(series, name=f"{series.name}, off the scale")
         return series if series.x else dataclasses.replace(series, x=x.limits, y=(*series.y,) * 2)
 
-    return Chart(x, y, [Panel(title, [*map(spanned, series)]) for title, series in panels])
+    return Chart(x, y, [Panel(title, [*map(placed, series)]) for title, series in panels])
+
+
+def fitted_to(axis: Axis, series: Iterable[Series]) -> Axis:
+    """Returns a y axis whose limits fit these series, whatever else its chart shows."""
+    heights = [values for one in series for values in _heights(_cleaned(one))]
+    limits = _fitted(dataclasses.replace(axis, is_reversed=False), heights).limits
+    return dataclasses.replace(axis, limits=limits)
 
 
 def distinct_colors(number: int) -> list[str]:
@@ -129,6 +138,13 @@ def _rounded(values: Iterable[float]) -> tuple[float, ...]:
 def _heights(series: Series) -> list[Numbers]:
     bars = [np.add(series.y, series.error), np.subtract(series.y, series.error)] if series.error else []
     return [series.y, *series.band, *bars]
+
+
+def _is_outside(series: Series, y: Axis) -> bool:
+    """Whether all of a series is below the limits of a fitted axis, or all of it above."""
+    low, high = sorted(limit for limit in y.limits if limit is not None)
+    drawn = [value for value in series.y if math.isfinite(value)]
+    return bool(drawn) and (max(drawn) < low or min(drawn) > high)
 
 
 def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:

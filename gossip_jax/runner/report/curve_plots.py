@@ -18,6 +18,7 @@ from gossip_jax.runner.report.charts import (
     distinct_colors,
     graded_colors,
 )
+from gossip_jax.runner.report.outliers import without_outliers
 from gossip_jax.runner.report.results import RowRuns, grouped
 
 _MAX_BANDS = 8  # more would hide the lines
@@ -43,7 +44,7 @@ def score_over_steps(rows: Sequence[RowRuns]) -> Chart:
     late = np.concatenate(
         [
             np.asarray(values)[one.x >= one.x[-1] / 5]
-            for one in map(curve, rows)
+            for one in map(curve, without_outliers(rows))
             for values in (one.band if len(one.band[0]) else [one.y])
         ]
     )

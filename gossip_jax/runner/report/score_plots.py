@@ -15,8 +15,10 @@ from gossip_jax.runner.report.charts import (
     Series,
     chart,
     distinct_colors,
+    fitted_to,
 )
 from gossip_jax.runner.report.curve_plots import contact_rate
+from gossip_jax.runner.report.outliers import without_outliers
 from gossip_jax.runner.report.results import RowRuns, grouped
 from gossip_jax.runner.util.grids import fraction
 
@@ -51,10 +53,9 @@ def score_against_p(rows: Sequence[RowRuns]) -> Chart | None:
         level, color = _worker0(others[number]).mean(), others[number].config.spec.color
         name += f" ({level:{metric.report_format}})"
         levels.append(Series(name, (), [level], color, DASHES[number % len(DASHES)]))
-    # A far worse level would squeeze the lines together; the legend has its value.
-    limits = chart(x, y, [Panel("", series)]).y.limits
-    y = Axis(y.label, limits=(limits[0], None) if metric.is_higher_better else (None, limits[1]))
-    return chart(x, y, [Panel("", [*series, *levels])])
+    shown = {runs.row.label for runs in without_outliers(rows)}
+    near = [level for runs, level in zip(others, levels, strict=True) if runs.row.label in shown]
+    return chart(x, fitted_to(y, [*series, *near]), [Panel("", [*series, *levels])])
 
 
 def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
@@ -94,9 +95,13 @@ def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
         is_log,
         is_reversed=metric.is_higher_better and not is_error,
     )
-    groups = grouped(rows, lambda runs: labels.partition(runs.config))
-    panels = [Panel(title, _traffic_series(group, loss)) for title, group in groups.items()]
-    return chart(Axis("MB sent by a worker over the run (log scale)", is_log=True), y, panels)
+
+    def panels(rows: Sequence[RowRuns]) -> list[Panel]:
+        groups = grouped(rows, lambda runs: labels.partition(runs.config))
+        return [Panel(title, _traffic_series(group, loss)) for title, group in groups.items()]
+
+    y = fitted_to(y, [one for panel in panels(without_outliers(rows)) for one in panel.series])
+    return chart(Axis("MB sent by a worker over the run (log scale)", is_log=True), y, panels(rows))
 
 
 def worker0_series(

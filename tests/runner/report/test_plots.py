@@ -12,8 +12,8 @@ from gossip_jax.runner.report.curve_plots import score_over_steps
 from gossip_jax.runner.report.results import RowRuns
 from gossip_jax.runner.report.score_plots import score_against_bytes, score_against_p
 from gossip_jax.runner.sweep.table import Length, Table
-from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
-from tests.support.fabricated import rows_of
+from tests.runner.report.conftest import ALPHA, MNIST, PERIOD, read
+from tests.support.fabricated import rows_of, write_run
 
 
 def series_of(chart: Chart, panel: int = 0) -> dict[str, Series]:
@@ -74,6 +74,18 @@ def test_against_bytes_has_the_best_at_the_bottom(
     assert chart.panels[0].series[0].y == pytest.approx([first], rel=0.02)
     bottom, top = chart.y.limits
     assert (bottom < top) != (is_higher_better and not is_share)
+
+
+@pytest.mark.parametrize("plot", [score_over_steps, score_against_p, score_against_bytes])
+@pytest.mark.parametrize(("accuracy", "is_far"), [(0.11, True), (0.95, False)])
+def test_a_collapsed_run_does_not_stretch_the_axis(plot, accuracy, is_far, results):
+    before = plot(read(results).of_length(MNIST, Length(100)))
+    write_run(results, MNIST, MNIST.select(["NC-8"])[0], accuracy)
+    after = plot(read(results).of_length(MNIST, Length(100)))
+    assert (after.y.limits == before.y.limits) == is_far
+    names = [one.name for panel in after.panels for one in panel.series]
+    outside = [name for name in names if name.endswith(", off the scale")]
+    assert [name.startswith("no communication") for name in outside] == [True] * is_far
 
 
 def test_rows_that_differ_only_in_their_graph_have_different_colors(tmp_path):
