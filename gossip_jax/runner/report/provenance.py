@@ -39,7 +39,7 @@ def grid(records: Mapping[str, Record]) -> Grid:
         lines.append(
             (
                 name,
-                last["began"],
+                record.provenance[0]["began"],
                 ", ".join(filter(None, [*kinds, last.get("processor")])),
                 last["placement"],
                 _version(last),
@@ -55,7 +55,7 @@ def grid(records: Mapping[str, Record]) -> Grid:
         ("record", "began", "devices", "placement", *software, "training time", "resumed"),
         tuple(lines),
         "Each record holds all settings and versions. Resumed: how often the run continued from a "
-        "checkpoint; the other columns describe its last part. A + marks uncommitted changes.",
+        "checkpoint; hardware and software are those of its last part. A + marks uncommitted changes.",
     )
 
 

@@ -151,6 +151,15 @@ def test_provenance_counts_the_records_of_each_version(tmp_path):
     assert "Abacus | pmap | 0.2.0 |" in line
 
 
+def test_a_resumed_run_began_with_its_first_part_and_has_the_processor_of_its_last(tmp_path):
+    record = records.read(write_run(tmp_path, MNIST, MNIST.rows[0], 0.98))
+    (first,) = record.provenance
+    last = first | {"began": "2026-02-02T00:00:00+00:00", "processor": "Abacus"}
+    table = provenance.grid({"run": dataclasses.replace(record, provenance=[first, last])}).markdown()
+    assert f"| run | {first['began']} |" in table
+    assert "Abacus" in table
+
+
 def test_an_edited_record_stops_the_command_and_changes_nothing(called, tmp_path):
     (tmp_path / "REPORT.md").write_text("as it was")
     path = write_run(tmp_path, MNIST, MNIST.rows[0], 0.98)
