@@ -78,12 +78,16 @@ class Figure(NamedTuple):
     source: str = ""  # printed below it in files, which may be used without the report
 
 
-def chart(x: Axis, y: Axis, panels: Iterable[Panel]) -> Chart:
-    """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in."""
+def chart(x: Axis, y: Axis, panels: Iterable[Panel], fit_y_to: Iterable[Panel] = ()) -> Chart:
+    """Returns a chart with rounded values, and with the limits and logarithmic ticks filled in.
+
+    The y axis fits the series of `fit_y_to` if there are any, and otherwise all that are drawn.
+    """
     panels = [Panel(_short(title), [*map(_cleaned, series)]) for title, series in panels]
     every = [series for panel in panels for series in panel.series]
     x = _fitted(x, [series.x for series in every])
-    y = _fitted(y, [values for series in every for values in _heights(series)])
+    fitting = [_cleaned(series) for panel in fit_y_to for series in panel.series] or every
+    y = _fitted(y, [values for series in fitting for values in _heights(series)])
 
     def placed(series: Series) -> Series:
         if series.name and _is_outside(series, y):
@@ -91,13 +95,6 @@ def chart(x: Axis, y: Axis, panels: Iterable[Panel]) -> Chart:
         return series if series.x else dataclasses.replace(series, x=x.limits, y=(*series.y,) * 2)
 
     return Chart(x, y, [Panel(title, [*map(placed, series)]) for title, series in panels])
-
-
-def fitted_to(axis: Axis, series: Iterable[Series]) -> Axis:
-    """Returns a y axis whose limits fit these series, whatever else its chart shows."""
-    heights = [values for one in series for values in _heights(_cleaned(one))]
-    limits = _fitted(dataclasses.replace(axis, is_reversed=False), heights).limits
-    return dataclasses.replace(axis, limits=limits)
 
 
 def distinct_colors(number: int) -> list[str]:

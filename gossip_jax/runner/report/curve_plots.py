@@ -18,7 +18,7 @@ from gossip_jax.runner.report.charts import (
     distinct_colors,
     graded_colors,
 )
-from gossip_jax.runner.report.outliers import without_outliers
+from gossip_jax.runner.report.outliers import score_chart, without_outliers
 from gossip_jax.runner.report.results import RowRuns, grouped
 
 _MAX_BANDS = 8  # more would hide the lines
@@ -69,7 +69,8 @@ def score_over_bytes(rows: Sequence[RowRuns]) -> Chart | None:
     if not sending:
         return None
     x = Axis("MB sent by a worker so far (log scale)", is_log=True)
-    return chart(x, Axis(f"validation {rows[0].table.metric.heading}"), _panels(sending, curve))
+    y = Axis(f"validation {rows[0].table.metric.heading}")
+    return score_chart(x, y, lambda rows: _panels(rows, curve), sending)
 
 
 def distance_over_steps(rows: Sequence[RowRuns]) -> Chart | None:

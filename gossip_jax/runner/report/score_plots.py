@@ -13,12 +13,10 @@ from gossip_jax.runner.report.charts import (
     Chart,
     Panel,
     Series,
-    chart,
     distinct_colors,
-    fitted_to,
 )
 from gossip_jax.runner.report.curve_plots import contact_rate
-from gossip_jax.runner.report.outliers import without_outliers
+from gossip_jax.runner.report.outliers import score_chart
 from gossip_jax.runner.report.results import RowRuns, grouped
 from gossip_jax.runner.util.grids import fraction
 
@@ -29,33 +27,22 @@ _MAX_TICKS = 10  # whose labels fit side by side
 def score_against_p(rows: Sequence[RowRuns]) -> Chart | None:
     """Plots worker 0's test score against the communication probability; other rows as levels."""
     random = [runs for runs in rows if runs.config.depends_on_p]
-    others = [runs for runs in rows if not runs.config.depends_on_p]
-
-    def line_name(config: Config) -> str:
-        fixed = ", fixed period τ" if config["period"] > 1 else ""
-        return f"{config.spec.label}, W = {config.training.workers}{fixed}"
-
-    lines = labels.lines_of(random, line_name)
-    has_line = any(len({contact_rate(runs.config) for runs in line}) > 1 for _, line in lines)
+    has_line = any(len({*map(_contact_rate, line)}) > 1 for _, line in _lines_over_p(random))
     if len(labels.values_of(random, "alpha")) > 1 or not has_line:
         return None
-    metric, series = rows[0].table.metric, worker0_series(lines, lambda runs: contact_rate(runs.config))
-    ticks = _spaced({contact_rate(runs.config) for runs in random} - {0})
     has_periods = len(labels.values_of(random, "period")) > 1
     x = Axis(
         "communication probability p" + ", or 1 / period τ" * has_periods,
         is_log=True,
-        ticks=tuple((p, fraction(p)) for p in ticks),
+        ticks=tuple((p, fraction(p)) for p in _spaced({*map(_contact_rate, random)} - {0})),
     )
-    y = Axis(f"test {metric.heading} of worker 0")
-    levels = []
-    for number, name in enumerate(labels.legend_names(others) if others else ()):
-        level, color = _worker0(others[number]).mean(), others[number].config.spec.color
-        name += f" ({level:{metric.report_format}})"
-        levels.append(Series(name, (), [level], color, DASHES[number % len(DASHES)]))
-    shown = {runs.row.label for runs in without_outliers(rows)}
-    near = [level for runs, level in zip(others, levels, strict=True) if runs.row.label in shown]
-    return chart(x, fitted_to(y, [*series, *near]), [Panel("", [*series, *levels])])
+
+    def panels(rows: Sequence[RowRuns]) -> list[Panel]:
+        lines = _lines_over_p([runs for runs in rows if runs.config.depends_on_p])
+        levels = _levels([runs for runs in rows if not runs.config.depends_on_p])
+        return [Panel("", [*worker0_series(lines, _contact_rate), *levels])]
+
+    return score_chart(x, Axis(f"test {rows[0].table.metric.heading} of worker 0"), panels, rows)
 
 
 def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
@@ -73,9 +60,12 @@ def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
             [config.spec.label, f"W = {config.training.workers}", *labels.frequency(config)]
         )
 
-    series = worker0_series(labels.lines_of(rows, line_name), lambda runs: runs.config["alpha"])
+    def panels(rows: Sequence[RowRuns]) -> list[Panel]:
+        lines = labels.lines_of(rows, line_name)
+        return [Panel("", worker0_series(lines, lambda runs: runs.config["alpha"]))]
+
     y = Axis(f"test {rows[0].table.metric.heading} of worker 0")
-    return chart(Axis("moving rate α"), y, [Panel("", series)])
+    return score_chart(Axis("moving rate α"), y, panels, rows)
 
 
 def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
@@ -100,8 +90,8 @@ def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
         groups = grouped(rows, lambda runs: labels.partition(runs.config))
         return [Panel(title, _traffic_series(group, loss)) for title, group in groups.items()]
 
-    y = fitted_to(y, [one for panel in panels(without_outliers(rows)) for one in panel.series])
-    return chart(Axis("MB sent by a worker over the run (log scale)", is_log=True), y, panels(rows))
+    x = Axis("MB sent by a worker over the run (log scale)", is_log=True)
+    return score_chart(x, y, panels, rows)
 
 
 def worker0_series(
@@ -124,6 +114,25 @@ def worker0_series(
             scores = [table.metric.scale * one for one in known.values()]
             series.append(Series(name, [*known], scores, color, ":", "o", is_hollow=True))
     return series
+
+
+def _lines_over_p(rows: Sequence[RowRuns]) -> list[tuple[str, list[RowRuns]]]:
+    def name(config: Config) -> str:
+        fixed = ", fixed period τ" if config["period"] > 1 else ""
+        return f"{config.spec.label}, W = {config.training.workers}{fixed}"
+
+    return labels.lines_of(rows, name)
+
+
+def _levels(rows: Sequence[RowRuns]) -> list[Series]:
+    """Returns a horizontal line at worker 0's test score for each row, with the score in its name."""
+    levels = []
+    for number, name in enumerate(labels.legend_names(rows) if rows else ()):
+        runs = rows[number]
+        level = _worker0(runs).mean()
+        name += f" ({level:{runs.table.metric.report_format}})"
+        levels.append(Series(name, (), [level], runs.config.spec.color, DASHES[number % len(DASHES)]))
+    return levels
 
 
 def _traffic_series(rows: Sequence[RowRuns], loss: Callable[[RowRuns], np.ndarray]) -> list[Series]:
@@ -168,6 +177,10 @@ def _spaced(probabilities: set[float]) -> list[float]:
         if not any(p / ratio < other < p * ratio for other in kept):
             kept.append(p)
     return sorted(kept)
+
+
+def _contact_rate(runs: RowRuns) -> float:
+    return contact_rate(runs.config)
 
 
 def _worker0(runs: RowRuns) -> np.ndarray:

@@ -8,9 +8,13 @@ import pytest
 from experiments import tables
 from gossip_jax.runner.report import labels, plots, single_runs
 from gossip_jax.runner.report.charts import Chart, Series
-from gossip_jax.runner.report.curve_plots import score_over_steps
-from gossip_jax.runner.report.results import RowRuns
-from gossip_jax.runner.report.score_plots import score_against_bytes, score_against_p
+from gossip_jax.runner.report.curve_plots import score_over_bytes, score_over_steps
+from gossip_jax.runner.report.results import Results, RowRuns
+from gossip_jax.runner.report.score_plots import (
+    score_against_alpha,
+    score_against_bytes,
+    score_against_p,
+)
 from gossip_jax.runner.sweep.table import Length, Table
 from tests.runner.report.conftest import ALPHA, MNIST, PERIOD, read
 from tests.support.fabricated import rows_of, write_run
@@ -86,6 +90,27 @@ def test_a_collapsed_run_does_not_stretch_the_axis(plot, accuracy, is_far, resul
     names = [one.name for panel in after.panels for one in panel.series]
     outside = [name for name in names if name.endswith(", off the scale")]
     assert [name.startswith("no communication") for name in outside] == [True] * is_far
+
+
+@pytest.mark.parametrize(
+    ("plot", "setting"),
+    [
+        *[(plot, "p") for plot in (score_over_steps, score_over_bytes, score_against_bytes)],
+        (score_against_p, "p"),
+        (score_against_alpha, "alpha"),
+    ],
+)
+@pytest.mark.parametrize(("accuracy", "is_far"), [(0.11, True), (0.7, False)])
+def test_among_few_rows_only_a_collapsed_point_of_a_line_is_off_the_axis(
+    plot, setting, accuracy, is_far, tmp_path
+):
+    lines = [f"A{n} = {{ {setting} = {value} }}" for n, value in enumerate((0.5, 0.25, 0.125))]
+    *_, last, all_reduce = rows_of(tmp_path, *lines, "B.protocol = 'all_reduce'")
+    write_run(tmp_path, last.table, all_reduce.row, 0.905)
+    write_run(tmp_path, last.table, last.row, accuracy)
+    chart = plot(Results(tmp_path, [last.table]).of(last.table))
+    shown = [100 - limit if plot is score_against_bytes else limit for limit in chart.y.limits]
+    assert (min(shown) > 75) == is_far
 
 
 def test_rows_that_differ_only_in_their_graph_have_different_colors(tmp_path):
