@@ -262,12 +262,11 @@ def test_a_dataset_without_read_permission_is_not_reported_as_damaged(what, mnis
     allow()
 
 
-@pytest.mark.slow
 def test_an_io_error_of_a_dataset_is_not_called_damage(mnist, place):
-    (test_records,) = mnist.glob("mnist-test*")
-    test_records.unlink()
-    test_records.symlink_to("/proc/self/mem")
-    with pytest.raises(OSError, match=rf"{test_records}: {BROKEN}; nothing was changed"):
+    (records,) = mnist.glob("mnist-train*")
+    records.unlink()
+    records.symlink_to("/proc/self/mem")
+    with pytest.raises(OSError, match=rf"{records}: {BROKEN}; nothing was changed"):
         datasets.load("mnist", place)
 
 

@@ -2,15 +2,15 @@
 
 import json
 import os
-import shutil
 import threading
-from pathlib import Path
 
 import numpy as np
 import pytest
+import tensorflow_datasets as tfds
 
 from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.util import cache
+from tests.support.prepared import write_tfds
 
 
 @pytest.fixture
@@ -92,23 +92,24 @@ def test_concurrent_writers_leave_one_complete_copy(kept):
     assert not calls
 
 
-@pytest.mark.slow
-def test_a_dataset_is_decoded_again_only_if_its_files_changed(kept, monkeypatch, tmp_path, shared):
-    shutil.copytree(shared / "data" / "tfds" / "mnist", tmp_path / "tfds" / "mnist")
+def test_a_dataset_is_decoded_again_only_if_its_files_changed(kept, monkeypatch, tmp_path, rng):
+    pixels = rng.integers(0, 256, (40, 4, 4, 3), np.uint8)
+    examples = [{"image": image, "label": n % 2} for n, image in enumerate(pixels)]
+    features = {
+        "image": tfds.features.Image(shape=(4, 4, 3)),
+        "label": tfds.features.ClassLabel(num_classes=2),
+    }
+    folder = write_tfds(tmp_path / "tfds", "mine", features, {"train": examples, "test": examples[:4]})
     decode, calls = prepared._decode, []
 
-    def counting(name: str, where: Path, *_):
-        calls.append(where)
-        return {name: array[:100] if array.ndim else array for name, array in few.items()}
+    def counting(*arguments):
+        calls.append(arguments)
+        return decode(*arguments)
 
-    few = decode("mnist", tmp_path / "tfds", tmp_path / "tfds" / "mnist" / "3.0.1", None)
     monkeypatch.setattr(prepared, "_decode", counting)
     for _ in range(2):
-        images = datasets.load("mnist", tmp_path / "tfds")
-        assert images.num_classes == 10
-        np.testing.assert_array_equal(images.train.image, few["train_image"][:100])
+        np.testing.assert_array_equal(datasets.load("mine", tmp_path / "tfds").train.image, pixels)
     assert len(calls) == 1
-    file = max((tmp_path / "tfds").rglob("*"), key=lambda path: path.stat().st_size)
-    os.utime(file, ns=(1, 1))
-    datasets.load("mnist", tmp_path / "tfds")
+    os.utime(next(folder.glob("mine-train*")), ns=(1, 1))
+    datasets.load("mine", tmp_path / "tfds")
     assert len(calls) == 2
