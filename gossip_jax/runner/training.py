@@ -245,10 +245,10 @@ def train(
                 (progress,) = loop.train(
                     [setup], [progress], observers, NanRecovery([journal], say), show
                 )
-            on_phase("scoring")
+            show("scoring")
             record = journal.record(progress)
             log.end(record.result)
-            on_phase("saving")
+            show("saving")
             saver.finish()
             setup.group.barrier("the last checkpoint")
         except Diverged as diverged:

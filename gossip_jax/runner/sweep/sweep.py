@@ -188,11 +188,19 @@ def _train(
     progress = restore_latest(journals, say)
     epoch_began, watch = time.monotonic(), Stopwatch("compiling")
     saver = Saver(journals, keeps_last=False)
+    shown = EpochProgress(console, _label(batch), setups[0], progress[0].epoch)
+
+    def show(phase: str) -> None:
+        watch.enter(phase)
+        shown.enter(phase)
 
     def write_records(after: Sequence[Epoch]) -> None:
         if after[0].progress.epoch == batch[0].config.training.epochs:
             for job, journal, epoch in zip(batch, journals, after, strict=True):
-                records.write(job.record_path(results), journal.record(epoch.progress))
+                show("scoring")
+                record = journal.record(epoch.progress)
+                show("saving")
+                records.write(job.record_path(results), record)
                 journal.checkpoints.delete()
 
     def save_if_stopping(after: Sequence[Epoch]) -> bool:
@@ -206,12 +214,7 @@ def _train(
                 saver.save_now(after)
         return is_stopping
 
-    with saver, EpochProgress(console, _label(batch), setups[0], progress[0].epoch) as shown:
-
-        def show(phase: str) -> None:
-            watch.enter(phase)
-            shown.enter(phase)
-
+    with saver, shown:
         loop.train(
             setups,
             progress,

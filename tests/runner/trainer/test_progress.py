@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from gossip_jax.cli import main
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer import progress as console
 from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
@@ -68,3 +70,21 @@ def test_the_remaining_time_excludes_compilation(monkeypatch):
             shown.update([Epoch(progress, None)])
     left = [line.rpartition(" ")[2] for line in log.getvalue().splitlines() if "left" in line]
     assert left == ["0:13:16", "0:09:54", "0:09:51"]
+
+
+@pytest.mark.parametrize("command", ["train", "table"])
+def test_the_test_set_is_evaluated_in_the_scoring_phase(command, called, monkeypatch, tmp_path):
+    events, result = [], evaluation.result
+
+    def noting(*arguments):
+        events.append("test set")
+        return result(*arguments)
+
+    monkeypatch.setattr(evaluation, "result", noting)
+    monkeypatch.setattr(EpochProgress, "enter", lambda _, phase: events.append(phase))
+    table = tmp_path / "tiny.toml"
+    table.write_text('[settings]\ndataset = "digits"\nwidth = 16\n[rows]\nA.protocol = "all_reduce"')
+    what = [table] if command == "table" else ["--dataset", "digits", "--width", 16]
+    code, _, errors = called(main, command, *what, "--epochs", 1, "--out", tmp_path / "out")
+    assert code == 0, errors
+    assert events[-3:] == ["scoring", "test set", "saving"]
