@@ -157,6 +157,8 @@ REFUSED = {
         for name in ("a.txt.gz", "a.bz2", "a.xz", "a.zst", "a.zip", "parts.tar.gz")
     },
     "cut-utf16.txt": (TEXT.encode("utf-16")[:-1], "not valid utf-16"),
+    "pointer.jsonl": (b"version https://git-lfs.github.com/spec/v1\nsize 9\n", "Git LFS pointer"),
+    "chat.jsonl": (b'{"id": "a", "messages": [{"role": "user", "content": "b"}]}', "chat"),
     "bad.jsonl": (b'{"text": "a"}\n\n{"text": \n', "line 3 is not valid JSON"),
     "missing.jsonl": (b'{"text": "a"}\n{"id": 1}\n', "line 2 has no field 'text'"),
     "number.jsonl": (b'{"text": "a"}\n{"text": 1}\n', "line 2: .* must hold a string"),

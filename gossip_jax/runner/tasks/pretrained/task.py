@@ -111,6 +111,11 @@ class Finetuning:
             return splits.Text(path, tokens)
 
         config = self.config
+        if config.eval_file and Path(config.eval_file).resolve().is_relative_to(text_file.resolve()):
+            raise ValueError(
+                f"--eval-file {config.eval_file} is part of --text-file {text_file}, so it would be "
+                f"trained on; move it elsewhere"
+            )
         held_out = read(Path(config.eval_file)) if config.eval_file else None
         dataset = splits.split(read(text_file), held_out, config.context, config.eval_sequences)
         self._held_out_start = dataset.test[0, :_PROMPT_TOKENS].tolist()

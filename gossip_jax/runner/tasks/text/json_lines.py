@@ -61,6 +61,10 @@ def texts(pieces: Iterator[str], name: str, field: str | None) -> Iterator[str]:
 def _text_keys(record: dict[str, Any], field: str | None, place: str) -> list[str]:
     if field is not None:
         return [field] if field in record else field.split(",")
+    if chats := [key for key in ("messages", "conversations") if isinstance(record.get(key), list)]:
+        raise ValueError(
+            f"{place} holds a chat in the field {chats[0]!r}, which cannot be read as text"
+        )
     candidates = [key for key, value in record.items() if isinstance(value, str | None)]
     usual = [key for name in _USUAL_FIELDS for key in candidates if key.lower() == name]
     strings = [key for key in candidates if record[key] is not None]

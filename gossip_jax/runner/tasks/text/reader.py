@@ -6,6 +6,7 @@ UTF-16, UTF-32 or a legacy encoding; with any line endings; plain or JSON Lines.
 
 import contextlib
 import itertools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -18,6 +19,8 @@ T = TypeVar("T")
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
+_CARD = re.compile(r"(readme|licen[cs]e)(\.\w+)?|dataset_infos?\.json", re.IGNORECASE)
+_TABLE = re.compile(r"\.(csv|tsv|parquet|arrow)(\.(gz|bz2|xz|zst))?$", re.IGNORECASE)
 
 
 def documents(
@@ -70,7 +73,7 @@ def is_plain(path: Path) -> bool:
     Raises:
       OSError: it cannot be read.
     """
-    if not path.is_file():
+    if not path.is_file() or _TABLE.search(path.name):
         return False
     last = max(path.stat().st_size - _PROBE_BYTES, 0)
     with path.open("rb") as stream:
@@ -103,6 +106,10 @@ def _documents(
         decoding.check_encoding(encoding)
     is_empty, skipped = True, list[str]()
     for member in _with_errors_named(containers.members(path)):
+        if not member.is_alone and _CARD.fullmatch(Path(member.name).name):
+            continue
+        if _TABLE.search(member.name):
+            raise ValueError(f"{member.name} is a table, which cannot be read; save it as JSON Lines")
         pieces = filter(None, decoding.decode(_with_errors_named(member.chunks), member.name, encoding))
         try:
             head = next(pieces, "")
@@ -111,6 +118,8 @@ def _documents(
                 raise
             skipped.append(member.name)
             continue
+        if head.startswith("version https://git-lfs."):
+            raise ValueError(f"{member.name} is a Git LFS pointer, not the data; run `git lfs pull`")
         pieces = itertools.chain([head], pieces)
         if (field is not None and member.is_alone) or json_lines.is_json(member.name, head):
             for text in json_lines.texts(pieces, member.name, field):
