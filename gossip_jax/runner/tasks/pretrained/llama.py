@@ -40,7 +40,11 @@ class Llama(nn.Module):
 
     @nn.compact
     def __call__(
-        self, tokens: Array, cache: Cache | None = None, start: Array | int = 0
+        self,
+        tokens: Array,
+        cache: Cache | None = None,
+        start: Array | int = 0,
+        segments: Array | None = None,
     ) -> tuple[Array, Cache | None]:
         """Runs the model.
 
@@ -48,6 +52,8 @@ class Llama(nn.Module):
           tokens: int [B, T].
           cache: for decoding, from `empty_cache` or an earlier call.
           start: the position of the first token.
+          segments: int [B, T], equal for the consecutive tokens of one packed example. Attention
+            and positions then stay within an example. Not for use with a cache.
 
         Returns:
           Hidden states [B, T, hidden_size], and the updated cache.
@@ -56,7 +62,10 @@ class Llama(nn.Module):
         table = Embedding(shape.vocab_size, shape.hidden_size, name="embed_tokens")()
         if not shape.tie_word_embeddings:
             Embedding(shape.vocab_size, shape.hidden_size, name="lm_head")()  # for `logits`
-        positions = start + jnp.arange(tokens.shape[1])
+        positions = start + jnp.arange(tokens.shape[1])[None]
+        if segments is not None:
+            is_first = segments != jnp.roll(segments, 1, axis=1)
+            positions -= lax.cummax(jnp.where(is_first, positions, 0), axis=1)
         layers = nn.scan(
             nn.remat(Layer, prevent_cse=False) if self.remat else Layer,
             variable_axes={"params": 0, "lora": 0},
@@ -141,13 +150,14 @@ class Attention(nn.Module):
         query = rope.rotate(project("q_proj", shape.num_attention_heads), *angles)
         key = rope.rotate(project("k_proj", shape.num_key_value_heads), *angles)
         value = project("v_proj", shape.num_key_value_heads)
-        mask = None
+        indices = positions[0, 0] + jnp.arange(x.shape[1])[None]
         if cache is not None:
-            key = lax.dynamic_update_slice_in_dim(cache[0], key, positions[0], axis=1)
-            value = lax.dynamic_update_slice_in_dim(cache[1], value, positions[0], axis=1)
+            key = lax.dynamic_update_slice_in_dim(cache[0], key, positions[0, 0], axis=1)
+            value = lax.dynamic_update_slice_in_dim(cache[1], value, positions[0, 0], axis=1)
             cache = key, value
-            mask = (jnp.arange(key.shape[1])[None, :] <= positions[:, None])[None, None]
-        y = jax.nn.dot_product_attention(query, key, value, mask=mask, is_causal=mask is None)
+        distance = indices[:, :, None] - jnp.arange(key.shape[1])[None, None]
+        mask = (distance >= 0) & (distance <= positions[:, :, None])
+        y = jax.nn.dot_product_attention(query, key, value, mask=mask[:, None])
         output = Linear(shape.hidden_size, shape.output_bias, self.lora_scale, name="o_proj")
         return output(y.reshape(*x.shape[:2], -1)), cache
 

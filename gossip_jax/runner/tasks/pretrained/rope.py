@@ -27,9 +27,9 @@ class Rope:
     attention_factor: float | None = None  # yarn
 
     def angles(self, positions: Array, head_dim: int) -> tuple[Array, Array]:
-        """Returns cosines and sines for positions int [T], each float32 [1, T, 1, head_dim / 2]."""
+        """Returns cosines and sines for positions int [B, T], each float32 [B, T, 1, head_dim / 2]."""
         frequencies = jnp.asarray(self._frequencies(head_dim), jnp.float32)
-        angles = jnp.outer(positions.astype(jnp.float32), frequencies)[None, :, None, :]
+        angles = positions.astype(jnp.float32)[:, :, None, None] * frequencies[None, None, None]
         return self._amplitude * jnp.cos(angles), self._amplitude * jnp.sin(angles)
 
     def _frequencies(self, head_dim: int) -> np.ndarray:

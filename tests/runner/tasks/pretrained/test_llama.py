@@ -89,3 +89,11 @@ def test_greedy_decoding_with_a_cache_picks_the_most_likely_tokens(base):
     new = sampling.generate(model, variables, TOKENS[0, :5], jax.random.key(0), length=8, top_k=1)
     logits = logits_of(model, variables, np.concatenate([TOKENS[0, :5], new])[None])
     np.testing.assert_array_equal(new, logits[0, 4:-1].argmax(axis=-1))
+
+
+def test_a_packed_example_gives_what_it_gives_alone(base):
+    model, variables = llama.Llama(base.architecture), {"params": base.checkpoint.load()}
+    tokens = np.stack([TOKENS[0], np.roll(TOKENS[0], -7)])
+    segments = np.array([[1] * 7 + [2] * 10 + [1] * 7, [5] * 24])
+    hidden, _ = jax.jit(model.apply)(variables, tokens, segments=segments)
+    np.testing.assert_allclose(hidden[0, 7:17], hidden[1, :10], atol=1e-5)
