@@ -95,7 +95,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
 
 
 def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
-    data, offered = source.load().data, {"data_dir": data_dir, **text}
+    task = source.load()
+    data, offered = task.data, {"data_dir": data_dir, **text}
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(
@@ -119,6 +120,9 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         name: _as_arrays(split, f"the {name} set of {source.reference}")
         for name, split in splits.items()
     }
+    for name in ("test", "validation"):
+        if name in arrays and task.count is not None and not _count(task, arrays[name]) > 0:
+            raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
     return dataclasses.replace(dataset, **arrays)
 
 
@@ -160,6 +164,7 @@ def _labels(source: Source, examples: Any) -> Any:
 
 def _learner(task: Task, frozen: Any) -> Learner:
     has_state = keywords.takes(task.loss, "state")
+    count = functools.partial(_count, task)
 
     def call(name: str, *arguments: Any, **offered: Any) -> Any:
         with user_code(f"the task's {name} function"):
@@ -176,6 +181,12 @@ def _learner(task: Task, frozen: Any) -> Learner:
             got = f"shape {value.shape}" if hasattr(value, "shape") else type(value).__name__
             raise ValueError(f"the task's loss function must return a scalar; got {got}")
         return value, state
+
+    def loss_or_zero(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+        # A mean over nothing may be NaN. Selecting, unlike multiplying by 0, also drops its gradient.
+        if_counted = functools.partial(jax.tree.map, functools.partial(jnp.where, count(batch) > 0))
+        value, new_state = loss(if_counted(params, jax.lax.stop_gradient(params)), state, batch, key)
+        return if_counted((value, new_state), (0, state))
 
     def score_batch(params: Any, state: Any, batch: Any) -> dict[str, Array]:
         if task.score is None:
@@ -197,7 +208,17 @@ def _learner(task: Task, frozen: Any) -> Learner:
     def write(params: Any, state: Any, key: Array) -> str:
         return call("sample", params, key=key, state=state)
 
-    return Learner(init, loss, score, None if task.sample is None else write)
+    learner = Learner(init, loss, score, None if task.sample is None else write)
+    return learner if task.count is None else learner._replace(loss=loss_or_zero, count=count)
+
+
+def _count(task: Task, examples: Any) -> Array:
+    assert task.count is not None
+    with user_code("the task's count function"):
+        units = jnp.asarray(task.count(examples), jnp.float32)
+    if units.ndim:
+        raise ValueError(f"the task's count function must return a scalar; got shape {units.shape}")
+    return units
 
 
 def _pair(result: Any, function: str, expected: str) -> tuple[Any, Any]:
@@ -216,9 +237,19 @@ def _in_batches(
     size = min(task.eval_batch_size, total)
     full = total - total % size
     batches = jax.tree.map(lambda leaf: leaf[:full].reshape(-1, size, *leaf.shape[1:]), examples)
-    weighted = [(size, jax.lax.map(score, batches))]
+
+    def weighted_score(batch: Any) -> dict[str, Array]:
+        if task.count is None:
+            return score(batch)
+        units = _count(task, batch)
+        weight = units / (mean_units * number_of(batch))
+        return jax.tree.map(lambda value: jnp.where(units > 0, weight * value, 0), score(batch))
+
+    mean_units = 1 if task.count is None else _count(task, examples) / total  # of an example
+    weighted = [(size, jax.lax.map(weighted_score, batches))]
     if full < total:
-        weighted.append((total - full, score(jax.tree.map(lambda leaf: leaf[full:], examples))))
+        rest = jax.tree.map(lambda leaf: leaf[full:], examples)
+        weighted.append((total - full, weighted_score(rest)))
 
     def combine(metric: Metric) -> Any:
         divisor = 1 if metric.is_mean else total

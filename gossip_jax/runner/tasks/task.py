@@ -41,6 +41,9 @@ class Task:
       init: `key -> params`, any pytree of arrays.
       loss: `(params, batch) -> scalar`, the mean loss of a batch.
       score: `(params, batch) -> {name: scalar}`, each metric's mean over a batch. Default: the loss.
+      count: `batch -> scalar`, the number of units, such as unmasked tokens, that `loss` and `score`
+        average over. Micro-batches and evaluation batches are weighted by it. A batch with a count of
+        0 has loss and gradient 0, even if `loss` divides by it. Default: the number of examples.
       metrics: describes the results of `score`; the first is the main one.
       frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
         saved.
@@ -68,6 +71,7 @@ class Task:
     init: Callable[..., Any]
     loss: Callable[..., Any]
     score: Callable[..., Mapping[str, Any]] | None = None
+    count: Callable[[Any], Any] | None = None
     metrics: Sequence[Metric] = (Metric(name="loss"),)
     frozen: Callable[[], Any] | None = None
     labels: Callable[[Any], Any] | None = None

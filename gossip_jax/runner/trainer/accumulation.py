@@ -1,5 +1,6 @@
 """Gradient accumulation within one step."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -9,19 +10,28 @@ from jax import Array
 from gossip_jax.training import Loss
 
 
-def accumulated(loss: Loss, micro_batches: int) -> Loss:
+def accumulated(loss: Loss, micro_batches: int, count: Callable[[Any], Array] | None = None) -> Loss:
     """Returns the same loss, whose gradient is summed over equal parts of the batch, one at a time.
 
     The gradient is computed in the forward pass, so only one micro-batch's activations exist at once
-    and nothing is recomputed.
+    and nothing is recomputed. With `count`, each part is weighted by its share of the batch's count.
     """
     if micro_batches == 1:
         return loss
 
     def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[tuple[Array, Any], Any]:
+        units = 0 if count is None else count(batch)
+
+        def weighted(params: Any, state: Any, part: Any, key: Array) -> tuple[Array, Any]:
+            value, state = loss(params, state, part, key)
+            if count is not None:
+                weight = count(part) * micro_batches / jnp.where(units > 0, units, 1)
+                value *= weight.astype(value.dtype)
+            return value, state
+
         def add(carry: tuple[Any, Any], part: tuple[Any, Array]) -> tuple[tuple[Any, Any], Array]:
             total, state = carry
-            (value, state), grads = jax.value_and_grad(loss, has_aux=True)(params, state, *part)
+            (value, state), grads = jax.value_and_grad(weighted, has_aux=True)(params, state, *part)
             return (jax.tree.map(jnp.add, total, grads), state), value
 
         parts = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:]), batch)

@@ -178,10 +178,11 @@ class Program:
         worker = traced[WORKERS][axis.worker_index()] if WORKERS in traced else None
         if not self._config.spec.needs_schedule:
             rounds = silent_round(settings.workers, rounds.step)  # makes that known at compile time
-        mean_loss = fsdp.data_parallel(self.placement, self._with(traced.get(FROZEN)).loss)
+        learner = self._with(traced.get(FROZEN))
+        mean_loss = fsdp.data_parallel(self.placement, learner.loss)
         make_epoch = functools.partial(
             training.train_epoch,
-            accumulated(mean_loss, settings.accumulate),
+            accumulated(mean_loss, settings.accumulate, learner.count),
             self._optimizer(traced, key),
             settings.batch_size // settings.workers,
             lockstep=lockstep,
