@@ -15,6 +15,7 @@ from gossip_jax import (
     traffic,
     training,
 )
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.axis import worker_index
 from gossip_jax.decentralise import DecentralisedState, decentralise
 from gossip_jax.delayed import InFlight, delayed
@@ -22,7 +23,6 @@ from gossip_jax.graphs import Graph
 from gossip_jax.migration import upgrade_state
 from gossip_jax.mixing import mixing_matrix
 from gossip_jax.optimizer import apply_gradients
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.protocols.all_reduce import all_reduce
 from gossip_jax.protocols.choco import ChocoState, choco

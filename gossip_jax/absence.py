@@ -14,9 +14,10 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Bool, Key
 
-from gossip_jax import _deprecated, axis, checks, exchange, keys, limits
-from gossip_jax._mesh import as_constant
-from gossip_jax._typing import Values, jitted
+from gossip_jax import axis, checks, exchange, keys, limits
+from gossip_jax._compat import _deprecated
+from gossip_jax._util._mesh import as_constant
+from gossip_jax._util._typing import Values, jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update

@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jaxtyping import Int32
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
 
 __getattr__ = _deprecated.module_getattr(__name__)
 

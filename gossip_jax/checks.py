@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
 
 __getattr__ = _deprecated.module_getattr(__name__)
 

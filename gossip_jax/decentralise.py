@@ -11,9 +11,10 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import axis, keys
+from gossip_jax._core import _accumulation
+from gossip_jax._core._protocol import Join, Protocol
 from gossip_jax.optimizer import Optimizer, apply_gradients
-from gossip_jax.protocols import SPECS, _accumulation
-from gossip_jax.protocols._protocol import Join, Protocol
+from gossip_jax.protocols import SPECS
 from gossip_jax.protocols.exact_diffusion import DiffusionState
 from gossip_jax.protocols.gradient_tracking import TrackingState
 from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState

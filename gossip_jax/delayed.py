@@ -8,8 +8,8 @@ import optax
 from jax import Array
 from jaxtyping import Float
 
-from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._protocol import Protocol
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.wire import at_least_float32
 
 

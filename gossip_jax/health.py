@@ -7,9 +7,9 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Bool, Int32
 
-from gossip_jax import _deprecated
-from gossip_jax._mesh import on_own_mesh
-from gossip_jax._typing import jitted
+from gossip_jax._compat import _deprecated
+from gossip_jax._util._mesh import on_own_mesh
+from gossip_jax._util._typing import jitted
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update
 

@@ -10,7 +10,7 @@ from jax.core import Tracer
 from jax.typing import ArrayLike
 from jaxtyping import Integer, Key
 
-from gossip_jax._mesh import as_constant
+from gossip_jax._util._mesh import as_constant
 
 
 class Purpose(enum.IntEnum):

@@ -9,9 +9,9 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Float, Int, Int32, Shaped
 
-from gossip_jax import _finite
-from gossip_jax._mesh import on_own_mesh
-from gossip_jax._typing import jitted
+from gossip_jax._util import _finite
+from gossip_jax._util._mesh import on_own_mesh
+from gossip_jax._util._typing import jitted
 from gossip_jax.wire import at_least_float32
 
 _LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this

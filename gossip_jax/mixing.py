@@ -5,7 +5,7 @@ import numpy as np
 from jax import Array
 from jaxtyping import Float, Num
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
 from gossip_jax.graphs import measures
 from gossip_jax.rounds import Round, in_contact, over_stacked_rounds, received
 

@@ -12,8 +12,8 @@ from jax import Array
 from jax.core import Tracer
 from jaxtyping import Bool, Int32
 
-from gossip_jax import _deprecated
-from gossip_jax._typing import Values, jitted
+from gossip_jax._compat import _deprecated
+from gossip_jax._util._typing import Values, jitted
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import complete
 

@@ -11,9 +11,9 @@ from typing import Any, Literal
 
 import optax
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
+from gossip_jax._core._protocol import Protocol as Protocol
 from gossip_jax.delayed import InFlight, delayed
-from gossip_jax.protocols._protocol import Protocol as Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.traffic import Traffic
 

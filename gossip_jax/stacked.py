@@ -8,8 +8,8 @@ import optax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh
 
-from gossip_jax._mesh import mesh_of, setting
-from gossip_jax._shard_map import shard_map_workers
+from gossip_jax._util._mesh import mesh_of, setting
+from gossip_jax.workers._shard_map import shard_map_workers
 
 
 def stacked(

@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Bool, Float64
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.rounds import Round, in_contact, routes_in_use
 from gossip_jax.schedules import CommunicationSchedule

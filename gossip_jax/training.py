@@ -15,7 +15,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Float, Key
 
 from gossip_jax import axis, exchange, keys
-from gossip_jax._typing import jitted
+from gossip_jax._util._typing import jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.optimizer import apply_gradients
 from gossip_jax.rounds import Round, all_routes, routes_in_use, silent_round

@@ -8,7 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import _deprecated, _finite, axis
+from gossip_jax import axis
+from gossip_jax._compat import _deprecated
+from gossip_jax._util import _finite
 
 __getattr__ = _deprecated.module_getattr(__name__)
 

@@ -1,6 +1,6 @@
 """The old name of `gossip_jax.schedules`."""
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
 from gossip_jax.draws import peers as peers
 from gossip_jax.draws import routes as routes
 

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import Bool, Float64, Int, Int32
 
-from gossip_jax import _deprecated, limits
-from gossip_jax._typing import Values
+from gossip_jax import limits
+from gossip_jax._compat import _deprecated
+from gossip_jax._util._typing import Values
 
 
 @_deprecated.with_old_members

@@ -5,7 +5,8 @@ import functools
 import numpy as np
 from jaxtyping import Float, Float64
 
-from gossip_jax import _deprecated, limits
+from gossip_jax import limits
+from gossip_jax._compat import _deprecated
 from gossip_jax.graphs._graph import Graph
 
 __getattr__ = _deprecated.module_getattr(__name__)

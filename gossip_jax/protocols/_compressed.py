@@ -9,7 +9,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from gossip_jax import axis, exchange, keys
-from gossip_jax._mesh import inner_axes, with_auto_axes
+from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round

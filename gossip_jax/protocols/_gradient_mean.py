@@ -9,7 +9,7 @@ import optax
 from jax import Array
 
 from gossip_jax import axis, exchange
-from gossip_jax.protocols import _accumulation, _arguments
+from gossip_jax._core import _accumulation, _arguments
 
 _LOCAL_VALUES = ("value", "grad")
 """The extra arguments in which optax's optimizers take a worker's loss and gradient."""

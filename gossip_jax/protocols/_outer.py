@@ -9,11 +9,12 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import _finite, checks, traffic, wire
-from gossip_jax._conditional import when_in_stages
-from gossip_jax.protocols import _arguments, _in_place
+from gossip_jax import checks, traffic, wire
+from gossip_jax._core import _arguments, _in_place
+from gossip_jax._core._protocol import Protocol
+from gossip_jax._util import _finite
+from gossip_jax.exchange._conditional import when_in_stages
 from gossip_jax.protocols._fragments import Piece, write_pieces
-from gossip_jax.protocols._protocol import Protocol
 
 OuterStep = Callable[..., tuple[Any, Any]]
 """(values, state, round) -> (new values, new state), with values in float32 or wider."""

@@ -7,9 +7,10 @@ import jax
 import optax
 from jax import Array
 
-from gossip_jax import _finite, checks, exchange, wire
-from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._protocol import Protocol, SendReceive
+from gossip_jax import checks, exchange, wire
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol, SendReceive
+from gossip_jax._util import _finite
 from gossip_jax.rounds import Round
 
 Weights = Callable[[Round], tuple[Round, Array]]

@@ -12,10 +12,11 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Float
 
-from gossip_jax import _finite, axis, checks, exchange, traffic, wire
+from gossip_jax import axis, checks, exchange, traffic, wire
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol, SendReceive
+from gossip_jax._util import _finite
 from gossip_jax.mixing import gather_by_route
-from gossip_jax.protocols import _arguments
-from gossip_jax.protocols._protocol import Protocol, SendReceive
 from gossip_jax.rounds import Round, initiated, received
 from gossip_jax.traffic import Traffic
 

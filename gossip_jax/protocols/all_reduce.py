@@ -8,9 +8,9 @@ from typing import Any
 import optax
 
 from gossip_jax import axis, exchange, traffic
-from gossip_jax.protocols import _arguments
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols._gradient_mean import behind_all_reduce
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import Spec
 
 

@@ -12,11 +12,12 @@ from jax.typing import ArrayLike
 from jaxtyping import Key
 
 from gossip_jax import checks, exchange, traffic
-from gossip_jax._finite import without_masks
-from gossip_jax._mesh import with_auto_axes
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol
+from gossip_jax._util._finite import without_masks
+from gossip_jax._util._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.mixing import graph_weights
-from gossip_jax.protocols import _arguments
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
     assembled,
@@ -26,7 +27,6 @@ from gossip_jax.protocols._compressed import (
     shared_key,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, updated_params, updates_towards
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, routes_in_use
 from gossip_jax.spec import Option, Spec
 

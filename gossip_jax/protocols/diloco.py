@@ -10,12 +10,12 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Key
 
-from gossip_jax import _deprecated
+from gossip_jax._compat import _deprecated
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer_mean
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, outer_update, periodic
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic

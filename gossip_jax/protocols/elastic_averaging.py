@@ -14,10 +14,12 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import _finite, axis, checks, exchange, traffic, wire
+from gossip_jax import axis, checks, exchange, traffic, wire
+from gossip_jax._core import _arguments, _in_place
+from gossip_jax._core._protocol import Protocol
+from gossip_jax._util import _finite
 from gossip_jax.optimizer import Apply
-from gossip_jax.protocols import _arguments, _in_place, _outer
-from gossip_jax.protocols._protocol import Protocol
+from gossip_jax.protocols import _outer
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period, moving_rate
 from gossip_jax.traffic import Traffic

@@ -12,11 +12,11 @@ import numpy as np
 from jax import Array
 
 from gossip_jax import checks, traffic
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import gather_by_route, received, symmetrise
 from gossip_jax.protocols._pairwise import mixing
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, in_contact
 from gossip_jax.spec import WIRE_DTYPE, Spec, moving_rate
 from gossip_jax.traffic import Traffic

@@ -5,8 +5,8 @@ every s pushes ½ w_s:   θ_r ← (w_r θ_r + Σ_s w_s θ_s) / (w_r + Σ_s w_s),
 
 from typing import Any
 
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import _pushing
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import WIRE_DTYPE, Spec
 
 

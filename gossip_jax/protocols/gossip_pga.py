@@ -8,8 +8,8 @@ from typing import Any
 import optax
 
 from gossip_jax import traffic
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.optimizer import Apply
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.dpsgd import dpsgd
 from gossip_jax.protocols.local_sgd import averaging, count_traffic
 from gossip_jax.rounds import Round

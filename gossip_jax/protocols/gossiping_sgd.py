@@ -9,9 +9,9 @@ from typing import Any, Literal
 from jax import Array
 
 from gossip_jax import traffic
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round, initiated
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 

@@ -9,9 +9,11 @@ import jax
 import optax
 from jax import Array
 
-from gossip_jax import _deprecated, _finite, checks, exchange, traffic, wire
+from gossip_jax import checks, exchange, traffic, wire
+from gossip_jax._compat import _deprecated
+from gossip_jax._core._protocol import Protocol
+from gossip_jax._util import _finite
 from gossip_jax.protocols._outer import float32_shapes, periodic
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Spec, communication_period
 from gossip_jax.traffic import Traffic

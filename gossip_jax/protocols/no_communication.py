@@ -8,8 +8,8 @@ import functools
 import optax
 
 from gossip_jax import traffic
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.optimizer import Apply, apply_gradients
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import Spec
 
 

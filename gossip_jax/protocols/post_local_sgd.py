@@ -12,11 +12,11 @@ import optax
 from jax import Array
 
 from gossip_jax import checks, traffic
+from gossip_jax._core import _arguments
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.optimizer import Apply
-from gossip_jax.protocols import _arguments
 from gossip_jax.protocols._gradient_mean import behind_all_reduce
 from gossip_jax.protocols._outer import float32_shapes
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.local_sgd import averaging
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period

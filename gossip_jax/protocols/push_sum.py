@@ -8,8 +8,8 @@ from typing import Any
 import jax
 from jax import Array
 
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import _pushing
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.spec import WIRE_DTYPE, Spec
 
 

@@ -11,8 +11,8 @@ import optax
 from jax import Array
 
 from gossip_jax import checks, exchange
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import local_sgd
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
 

@@ -13,6 +13,7 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import checks, traffic
+from gossip_jax._core._protocol import Protocol
 from gossip_jax.compression import Compressor, top_k
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -22,7 +23,6 @@ from gossip_jax.protocols._compressed import (
     shared_key,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 

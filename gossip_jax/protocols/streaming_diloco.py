@@ -16,11 +16,14 @@ import optax
 from jax import Array
 from jaxtyping import Key
 
-from gossip_jax import _finite, checks, exchange, limits, traffic
-from gossip_jax._mesh import with_auto_axes
+from gossip_jax import checks, exchange, limits, traffic
+from gossip_jax._core import _arguments, _in_place
+from gossip_jax._core._protocol import Protocol
+from gossip_jax._util import _finite
+from gossip_jax._util._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
 from gossip_jax.migration import upgrade_state
-from gossip_jax.protocols import _arguments, _fragment_optimizer, _in_place, _outer, _outer_mean
+from gossip_jax.protocols import _fragment_optimizer, _outer, _outer_mean
 from gossip_jax.protocols._fragments import (
     Pattern,
     Piece,
@@ -31,7 +34,6 @@ from gossip_jax.protocols._fragments import (
 )
 from gossip_jax.protocols._outer import Replica
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
-from gossip_jax.protocols._protocol import Protocol
 from gossip_jax.protocols.diloco import OUTER, check_outer, nesterov
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period

@@ -13,7 +13,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Float64, Int32, Key
 
 from gossip_jax import checks, keys, limits
-from gossip_jax._typing import Values
+from gossip_jax._util._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import Routes, complete, matchings
 from gossip_jax.rounds import Round, as_int32

@@ -11,7 +11,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Float64, Key
 
 from gossip_jax import checks, keys
-from gossip_jax._typing import Values
+from gossip_jax._util._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import supports_all_routes
 from gossip_jax.rounds import Round, as_int32

@@ -8,7 +8,8 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax import _bitpack, compression
+from gossip_jax import compression
+from gossip_jax.compression import _bitpack
 from gossip_jax.protocols import SPECS
 
 KEY = jax.random.key(0)

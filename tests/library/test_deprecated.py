@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import _deprecated, checks, exchange, matchings, rounds, wire
+from gossip_jax import checks, exchange, matchings, rounds, wire
+from gossip_jax._compat import _deprecated
 
 
 @pytest.mark.parametrize("owner", _deprecated.OLD_NAMES)

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import _transport, exchange
+from gossip_jax import exchange
+from gossip_jax.exchange import _transport
 from gossip_jax.graphs.routing import plan_hops
 from gossip_jax.rounds import all_routes
 from tests.support.cases import PLACEMENTS, placement

@@ -13,7 +13,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import _transport, rounds
+from gossip_jax import rounds
+from gossip_jax.exchange import _transport
 from tests.support.cases import PLACEMENTS, communicate, placement
 
 ALPHA = 0.25

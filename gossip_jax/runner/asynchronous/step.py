@@ -9,7 +9,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax import keys, training
-from gossip_jax._typing import Jitted
+from gossip_jax._util._typing import Jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config

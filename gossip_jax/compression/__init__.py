@@ -14,8 +14,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import _bitpack, checks, limits
-from gossip_jax._blocks import Blocks, blockwise
+from gossip_jax import checks, limits
+from gossip_jax.compression import _bitpack
+from gossip_jax.compression._blocks import Blocks, blockwise
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""

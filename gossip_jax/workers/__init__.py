@@ -11,8 +11,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from gossip_jax import _deprecated, _explicit, _mapping, _shard_map, axis, limits
-from gossip_jax._pmap import Pmapped
+from gossip_jax import axis, limits
+from gossip_jax._compat import _deprecated
+from gossip_jax.workers import _explicit, _mapping, _shard_map
+from gossip_jax.workers._pmap import Pmapped
 
 __getattr__ = _deprecated.module_getattr(__name__)
 

@@ -14,7 +14,7 @@ import jax
 from jax.core import Tracer
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
-from gossip_jax import _shard_map
+from gossip_jax.workers import _shard_map
 
 # JAX has no public exception class for these errors.
 _ABOUT_SHARDING = re.compile(r"\b(Auto|Explicit)\b|[Ss]harding|\w@\w")

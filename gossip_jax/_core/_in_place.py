@@ -9,8 +9,8 @@ import optax
 from jax import Array
 
 from gossip_jax import axis, exchange
+from gossip_jax._core import _arguments
 from gossip_jax.optimizer import Apply, apply_gradients
-from gossip_jax.protocols import _arguments
 from gossip_jax.rounds import Round, routes_in_use
 
 Synchronise = Callable[..., tuple[Any, Any]]

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import Array
 
 from gossip_jax import axis
-from gossip_jax._mesh import inner_axes
+from gossip_jax._util._mesh import inner_axes
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,7 +11,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 
 from gossip_jax import axis, wire
-from gossip_jax._mesh import inner_axes
+from gossip_jax._util._mesh import inner_axes
 from gossip_jax.axis import Axis, stack_replicas
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph

@@ -8,10 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import _finite, axis, wire
-from gossip_jax._conditional import varying
-from gossip_jax._mesh import inner_axes
+from gossip_jax import axis, wire
+from gossip_jax._util import _finite
+from gossip_jax._util._mesh import inner_axes
 from gossip_jax.axis import Axis, AxisName, stack_replicas
+from gossip_jax.exchange._conditional import varying
 
 _MAX_UNROLLED_ROWS = 16
 

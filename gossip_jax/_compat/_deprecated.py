@@ -25,9 +25,9 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "within": "replica_axis_name",
     },
     "gossip_jax.checks": {
-        "floating_dtype": "gossip_jax._legacy:floating_dtype",
-        "moving_rate": "gossip_jax._legacy:moving_rate",
-        "probability": "gossip_jax._legacy:probability",
+        "floating_dtype": "gossip_jax._compat._legacy:floating_dtype",
+        "moving_rate": "gossip_jax._compat._legacy:moving_rate",
+        "probability": "gossip_jax._compat._legacy:probability",
     },
     "gossip_jax.draws": {
         "Draw": "gossip_jax.schedules:CommunicationSchedule",
@@ -56,7 +56,7 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "independently": "gossip_jax.schedules:bernoulli",
     },
     "gossip_jax.exchange": {
-        "axis_size": "gossip_jax._legacy:axis_size",
+        "axis_size": "gossip_jax._compat._legacy:axis_size",
         "brought": "weighted_neighbour_sum",
         "gathered": "all_gather",
         "heard": "receive_scalar",
@@ -78,14 +78,14 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "ways": "plan_hops",
     },
     "gossip_jax.health": {
-        "Watched": "gossip_jax._legacy:Watched",
+        "Watched": "gossip_jax._compat._legacy:Watched",
         "watching": "track_nonfinite",
     },
     "gossip_jax.matchings": {
-        "exchanges": "gossip_jax._legacy:exchanges",
+        "exchanges": "gossip_jax._compat._legacy:exchanges",
         "matchings": "gossip_jax.graphs.complete:matchings",
-        "pairs": "gossip_jax._legacy:pairs",
-        "used": "gossip_jax._legacy:used",
+        "pairs": "gossip_jax._compat._legacy:pairs",
+        "used": "gossip_jax._compat._legacy:used",
     },
     "gossip_jax.mixing": {
         "both_ways": "symmetrise",
@@ -100,9 +100,9 @@ OLD_NAMES: dict[str, dict[str, str]] = {
     },
     "gossip_jax.rounds": {
         "also_stacked": "over_stacked_rounds",
-        "is_known_silent": "gossip_jax._legacy:is_known_silent",
-        "is_known_to_talk": "gossip_jax._legacy:is_known_to_talk",
-        "known_to_talk": "gossip_jax._legacy:known_to_talk",
+        "is_known_silent": "gossip_jax._compat._legacy:is_known_silent",
+        "is_known_to_talk": "gossip_jax._compat._legacy:is_known_to_talk",
+        "known_to_talk": "gossip_jax._compat._legacy:known_to_talk",
         "silence": "silent_round",
     },
     "gossip_jax.rounds:Round": {
@@ -117,26 +117,26 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "at": "select_rounds",
         "counted_collective": "all_reduce",
         "counted_gathering": "all_gather",
-        "counted_pairwise": "gossip_jax._legacy:counted_pairwise",
+        "counted_pairwise": "gossip_jax._compat._legacy:counted_pairwise",
         "counted_routes": "point_to_point",
         "due": "is_sync_step",
         "expected_collective": "expected_all_reduce",
-        "expected_pairwise": "gossip_jax._legacy:expected_pairwise",
+        "expected_pairwise": "gossip_jax._compat._legacy:expected_pairwise",
         "expected_routes": "expected_point_to_point",
         "silence": "Traffic.zero",
     },
     "gossip_jax.wire": {
         "as_sent": "round_to",
-        "bits": "gossip_jax._legacy:bits",
+        "bits": "gossip_jax._compat._legacy:bits",
         "decoded": "decode",
         "encoded": "encode",
-        "from_bits": "gossip_jax._legacy:from_bits",
+        "from_bits": "gossip_jax._compat._legacy:from_bits",
         "less_own": "subtract_self",
-        "rounded": "gossip_jax._legacy:rounded",
+        "rounded": "gossip_jax._compat._legacy:rounded",
         "wide": "at_least_float32",
     },
     "gossip_jax.workers": {
-        "on_blocks": "gossip_jax._shard_map:shard_map_workers",
+        "on_blocks": "gossip_jax.workers._shard_map:shard_map_workers",
     },
 }
 """For each module, or class as "module:Class", its old names and their replacements.

@@ -15,11 +15,13 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax import _deprecated, _finite, axis, wire
-from gossip_jax._collectives import all_gather, mean
-from gossip_jax._conditional import cond, varying, when
-from gossip_jax._transport import Transport
+from gossip_jax import axis, wire
+from gossip_jax._compat import _deprecated
+from gossip_jax._util import _finite
 from gossip_jax.axis import AxisName
+from gossip_jax.exchange._collectives import all_gather, mean
+from gossip_jax.exchange._conditional import cond, varying, when
+from gossip_jax.exchange._transport import Transport
 from gossip_jax.rounds import Round, routes_in_use
 
 __all__ = [

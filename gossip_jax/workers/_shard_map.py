@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import axis
-from gossip_jax._mesh import setting, spec_of
+from gossip_jax._util._mesh import setting, spec_of
 
 
 def shard_map_workers(

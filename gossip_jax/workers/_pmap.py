@@ -5,7 +5,7 @@ from typing import Any
 
 import jax
 
-from gossip_jax import _mapping
+from gossip_jax.workers import _mapping
 
 
 class Pmapped:

@@ -7,8 +7,8 @@ from typing import Any, Literal, NamedTuple
 import optax
 from jax import Array
 
+from gossip_jax._core import _accumulation, _arguments, _in_place
 from gossip_jax.optimizer import Apply, Optimizer
-from gossip_jax.protocols import _accumulation, _arguments, _in_place
 from gossip_jax.rounds import Round
 
 Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]

@@ -1,0 +1,1 @@
+"""Helpers for non-finite values, meshes and type annotations."""
