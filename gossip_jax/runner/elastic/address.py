@@ -1,7 +1,11 @@
-"""Network addresses and listening sockets."""
+"""Network addresses, interfaces and listening sockets."""
 
+import contextlib
 import socket
+from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
+
+import psutil
 
 
 class Address(NamedTuple):
@@ -44,6 +48,50 @@ def is_local(host: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def plain(host: str) -> str:
+    """Returns an IP address in its usual form. A dual-stack socket shows IPv4 as ::ffff:a.b.c.d."""
+    address = ip_address(host)
+    return str((isinstance(address, IPv6Address) and address.ipv4_mapped) or address)
+
+
+def own_address(given: str) -> str:
+    """Returns the IP address that --advertise-address names, by itself or by its interface.
+
+    Raises:
+      ValueError: this machine has no such address or interface.
+    """
+    interfaces = _interfaces()
+    if interfaces.get(given):
+        return interfaces[given][0]
+    with contextlib.suppress(ValueError):
+        host = plain(given.strip("[]"))
+        if interface_of(host) or ip_address(host).is_loopback:
+            return host
+    listed = ", ".join(f"{name} ({', '.join(hosts)})" for name, hosts in interfaces.items() if hosts)
+    raise ValueError(
+        f"--advertise-address must be an interface or IP address of this machine, which has {listed}; "
+        f"got {given!r}. Behind NAT, use a VPN"
+    )
+
+
+def interface_of(host: str) -> str | None:
+    """Returns the name of the interface that has an IP address; None if there is none."""
+    return next((name for name, hosts in _interfaces().items() if host in hosts), None)
+
+
+def _interfaces() -> dict[str, list[str]]:
+    """Returns each interface's IP addresses, IPv4 first, without IPv6's link-local ones."""
+    return {
+        name: [
+            one.address
+            for family in (socket.AF_INET, socket.AF_INET6)
+            for one in addresses
+            if one.family == family and "%" not in one.address
+        ]
+        for name, addresses in psutil.net_if_addrs().items()
+    }
 
 
 def free_port() -> int:

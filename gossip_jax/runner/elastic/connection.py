@@ -5,7 +5,8 @@ import socket
 import threading
 from ipaddress import ip_address
 
-from gossip_jax.runner.elastic.messages import Message, ProtocolError, decode, encode
+from gossip_jax.runner.elastic.address import plain
+from gossip_jax.runner.elastic.messages import Message, ProtocolError, Route, decode, encode
 
 MAX_MESSAGE_BYTES = 1 << 18  # room for the names of the most processes that a run may have
 
@@ -26,13 +27,13 @@ class Connection:
         return self._socket.fileno()
 
     @property
-    def local_host(self) -> str | None:
-        """This machine's address on the connection; None if both ends are on this machine.
+    def route(self) -> Route | None:
+        """The addresses of the two ends; None if both are on this machine.
 
         The two ends may then still differ: Debian resolves the machine's own name to 127.0.1.1.
         """
-        local, remote = self._socket.getsockname()[0], self._socket.getpeername()[0]
-        return None if local == remote or ip_address(local).is_loopback else str(local)
+        local, remote = plain(self._socket.getsockname()[0]), plain(self._socket.getpeername()[0])
+        return None if local == remote or ip_address(local).is_loopback else Route(local, remote)
 
     def send(self, message: Message) -> None:
         """Sends a message. Thread-safe.

@@ -21,6 +21,7 @@ from gossip_jax.runner.elastic.messages import (
     AtBarrier,
     Cause,
     Crashed,
+    Endpoint,
     Evict,
     Failed,
     Finished,
@@ -33,7 +34,10 @@ from gossip_jax.runner.elastic.messages import (
     Ready,
     Refused,
     Released,
+    Route,
     Start,
+    Timeout,
+    Transferring,
 )
 from gossip_jax.runner.util import strict_json
 
@@ -72,6 +76,7 @@ class _Member:
 
     connection: Connection
     hello: Hello
+    route: Route | None  # from the coordinator
     last_heard: float
     ready: Ready | None  # None while it has a trainer, or has not answered a `Halt`
     generation: int  # the last one that it trained in
@@ -85,7 +90,7 @@ class _Barrier:
     """A barrier that some trainers have reached."""
 
     first: AtBarrier
-    since: float
+    since: float  # the first arrival, or the last transfer after it
     values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
 
 
@@ -103,7 +108,8 @@ class _Generation:
     epoch: int = 0  # that it resumed from
     barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
     last_barrier: str = "the start"
-    deadline: float = math.inf  # for the next barrier
+    last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
+    timeout: Timeout | None = None  # from then to the next barrier
     failures: list[_Failure] = dataclasses.field(default_factory=list)
     is_finishing: bool = False  # a trainer has finished, so there will be no restart
     defers_joins: bool = False  # until it has begun an epoch
@@ -124,6 +130,7 @@ class _Coordinator:
         self._has_trained = False
         self._may_reconnect = False  # the last process that was lost may only have been cut off
         self._end_reason: str | None = None
+        self._exit_deadline = math.inf
         self._num_missing = 0  # as last told to the user
         self._clock = Clock()
         self._last_arrival = 0.0
@@ -164,7 +171,7 @@ class _Coordinator:
         if self._state is _State.TRAINING:
             self._check_progress()
         elif self._state is _State.ENDING:
-            if self._clock.now > self._generation.deadline:
+            if self._clock.now > self._exit_deadline:
                 self._members.clear()
         elif self._members and all(member.ready for member in self._members.values()):
             self._try_to_start()
@@ -173,6 +180,11 @@ class _Coordinator:
 
     def _admit(self, connection: Connection, hello: Hello) -> None:
         process = hello.process
+        try:
+            route = connection.route
+        except OSError:  # it has disconnected already
+            connection.close()
+            return
         if process in self._members and self._members[process].hello.name == hello.name:
             self._lose(process, "it reconnected")  # it noticed first that its connection had broken
         if process in self._members:
@@ -184,7 +196,9 @@ class _Coordinator:
             if self._reference is None or hello.generation > self._reference.generation:
                 self._reference = hello
             now = self._last_arrival = self._clock.now
-            self._members[process] = _Member(connection, hello, now, hello.ready, hello.generation)
+            self._members[process] = _Member(
+                connection, hello, route, now, hello.ready, hello.generation
+            )
             self._gpu_pools[process] = hello.gpu_pool
             return
         connection.try_send(Refused(refusal))
@@ -218,6 +232,10 @@ class _Coordinator:
             case AtBarrier():
                 if self._state is _State.TRAINING and member.is_training:
                     self._arrive(process, message)
+            case Transferring():
+                self._generation.last_progress = self._clock.now
+                for barrier in self._generation.barriers.values():
+                    barrier.since = self._clock.now
             case Crashed(cause, reason):
                 self._fail(_Failure(cause, process, f"{member.hello.name} {reason}"))
             case Finished():
@@ -260,7 +278,7 @@ class _Coordinator:
     def _end(self, message: Abort | Refused) -> None:
         if self._state is not _State.ENDING:
             self._state, self._end_reason = _State.ENDING, message.reason
-            self._generation.deadline = self._clock.now + _EXIT_TIMEOUT
+            self._exit_deadline = self._clock.now + _EXIT_TIMEOUT
             self._broadcast(message)
 
     # Starting a generation
@@ -333,6 +351,7 @@ class _Coordinator:
         first = self._members[processes[0]]
         assert first.ready is not None
         port, names = first.ready.port, [self._members[process].hello.name for process in processes]
+        endpoints = _endpoints([self._members[process] for process in processes])
         for process, member in self._members.items():
             member.ready, member.is_training, member.generation = None, True, latest + 1
             member.is_on_probation = bool(holders) and process not in holders
@@ -341,11 +360,12 @@ class _Coordinator:
                 generation=latest + 1,
                 processes=processes,
                 names=names,
+                endpoints=endpoints,
                 joining=[process for process in processes if process not in holders],
                 epoch=epoch,
                 has_trained=self._has_trained,
                 proposal=self._proposal,
-                host=first.hello.host,
+                host=endpoints[0].host if first.hello.host or first.hello.route else None,
                 port=port,
                 pool_rank=pool.index(process),
                 pool_size=len(pool),
@@ -378,7 +398,7 @@ class _Coordinator:
                 member.is_on_probation = False
         del generation.barriers[arrival.number]
         generation.last_barrier = arrival.name
-        generation.deadline = self._clock.now + arrival.next_timeout
+        generation.last_progress, generation.timeout = self._clock.now, arrival.next_timeout
         self._broadcast(Released(arrival.number, [barrier.values[process] for process in training]))
 
     def _training(self) -> list[int]:
@@ -394,18 +414,19 @@ class _Coordinator:
         for barrier in generation.barriers.values():
             late = [process for process in training if process not in barrier.values]
             self._report_waiting(len(late), now - barrier.since)
-            if late and now - barrier.since > barrier.first.timeout:
+            seconds, flag = barrier.first.timeout
+            if late and now - barrier.since > seconds:
                 reason = (
                     f"{', '.join(self._members[process].hello.name for process in late)} did not reach "
-                    f"{barrier.first.name} within {barrier.first.timeout:g} s of the first process: it "
-                    f"is slow or hung"
+                    f"{barrier.first.name} within {seconds:g} s of the first process: it is hung, or "
+                    f"needs a longer {flag}"
                 )
                 self._fail(_Failure(Cause.HUNG, late[0], reason))
                 return
-        if now > generation.deadline:
+        if (timeout := generation.timeout) and now - generation.last_progress > timeout.seconds:
             reason = (
-                f"no process has made progress since {generation.last_barrier}: they hang, or need a "
-                f"longer --progress-timeout"
+                f"no process has made progress for {timeout.seconds:g} s after "
+                f"{generation.last_barrier}: they hang, or need a longer {timeout.flag}"
             )
             self._fail(_Failure(Cause.HUNG, min(self._members), reason))
 
@@ -415,6 +436,28 @@ class _Coordinator:
             self._num_missing = num_missing
             text = f"waiting for {num_missing} of {self._options.num_processes} processes"
             self._members[min(self._members)].connection.try_send(Notice(text))
+
+
+def _endpoints(members: list[_Member]) -> list[Endpoint]:
+    """Returns each member's address: the one it was given, or that of its route to the coordinator.
+
+    The members on the coordinator's machine get the address at which the others have reached it.
+    """
+    routes = [(one.route, one.hello.route) for one in members if one.route and one.hello.route]
+    here = Endpoint(next(filter(None, (one.hello.host for one in members)), "127.0.0.1"), None)
+    if routes:
+        here = _endpoint(*routes[0])
+    endpoints = []
+    for member in members:
+        hello = member.hello
+        found = _endpoint(hello.route, member.route) if hello.route else here
+        endpoints.append(found if hello.host in (None, found.host) else Endpoint(hello.host, None))
+    return endpoints
+
+
+def _endpoint(own: Route, other: Route | None) -> Endpoint:
+    """Returns one end of a connection, given how it and the other end see the connection."""
+    return Endpoint(own.local, other.remote if other and other.remote != own.local else None)
 
 
 def _mismatch(hellos: list[Hello]) -> str | None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from gossip_jax.runner.elastic import collectives
+from gossip_jax.runner.elastic import collectives, transport
 from gossip_jax.runner.elastic.address import Address, free_port
 from gossip_jax.runner.elastic.gpus import LOCAL_DEVICES_VARIABLE
 from gossip_jax.runner.elastic.options import AUTO, ProcessOptions
@@ -114,7 +114,8 @@ def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
 
 
 def _detect(method: str | None, timeout: float) -> _Cluster:
-    jax.distributed.initialize(cluster_detection_method=method, initialization_timeout=int(timeout))
+    with transport.without_proxy():
+        jax.distributed.initialize(cluster_detection_method=method, initialization_timeout=int(timeout))
     if method == "mpi4py":  # mpirun fails a job whose processes exit without this
         importlib.import_module("mpi4py.MPI").Finalize()
     host = socket.gethostname()

@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from gossip_jax.runner.elastic import collectives
 from gossip_jax.runner.elastic.heartbeat import HeartbeatClient
-from gossip_jax.runner.elastic.messages import Start
+from gossip_jax.runner.elastic.messages import Start, Timeout
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.snapshots import SnapshotStore
 
@@ -126,6 +126,7 @@ class DistributedGroup(ProcessGroup):
         assert options.process_id is not None
         self._process, self._start = options.process_id, start
         self._options, self._client = options, client
+        self._progress_timeout = Timeout(options.progress_timeout, "--progress-timeout")
         self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
@@ -148,9 +149,7 @@ class DistributedGroup(ProcessGroup):
 
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:
-        return self._client.all_gather(
-            name, value, self._barrier_timeout(), self._options.progress_timeout
-        )
+        return self._client.all_gather(name, value, self._barrier_timeout(), self._progress_timeout)
 
     @override
     def broadcast(self, text: str, name: str) -> str:
@@ -178,8 +177,7 @@ class DistributedGroup(ProcessGroup):
 
     @override
     def barrier(self, name: str) -> None:
-        timeout = self._options.progress_timeout
-        self._client.all_gather(name, None, timeout, timeout)
+        self._client.all_gather(name, None, self._progress_timeout, self._progress_timeout)
 
     @override
     @contextlib.contextmanager
@@ -201,7 +199,7 @@ class DistributedGroup(ProcessGroup):
         yield
         self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
         self._client.all_gather(
-            f"the end of {name}", None, self._epoch_timeout(), self._options.progress_timeout
+            f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout
         )
 
     @override
@@ -222,16 +220,16 @@ class DistributedGroup(ProcessGroup):
     def set_interruptible(self, resume_hint: str) -> None:
         self._client.set_interruptible(resume_hint)
 
-    def _barrier_timeout(self) -> float:
+    def _barrier_timeout(self) -> Timeout:
         options = self._options
         if self._longest:
-            return _BARRIER_TIMEOUT_FACTOR * options.peer_timeout
+            return Timeout(_BARRIER_TIMEOUT_FACTOR * options.peer_timeout, "--peer-timeout")
         # At first, some processes read and compile for longer than others.
-        return max(options.join_timeout, options.peer_timeout)
+        return Timeout(max(options.join_timeout, options.peer_timeout), "--join-timeout")
 
-    def _epoch_timeout(self) -> float:
+    def _epoch_timeout(self) -> Timeout:
         options = self._options
         if not self._longest:
-            return options.progress_timeout
-        # Over slow links, the first epoch with communication takes much longer than those before it.
-        return max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)
+            return self._progress_timeout
+        seconds = max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)
+        return Timeout(seconds, "--join-timeout")

@@ -2,6 +2,7 @@
 
 The heartbeats come from a thread, so they continue while the main thread hangs in a collective. Such
 hangs are found by the barriers instead: the coordinator sees who is late, or that nobody arrives.
+While data moves, the heartbeats say so, and the barriers keep waiting.
 """
 
 import math
@@ -21,7 +22,12 @@ from gossip_jax.runner.elastic.messages import (
     Heartbeat,
     Interruptible,
     Released,
+    Timeout,
+    Transferring,
 )
+from gossip_jax.runner.elastic.transfers import TransferMonitor
+
+_NO_TIMEOUT = Timeout(math.inf, "")
 
 
 class HeartbeatClient:
@@ -50,8 +56,8 @@ class HeartbeatClient:
         self,
         name: str,
         value: Any = None,
-        timeout: float = math.inf,
-        next_timeout: float = math.inf,
+        timeout: Timeout = _NO_TIMEOUT,
+        next_timeout: Timeout = _NO_TIMEOUT,
         is_epoch_start: bool = False,
     ) -> list[Any]:
         """Waits at a barrier, and returns the value of each trainer. See `AtBarrier` for the arguments.
@@ -74,9 +80,10 @@ class HeartbeatClient:
 
     def _run(self) -> None:
         supervisor, clock, last_heard = self._supervisor, Clock(), 0.0
+        transfers = TransferMonitor()
         try:
             while not self._has_left.is_set():
-                supervisor.send(Heartbeat())
+                supervisor.send(Transferring() if transfers.has_moved() else Heartbeat())
                 is_readable = bool(select.select([supervisor], [], [], HEARTBEAT_INTERVAL)[0])
                 now = clock.update(supervisor.timeout)
                 last_heard = now if is_readable else last_heard

@@ -34,20 +34,21 @@ def module_command(module: str, *arguments: str) -> list[str]:
 
 def run(
     commands: Sequence[Sequence[str]],
-    environment: Mapping[str, str] = os.environ,
+    environment: Mapping[str, str] | None = None,
     straggler: float = 1.0,
 ) -> int:
     """Runs commands in parallel until they have ended.
 
     Args:
       commands: one for each process.
-      environment: of all processes.
+      environment: of all processes. Default: that of this one.
       straggler: the slowdown factor of the last process.
 
     Returns:
       0 if the run finished, even without some processes. Otherwise the exit code of the process that
       failed first, or 128 + n if signal n ended it.
     """
+    environment = os.environ if environment is None else environment
     children: list[_Child] = []
     received: list[int] = []
 

@@ -2,7 +2,7 @@
 
 import enum
 import json
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -22,6 +22,27 @@ class Cause(enum.IntEnum):
     KILLED = 1  # a signal ended a trainer
     HUNG = 2  # a trainer sent no heartbeat, or missed a barrier
     ERROR = 3  # JAX's runtime failed, as it does when another trainer ends
+
+
+class Route(NamedTuple):
+    """The IP addresses of a connection between two machines, as one end sees them."""
+
+    local: str
+    remote: str
+
+
+class Endpoint(NamedTuple):
+    """Where the other processes connect to a process."""
+
+    host: str  # an IP address of its machine
+    translated: str | None  # what NAT turns that into; None without NAT
+
+
+class Timeout(NamedTuple):
+    """A limit on waiting."""
+
+    seconds: _Seconds
+    flag: str  # that raises it
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
@@ -61,7 +82,7 @@ class Ready(_Message, frozen=True):
     """The supervisor has no trainer and can start one."""
 
     snapshots: list[_Count]  # the epochs that it holds in memory
-    port: _Port  # a free one, for the coordination service of `jax.distributed`
+    port: _Port  # for the coordination service of `jax.distributed`
 
 
 class Hello(_Message, frozen=True, kw_only=True):
@@ -78,7 +99,8 @@ class Hello(_Message, frozen=True, kw_only=True):
     on_lost: Literal["continue", "stop"]
     peer_timeout: _Seconds
     join_timeout: _Seconds
-    host: str | None  # its address; None if it is on the coordinator's machine
+    host: str | None  # that of --advertise-address
+    route: Route | None  # to the coordinator; None if it is on the coordinator's machine
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
     ready: Ready
 
@@ -96,9 +118,13 @@ class AtBarrier(_Message, frozen=True, kw_only=True):
     number: _Count  # counts the barriers of this generation
     name: str
     value: Any  # its contribution to the all-gather
-    timeout: _Seconds  # for the others to arrive after the first
-    next_timeout: _Seconds  # for all to pass the next barrier
+    timeout: Timeout  # for the others to arrive after the first
+    next_timeout: Timeout  # for all to pass the next barrier
     is_epoch_start: bool  # all have a snapshot here, so waiting processes may join
+
+
+class Transferring(_Message, frozen=True):
+    """The trainer is sending or receiving data, so whoever waits for it is not waiting for a hang."""
 
 
 class Finished(_Message, frozen=True):
@@ -138,6 +164,7 @@ class Start(_Message, frozen=True, kw_only=True):
     generation: _Count  # from 1
     processes: list[_Count]  # its members, in ascending order
     names: list[str]  # of the members
+    endpoints: list[Endpoint]  # of the members
     joining: list[_Count]  # the members without a snapshot
     epoch: _Count | None  # the snapshot to resume from; None if nobody has one
     has_trained: bool  # whether an earlier generation began an epoch
@@ -192,6 +219,7 @@ Message = (
     | Ready
     | Hello
     | AtBarrier
+    | Transferring
     | Finished
     | Failed
     | Crashed

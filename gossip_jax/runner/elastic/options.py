@@ -5,7 +5,7 @@ import os
 from typing import Literal
 
 from gossip_jax import checks
-from gossip_jax.runner.elastic.address import Address
+from gossip_jax.runner.elastic.address import Address, own_address
 from gossip_jax.runner.util.cli import announce, flag
 
 AUTO = "auto"
@@ -53,7 +53,16 @@ class ProcessOptions:
 
     join_timeout: float = 300.0
     """Seconds to wait for the other processes at the start, and for a lost coordinator. Loading the
-    devices' drivers and every epoch may also take this long."""
+    devices' drivers and every epoch may also take this long. No timeout but that of the heartbeats runs
+    while data moves between the processes."""
+
+    advertise_address: str | None = None
+    """The IP address or interface, such as wg0, at which the other processes connect to this one.
+    Default: that of this machine's route to the coordinator."""
+
+    jax_port: int | None = None
+    """Port of JAX's coordination service, which the first of the present processes runs. Give it if a
+    firewall admits only some ports. Default: any free port."""
 
     def checked(self) -> "ProcessOptions":
         """Returns these options, completed from the environment of srun or mpirun.
@@ -64,6 +73,7 @@ class ProcessOptions:
         for name in ("peer_timeout", "progress_timeout", "join_timeout"):
             if not 1 <= (seconds := getattr(self, name)) <= 1e6:
                 raise ValueError(f"train: {flag(name)} must be 1 to 1e6 seconds; got {seconds}")
+        self._check_network()
         if self.coordinator not in (None, AUTO):
             options = self._with_rank_from_environment()
             options._check_numbers()
@@ -75,6 +85,15 @@ class ProcessOptions:
                 raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
             raise ValueError(f"train: {flag(name)} must be left out with --coordinator {AUTO}")
         return self
+
+    def _check_network(self) -> None:
+        for name in ("advertise_address", "jax_port"):
+            if getattr(self, name) is not None and self.coordinator is None:
+                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
+        if self.advertise_address is not None:
+            own_address(self.advertise_address)
+        if self.jax_port is not None and not 0 < self.jax_port < 2**16:
+            raise ValueError(f"train: --jax-port must be 1 to 65535; got {self.jax_port}")
 
     def _with_rank_from_environment(self) -> "ProcessOptions":
         if self.num_processes is None and self.process_id is None:
@@ -90,7 +109,10 @@ class ProcessOptions:
                 flag(one) for one in ("num_processes", "process_id") if getattr(self, one) is None
             ]
             raise ValueError(f"train: --coordinator {self.coordinator} needs {' and '.join(missing)}")
-        Address.parse(self.coordinator or "")
+        if Address.parse(self.coordinator or "").port == self.jax_port:
+            raise ValueError(
+                f"train: --jax-port must differ from the port of --coordinator; got {self.jax_port}"
+            )
         count = checks.at_least_one("train", "--num-processes", self.num_processes)
         if count > _MAX_PROCESSES:
             raise ValueError(f"train: --num-processes must be at most {_MAX_PROCESSES}; got {count}")

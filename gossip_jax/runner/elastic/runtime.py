@@ -9,10 +9,11 @@ from typing import Any, TypeVar
 import jax
 import jaxlib.version
 
-from gossip_jax.runner.elastic import gloo, gpus
+from gossip_jax.runner.elastic import gloo, gpus, transport
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, DistributedGroup, ProcessGroup
 from gossip_jax.runner.elastic.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.reachability import Reachability
 from gossip_jax.runner.elastic.secret import SECRET_VARIABLE, shared_secret
 from gossip_jax.runner.elastic.supervisor import Assignment, Supervisor
 from gossip_jax.runner.util.cli import announce, reported, require_devices
@@ -69,7 +70,7 @@ def _run_trainer(
     try:
         try:
             with reported(ValueError):
-                _initialize_jax(assignment, options)
+                _join_network(assignment, options, group)
                 _connect_devices(group)
             with reported():
                 train(group, assignment.start.proposal)
@@ -93,6 +94,22 @@ def _run_trainer(
         return 1
     client.leave(Finished(code))
     return code
+
+
+def _join_network(assignment: Assignment, options: ProcessOptions, group: ProcessGroup) -> None:
+    """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
+    start = assignment.start
+    host = start.endpoints[start.processes.index(options.process_id or 0)].host
+    transport.configure_gloo(host)
+    is_nccl_at_host = transport.configure_nccl(host)
+    reachability = Reachability(start, options, group)
+    reachability.require_service(assignment.jax_address)
+    with transport.without_proxy():
+        _initialize_jax(assignment, options)
+    if jax.default_backend() == "cpu":
+        reachability.require_peers(is_gloo=True)
+    elif jax.default_backend() == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
+        reachability.require_peers(is_gloo=False)
 
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from gossip_jax.runner.elastic import gpus
-from gossip_jax.runner.elastic.address import Address, free_port
+from gossip_jax.runner.elastic.address import Address, free_port, own_address
 from gossip_jax.runner.elastic.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
@@ -44,6 +44,7 @@ from gossip_jax.runner.elastic.messages import (
     Refused,
     Released,
     Start,
+    Transferring,
 )
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.rendezvous import Rendezvous
@@ -147,7 +148,8 @@ class Supervisor:
             on_lost=options.on_lost,
             peer_timeout=options.peer_timeout,
             join_timeout=options.join_timeout,
-            host=None,
+            host=own_address(options.advertise_address) if options.advertise_address else None,
+            route=None,
             gpu_pool=self._gpu_pool.key if self._gpu_pool else None,
             ready=self._ready(),
         )
@@ -208,8 +210,8 @@ class Supervisor:
 
     def _connect(self) -> None:
         self._coordinator = self._rendezvous.connect()
-        host, ready = self._coordinator.local_host, self._ready()
-        self._coordinator.send(msgspec.structs.replace(self._hello, host=host, ready=ready))
+        route, ready = self._coordinator.route, self._ready()
+        self._coordinator.send(msgspec.structs.replace(self._hello, route=route, ready=ready))
         self._last_heard = self._clock.now
 
     def _reconnect(self, reason: str) -> None:
@@ -229,7 +231,7 @@ class Supervisor:
             self._abort(f"{reason}; {error}", LEFT_BEHIND)
 
     def _ready(self) -> Ready:
-        return Ready(self._snapshots.epochs(), free_port())
+        return Ready(self._snapshots.epochs(), self._options.jax_port or free_port())
 
     def _handle(self, message: Message) -> None:
         match message:
@@ -323,6 +325,8 @@ class Supervisor:
             match message:
                 case AtBarrier():
                     trainer.is_starting &= not message.is_epoch_start
+                    self._coordinator.send(message)
+                case Transferring():
                     self._coordinator.send(message)
                 case Finished() | Failed():
                     trainer.outcome = message

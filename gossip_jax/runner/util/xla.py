@@ -13,8 +13,14 @@ _FUSION_TYPE = "xla_cpu_experimental_ynn_fusion_type"
 def configure() -> None:
     """Adds the flags that correct results need to `XLA_FLAGS`. Call it before JAX creates devices."""
     # On CPU, these versions compute some multi-threaded reductions incorrectly.
-    if (0, 10, 2) <= jaxlib.version.__version_info__ < (0, 12) and _FUSION_TYPE not in flags():
-        os.environ["XLA_FLAGS"] = f"--{_FUSION_TYPE}=-reduce {flags()}".strip()
+    if (0, 10, 2) <= jaxlib.version.__version_info__ < (0, 12):
+        add_flag(_FUSION_TYPE, "-reduce")
+
+
+def add_flag(name: str, value: str | int) -> None:
+    """Adds a flag to `XLA_FLAGS`, unless the user has set it. Call it before JAX creates devices."""
+    if name not in flags():
+        os.environ["XLA_FLAGS"] = f"--{name}={value} {flags()}".strip()
 
 
 def flags() -> str:

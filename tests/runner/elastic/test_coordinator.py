@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import re
 import select
 import socket
 import threading
@@ -20,6 +21,7 @@ from gossip_jax.runner.elastic.messages import (
     AtBarrier,
     Cause,
     Crashed,
+    Endpoint,
     Evict,
     Failed,
     Finished,
@@ -32,7 +34,10 @@ from gossip_jax.runner.elastic.messages import (
     Refused,
     Released,
     Response,
+    Route,
     Start,
+    Timeout,
+    Transferring,
 )
 from tests.support.commands import PATIENCE, wait_for
 from tests.support.mutations import TIMES, mutated
@@ -55,6 +60,7 @@ def hello(process: int, of: int = 2, snapshots: Any = (), **changes: Any) -> Hel
         "peer_timeout": 20,
         "join_timeout": 10,
         "host": None,
+        "route": None,
         "gpu_pool": None,
         "ready": Ready(list(snapshots), 1),
     }
@@ -85,8 +91,8 @@ class Peer:
             number=number,
             name=f"epoch {number}",
             value=value,
-            timeout=timeout,
-            next_timeout=timeout,
+            timeout=Timeout(timeout, "--for-the-late"),
+            next_timeout=Timeout(timeout, "--for-all"),
             is_epoch_start=is_epoch_start,
         )
         self.send(arrival)
@@ -296,19 +302,57 @@ def test_only_failures_without_an_epoch_between_them_count_as_in_a_row(epochs, i
 @pytest.mark.parametrize(
     ("arriving", "reason"),
     [
-        ([0], "process 1 (host a) did not reach epoch 1 within 5 s"),
-        ([0, 1], "no process has made progress"),
+        ([0], r"process 1 \(host a\) did not reach epoch 1 within 5 s.* --for-the-late"),
+        ([0, 1], "no process has made progress for 5 s after epoch 1.* --for-all"),
     ],
 )
-def test_hung_trainers_are_restarted(arriving, reason, server):
+@pytest.mark.parametrize("transfers", [0, 3])
+def test_hung_trainers_are_restarted_once_no_data_moves(arriving, reason, transfers, server):
     peers = server.start()
     for process in arriving:
         peers[process].reach(1, timeout=5)
     if len(arriving) == 2:
         expect_all(peers, Released)
+    for _ in range(transfers):
+        server.advance(4)
+        peers[1].send(Transferring())
+    server.settle()
+    for peer in peers:
+        peer.send(Heartbeat())
+        assert not any(isinstance(one, Halt) for one in [*peer.inbox, *peer.connection.receive()])
     server.advance(6)
     halt(*peers)
-    assert expect_all(peers, Start).reason.startswith(reason)
+    assert re.fullmatch(reason, expect_all(peers, Start).reason)
+
+
+LOCAL = None, None, None
+DIRECT = None, Route("10.0.0.2", "10.0.0.1"), Route("10.0.0.1", "10.0.0.2")
+
+
+@pytest.mark.parametrize(
+    ("members", "expected"),
+    [
+        ([LOCAL, LOCAL], [("127.0.0.1", None)] * 2),
+        ([LOCAL, DIRECT], [("10.0.0.1", None), ("10.0.0.2", None)]),
+        ([DIRECT, LOCAL], [("10.0.0.2", None), ("10.0.0.1", None)]),
+        ([LOCAL, ("10.9.0.2", *DIRECT[1:])], [("10.0.0.1", None), ("10.9.0.2", None)]),
+        ([("10.9.0.1", None, None), LOCAL], [("10.9.0.1", None)] * 2),
+        (
+            [LOCAL, (None, Route("10.1.0.2", "10.5.0.1"), Route("10.0.0.1", "10.5.0.2"))],
+            [("10.0.0.1", "10.5.0.1"), ("10.1.0.2", "10.5.0.2")],
+        ),
+    ],
+    ids=["one machine", "two", "standalone", "advertised", "advertised on one machine", "NAT"],
+)
+def test_a_process_gets_the_address_of_its_route_to_the_coordinator(
+    members, expected, server, monkeypatch
+):
+    """A member is its --advertise-address, its view of its route, and the coordinator's view."""
+    peers = []
+    for process, (host, route, seen) in enumerate(members):
+        monkeypatch.setattr(Connection, "route", seen)
+        peers.append(server.connect(process, host=host, route=route))
+    assert expect_all(peers, Start).endpoints == [Endpoint(*one) for one in expected]
 
 
 def test_a_process_without_heartbeats_is_lost(server):

@@ -70,7 +70,7 @@ def test_a_machine_with_two_loopback_addresses_is_one_host():
     with socket.create_server(("", 0)) as server:
         for host in ("127.0.0.1", "127.0.1.1"):
             connection = Connection(socket.create_connection((host, server.getsockname()[1])), 30)
-            assert connection.local_host is None
+            assert connection.route is None
             connection.close()
 
 

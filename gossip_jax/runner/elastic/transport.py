@@ -1,0 +1,67 @@
+"""Points gloo, NCCL and gRPC at the network on which the processes found each other."""
+
+import contextlib
+import importlib
+import os
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import Any
+
+from gossip_jax.runner.elastic.address import interface_of
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.cli import announce
+
+_NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+_GLOO_TIMEOUT = 1_000_000  # seconds; gloo counts milliseconds in 32 bits
+
+
+def configure_gloo(host: str) -> None:
+    """Makes gloo listen at this address, and wait for slow transfers. Call it before JAX has devices.
+
+    By itself, gloo takes the address that the machine's own name resolves to. JAX has no option for
+    that, so this wraps a private function of jaxlib, and only warns if that function has changed.
+    """
+    # By default it gives up after 30 minutes, even if bytes still move. The coordinator finds hangs.
+    xla.add_flag("xla_cpu_collective_timeout_seconds", _GLOO_TIMEOUT)
+    warning = (
+        f"warning: this version of JAX cannot be told its address, so this machine's own name must "
+        f"resolve to {host}, for example in /etc/hosts"
+    )
+    try:
+        private: Any = importlib.import_module("jaxlib._jax")
+        make = private.make_gloo_tcp_collectives
+    except (ImportError, AttributeError):
+        announce(warning)
+        return
+
+    def make_at_host(*arguments: Any, **keywords: Any) -> Any:
+        try:
+            return make(*arguments, **keywords | {"hostname": host})
+        except TypeError:
+            announce(warning)
+            return make(*arguments, **keywords)
+
+    private.make_gloo_tcp_collectives = make_at_host
+
+
+def configure_nccl(host: str) -> bool:
+    """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
+    address = ip_address(host)
+    if _NCCL_INTERFACE in os.environ or address.is_loopback or not (interface := interface_of(host)):
+        return False
+    os.environ[_NCCL_INTERFACE] = f"={interface}"  # without "=", eth1 would also match eth10
+    os.environ.setdefault("NCCL_SOCKET_FAMILY", "AF_INET" if address.version == 4 else "AF_INET6")
+    return True
+
+
+@contextlib.contextmanager
+def without_proxy() -> Iterator[None]:
+    """Hides a web proxy, through which gRPC would connect to JAX's coordination service.
+
+    gRPC reads the variables only when it creates a channel, so later downloads still use the proxy.
+    """
+    hidden = {name: os.environ.pop(name) for name in list(os.environ) if "_proxy" in name.lower()}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)
