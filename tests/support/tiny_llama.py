@@ -24,6 +24,17 @@ LLAMA = {
     "eos_token_id": 1,
 }
 _ORIGINAL = {"factor": 4.0, "original_max_position_embeddings": 32}
+_GEMMA = {
+    "model_type": "gemma3_text",
+    "architectures": ["Gemma3ForCausalLM"],
+    "num_hidden_layers": 3,
+    "head_dim": 16,
+    "query_pre_attn_scalar": 24,
+    "sliding_window": 5,
+}
+_QWEN3 = {"model_type": "qwen3", "architectures": ["Qwen3ForCausalLM"], "head_dim": 16}
+_MISTRAL = {"model_type": "mistral", "architectures": ["MistralForCausalLM"]}
+_SMOLLM3 = {"model_type": "smollm3", "architectures": ["SmolLM3ForCausalLM"], "pad_token_id": None}
 VARIANTS = {
     "llama": {},
     "qwen2": {
@@ -41,6 +52,27 @@ VARIANTS = {
         | _ORIGINAL
     },
     "yarn": {"rope_parameters": {"rope_type": "yarn", "rope_theta": 50.0} | _ORIGINAL},
+    "qwen3": _QWEN3,
+    "qwen3_window": _QWEN3 | {"use_sliding_window": True, "sliding_window": 5, "max_window_layers": 1},
+    "mistral": _MISTRAL | {"sliding_window": 5, "tie_word_embeddings": False},
+    "mistral_no_window": _MISTRAL | {"sliding_window": None},
+    "smollm3": _SMOLLM3 | {"no_rope_layers": [0, 1]},
+    "smollm3_window": _SMOLLM3
+    | {"no_rope_layer_interval": 2, "use_sliding_window": True, "sliding_window": 5},
+    "gemma3": _GEMMA
+    | {
+        "sliding_window_pattern": 2,
+        "rope_local_base_freq": 20.0,
+        "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+    },
+    "gemma3_by_layer_type": _GEMMA
+    | {
+        "layer_types": ["full_attention", "sliding_attention", "sliding_attention"],
+        "rope_parameters": {
+            "full_attention": {"rope_type": "linear", "factor": 2.0, "rope_theta": 300.0},
+            "sliding_attention": {"rope_type": "default", "rope_theta": 30.0},
+        },
+    },
 }
 
 
@@ -65,13 +97,20 @@ def tensors(config, dtype=jnp.bfloat16):
         "mlp.up_proj": (inner, hidden, mlp_bias),
         "mlp.down_proj": (hidden, inner, mlp_bias),
     }
+    norms = {"input_layernorm": hidden, "post_attention_layernorm": hidden}
+    is_gemma = config["model_type"] == "gemma3_text"
+    if is_gemma or config["model_type"] == "qwen3":
+        norms |= {"self_attn.q_norm": head_dim, "self_attn.k_norm": head_dim}
+    if is_gemma:
+        norms |= {"pre_feedforward_layernorm": hidden, "post_feedforward_layernorm": hidden}
+    gain = 0 if is_gemma else 1
     made = {"model.embed_tokens.weight": rng.normal(0, 0.2, (config["vocab_size"], hidden))}
     if not config["tie_word_embeddings"]:
         made["lm_head.weight"] = rng.normal(0, 0.2, (config["vocab_size"], hidden))
-    made["model.norm.weight"] = rng.normal(1, 0.2, hidden)
+    made["model.norm.weight"] = rng.normal(gain, 0.2, hidden)
     for layer in range(config["num_hidden_layers"]):
-        for name in ("input_layernorm", "post_attention_layernorm"):
-            made[f"model.layers.{layer}.{name}.weight"] = rng.normal(1, 0.2, hidden)
+        for name, size in norms.items():
+            made[f"model.layers.{layer}.{name}.weight"] = rng.normal(gain, 0.2, size)
         for name, (fan_out, fan_in, has_bias) in linears.items():
             made[f"model.layers.{layer}.{name}.weight"] = rng.normal(0, 0.2, (fan_out, fan_in))
             if has_bias:

@@ -8,17 +8,28 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.runner.tasks.pretrained import hub, weights
+from gossip_jax.runner.tasks.pretrained import adapter, hub, weights
 from gossip_jax.runner.tasks.pretrained.lora import Lora
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 
+# The default is float32, because a short run changes many weights by less than bfloat16 can represent.
+DTYPES = ("float32", "bfloat16", "float16", "auto")
+"""The types that weights can be written in. "auto" is that of the pretrained model."""
 
-def write_adapter(base: Pretrained, lora: Lora, adapters: Any, folder: Path) -> None:
+
+def write_adapter(
+    base: Pretrained, lora: Lora, adapters: Any, folder: Path, dtype: str = "float32"
+) -> None:
     """Writes a PEFT adapter that refers to its base model, and the tokenizer."""
-    tensors = {f"base_model.model.{name}.weight": value for name, value in _named(adapters).items()}
-    weights.save(folder / "adapter_model.safetensors", tensors)
+    stored = _stored_type(base, dtype)
+    tensors = {
+        adapter.tensor_name(name): _narrowed(name, value, stored)
+        for name, value in _named(adapters).items()
+    }
+    weights.save(folder / adapter.WEIGHTS, tensors)
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -31,11 +42,13 @@ def write_adapter(base: Pretrained, lora: Lora, adapters: Any, folder: Path) -> 
         "bias": "none",
         "inference_mode": True,
     }
-    _write_json(folder / "adapter_config.json", config)
+    _write_json(folder / hub.ADAPTER_CONFIG, config)
     _copy(base, hub.TOKENIZER_FILES, folder)
 
 
-def write_merged(base: Pretrained, lora: Lora, adapters: Any, folder: Path) -> None:
+def write_merged(
+    base: Pretrained, lora: Lora, adapters: Any, folder: Path, dtype: str = "float32"
+) -> None:
     """Writes a whole model with the adapters added to its weights."""
     named = _named(adapters)
 
@@ -47,13 +60,14 @@ def write_merged(base: Pretrained, lora: Lora, adapters: Any, folder: Path) -> N
         return weight
 
     shapes = {name: tensor.shape for name, tensor in base.checkpoint.tensors.items()}
-    _write_model(base, shapes, merged, folder)
+    _write_model(base, shapes, merged, folder, dtype)
 
 
-def write_full(base: Pretrained, params: Any, folder: Path) -> None:
+def write_full(base: Pretrained, params: Any, folder: Path, dtype: str = "float32") -> None:
     """Writes a whole model after full fine-tuning."""
     named = _named(params)
-    _write_model(base, {name: value.shape for name, value in named.items()}, named.__getitem__, folder)
+    shapes = {name: value.shape for name, value in named.items()}
+    _write_model(base, shapes, named.__getitem__, folder, dtype)
 
 
 def _write_model(
@@ -61,24 +75,43 @@ def _write_model(
     shapes: Mapping[str, tuple[int, ...]],
     tensor: Callable[[str], np.ndarray],
     folder: Path,
+    dtype: str,
 ) -> None:
-    # In float32, because a short run changes many weights by less than bfloat16 can represent.
-    weights.save_sharded(folder, {name: 4 * math.prod(shape) for name, shape in shapes.items()}, tensor)
+    stored = _stored_type(base, dtype)
+    sizes = {name: stored.itemsize * math.prod(shape) for name, shape in shapes.items()}
+    weights.save_sharded(folder, sizes, lambda name: _narrowed(name, tensor(name), stored))
     config = hub.read_json(base.folder / hub.CONFIG)
     # transformers 5 reads "dtype"; earlier versions read "torch_dtype".
-    _write_json(folder / hub.CONFIG, config | {"dtype": "float32", "torch_dtype": "float32"})
-    _copy(base, (*hub.TOKENIZER_FILES, hub.GENERATION_CONFIG), folder)
+    config |= {"dtype": stored.name, "torch_dtype": stored.name}
+    if weights.HEAD in shapes:
+        config["tie_word_embeddings"] = False
+    _write_json(folder / hub.CONFIG, config)
+    _copy(base, (*hub.TOKENIZER_FILES, hub.GENERATION_CONFIG, *hub.LICENCE_FILES), folder)
+
+
+def _stored_type(base: Pretrained, dtype: str) -> np.dtype:
+    if dtype not in DTYPES:
+        raise ValueError(f"--dtype must be one of {', '.join(DTYPES)}; got {dtype}")
+    return base.checkpoint.dtype if dtype == "auto" else jnp.dtype(dtype)
+
+
+def _narrowed(name: str, tensor: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    if np.abs(tensor).max() > float(jnp.finfo(dtype).max):
+        raise ValueError(f"{name} has values beyond the range of {dtype.name}; use --dtype float32")
+    return tensor.astype(dtype, copy=False)
 
 
 def _named(tree: Any) -> dict[str, np.ndarray]:
     return weights.unstack(jax.tree.map(lambda leaf: np.asarray(leaf, np.float32), tree))
 
 
-def _copy(base: Pretrained, names: tuple[str, ...], folder: Path) -> None:
-    base.download(*names)
-    for name in names:
-        if (base.folder / name).exists():
-            shutil.copyfile(base.folder / name, folder / name)
+def _copy(base: Pretrained, patterns: tuple[str, ...], folder: Path) -> None:
+    base.download(*patterns)
+    for pattern in patterns:
+        for file in filter(Path.is_file, base.folder.glob(pattern)):
+            copy = folder / file.relative_to(base.folder)
+            copy.parent.mkdir(exist_ok=True)
+            shutil.copyfile(file, copy)
 
 
 def _write_json(path: Path, content: Mapping[str, Any]) -> None:

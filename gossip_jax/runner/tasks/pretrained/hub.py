@@ -14,23 +14,33 @@ from huggingface_hub.utils.tqdm import disable_progress_bars
 from gossip_jax.runner.util.files import brief
 
 CONFIG = "config.json"
+ADAPTER_CONFIG = "adapter_config.json"
 TOKENIZER_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
-    "tokenizer.model",
+    "tokenizer.model*",
+    "tekken.json",
     "special_tokens_map.json",
     "added_tokens.json",
     "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/*.jinja",
     "vocab.json",
     "merges.txt",
 )
 GENERATION_CONFIG = "generation_config.json"
+LICENCE_FILES = ("LICEN[CS]E*", "NOTICE*", "USE_POLICY*")
 WEIGHT_FILES = ("model*.safetensors", "model.safetensors.index.json")
 
 
 def is_local(model: str) -> bool:
     """Whether `model` is a folder on this machine. A folder takes precedence over a Hub name."""
     return bool(model) and Path(model).expanduser().is_dir()
+
+
+def absolute(model: str) -> str:
+    """The absolute path of a folder, or a Hub name as it is."""
+    return str(Path(model).expanduser().absolute()) if is_local(model) else model
 
 
 def fetch(model: str, revision: str | None, patterns: Sequence[str]) -> Path:

@@ -1,4 +1,4 @@
-"""The Llama family of decoder-only transformers (Llama, SmolLM2, Qwen2) as one flax module.
+"""Decoder-only transformers (Llama, Mistral, Qwen, SmolLM, Gemma 3) as one flax module.
 
 Parameters have the names and the [out, in] layout of Hugging Face checkpoints. The layers are stacked
 along a leading axis and scanned, so compile time does not grow with depth. Each weight is cast to the
@@ -6,7 +6,8 @@ compute type where it is used (see `cast`). LoRA adapters are a second collectio
 """
 
 import functools
-from typing import Any
+import math
+from typing import Any, NamedTuple
 
 import flax.linen as nn
 import jax
@@ -14,13 +15,25 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jax.typing import DTypeLike
 
-from gossip_jax.runner.tasks.pretrained import rope
-from gossip_jax.runner.tasks.pretrained.architecture import Architecture
+from gossip_jax.runner.tasks.pretrained import attention, rope
+from gossip_jax.runner.tasks.pretrained.architecture import Architecture, LayerType
 
 Cache = tuple[Array, Array]
 """Keys and values of earlier positions, each [layers, B, length, key-value heads, head_dim]."""
 
 _NORMAL = nn.initializers.normal(0.02)
+
+
+class Places(NamedTuple):
+    """Where the tokens of a call are.
+
+    Attributes:
+      start: the index of the first one in the cache, or None if nothing precedes it.
+      packed: int [B, T], the position of each in its packed example, or None without packing.
+    """
+
+    start: Array | int | None
+    packed: Array | None
 
 
 class Llama(nn.Module):
@@ -43,7 +56,7 @@ class Llama(nn.Module):
         self,
         tokens: Array,
         cache: Cache | None = None,
-        start: Array | int = 0,
+        start: Array | int | None = None,
         segments: Array | None = None,
     ) -> tuple[Array, Cache | None]:
         """Runs the model.
@@ -51,7 +64,7 @@ class Llama(nn.Module):
         Args:
           tokens: int [B, T].
           cache: for decoding, from `empty_cache` or an earlier call.
-          start: the position of the first token.
+          start: the position of the first token, if the cache holds earlier ones.
           segments: int [B, T], equal for the consecutive tokens of one packed example. Attention
             and positions then stay within an example. Not for use with a cache.
 
@@ -62,25 +75,30 @@ class Llama(nn.Module):
         table = Embedding(shape.vocab_size, shape.hidden_size, name="embed_tokens")()
         if not shape.tie_word_embeddings:
             Embedding(shape.vocab_size, shape.hidden_size, name="lm_head")()  # for `logits`
-        positions = start + jnp.arange(tokens.shape[1])[None]
+        packed = None
         if segments is not None:
+            indices = jnp.arange(tokens.shape[1])[None]
             is_first = segments != jnp.roll(segments, 1, axis=1)
-            positions -= lax.cummax(jnp.where(is_first, positions, 0), axis=1)
+            packed = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
         layers = nn.scan(
             nn.remat(Layer, prevent_cse=False) if self.remat else Layer,
             variable_axes={"params": 0, "lora": 0},
             split_rngs={"params": True},
-            in_axes=(0, nn.broadcast),  # pyright: ignore[reportArgumentType]
+            in_axes=(0, 0, nn.broadcast),  # pyright: ignore[reportArgumentType]
             length=shape.num_hidden_layers,
             check_constancy_invariants=False,  # the check would trace the layer twice
         )(shape, self.lora_scale, name="layers")
-        x, cache = layers(cast(table[tokens], self.dtype), cache, positions)
-        return RMSNorm(shape.rms_norm_eps, name="norm")(x), cache
+        x = cast(table[tokens], self.dtype)
+        if shape.is_gemma:
+            x *= math.sqrt(shape.hidden_size)
+        kinds = jnp.array([_distinct(shape).index(one) for one in shape.layer_types])
+        x, cache = layers(x, cache, kinds, Places(start, packed))
+        return RMSNorm(shape, name="norm")(x), cache
 
     @nn.nowrap
     def output_embedding(self, weights: Any) -> Array:
         """The matrix [vocab_size, hidden_size] for `logits`, in the compute type."""
-        name = "embed_tokens" if self.architecture.tie_word_embeddings else "lm_head"
+        name = "lm_head" if "lm_head" in weights else "embed_tokens"
         return cast(weights[name]["weight"], self.dtype)
 
     @nn.nowrap
@@ -89,6 +107,18 @@ class Llama(nn.Module):
         shape = self.architecture
         size = (shape.num_hidden_layers, batch_size, length, shape.num_key_value_heads, shape.head_dim)
         return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
+
+
+def compute_type(name: str) -> str:
+    """Resolves "auto": bfloat16, but float32 on CPUs and on NVIDIA GPUs older than Ampere."""
+    if name != "auto":
+        return name
+    # Of all local devices, since they run one program. AMD's have names such as gfx90a.
+    majors = [
+        str(getattr(one, "compute_capability", "")).partition(".")[0] for one in jax.local_devices()
+    ]
+    is_old = any(major.isdigit() and int(major) < 8 for major in majors)
+    return "float32" if is_old or jax.default_backend() == "cpu" else "bfloat16"
 
 
 def cast(weight: Array, dtype: DTypeLike) -> Array:
@@ -115,20 +145,29 @@ def weight_shapes(architecture: Architecture) -> Any:
 
 
 class Layer(nn.Module):
-    """Pre-norm attention and a SwiGLU perceptron, each with a residual connection."""
+    """Pre-norm attention and a gated perceptron, each with a residual connection."""
 
     architecture: Architecture
     lora_scale: float
 
     @nn.compact
-    def __call__(self, x: Array, cache: Cache | None, positions: Array) -> tuple[Array, Cache | None]:
-        """From [B, T, hidden_size] to the same shape."""
+    def __call__(
+        self, x: Array, cache: Cache | None, kind: Array, places: Places
+    ) -> tuple[Array, Cache | None]:
+        """From [B, T, hidden_size] to the same shape; `kind` is an index among the layer types."""
         shape = self.architecture
-        normed = RMSNorm(shape.rms_norm_eps, name="input_layernorm")(x)
-        attended, cache = Attention(shape, self.lora_scale, name="self_attn")(normed, cache, positions)
+
+        def norm(name: str, y: Array) -> Array:
+            return RMSNorm(shape, name=f"{name}_layernorm")(y)
+
+        attend = Attention(shape, self.lora_scale, name="self_attn")
+        perceptron = Perceptron(shape, self.lora_scale, name="mlp")
+        attended, cache = attend(norm("input", x), cache, kind, places)
+        if shape.is_gemma:
+            x = x + norm("post_attention", attended)
+            return x + norm("post_feedforward", perceptron(norm("pre_feedforward", x))), cache
         x = x + attended
-        normed = RMSNorm(shape.rms_norm_eps, name="post_attention_layernorm")(x)
-        return x + SwiGLU(shape, self.lora_scale, name="mlp")(normed), cache
+        return x + perceptron(norm("post_attention", x)), cache
 
 
 class Attention(nn.Module):
@@ -138,7 +177,9 @@ class Attention(nn.Module):
     lora_scale: float
 
     @nn.compact
-    def __call__(self, x: Array, cache: Cache | None, positions: Array) -> tuple[Array, Cache | None]:
+    def __call__(
+        self, x: Array, cache: Cache | None, kind: Array, places: Places
+    ) -> tuple[Array, Cache | None]:
         """From [B, T, hidden_size] to the same shape; `cache` is that of this layer."""
         shape = self.architecture
 
@@ -146,24 +187,48 @@ class Attention(nn.Module):
             y = Linear(heads * shape.head_dim, shape.qkv_bias, self.lora_scale, name=name)(x)
             return y.reshape(*x.shape[:2], heads, shape.head_dim)
 
-        angles = shape.rope.angles(positions, shape.head_dim)
-        query = rope.rotate(project("q_proj", shape.num_attention_heads), *angles)
-        key = rope.rotate(project("k_proj", shape.num_key_value_heads), *angles)
+        query = project("q_proj", shape.num_attention_heads)
+        key = project("k_proj", shape.num_key_value_heads)
         value = project("v_proj", shape.num_key_value_heads)
-        indices = positions[0, 0] + jnp.arange(x.shape[1])[None]
-        if cache is not None:
-            key = lax.dynamic_update_slice_in_dim(cache[0], key, positions[0, 0], axis=1)
-            value = lax.dynamic_update_slice_in_dim(cache[1], value, positions[0, 0], axis=1)
-            cache = key, value
-        distance = indices[:, :, None] - jnp.arange(key.shape[1])[None, None]
-        mask = (distance >= 0) & (distance <= positions[:, :, None])
-        y = jax.nn.dot_product_attention(query, key, value, mask=mask[:, None])
+        if shape.qk_norm:
+            query, key = RMSNorm(shape, name="q_norm")(query), RMSNorm(shape, name="k_norm")(key)
+        # Layers share one scanned body, and a window must be static for its blocks to be skipped.
+        branches = [functools.partial(_attend, one, shape.attention_scale) for one in _distinct(shape)]
+        y, cache = lax.switch(kind, branches, query, key, value, cache, places)
         output = Linear(shape.hidden_size, shape.output_bias, self.lora_scale, name="o_proj")
         return output(y.reshape(*x.shape[:2], -1)), cache
 
 
-class SwiGLU(nn.Module):
-    """The gated perceptron: down(silu(gate(x)) * up(x))."""
+def _distinct(architecture: Architecture) -> list[LayerType]:
+    return list(dict.fromkeys(architecture.layer_types))
+
+
+def _attend(
+    layer: LayerType,
+    scale: float,
+    query: Array,
+    key: Array,
+    value: Array,
+    cache: Cache | None,
+    places: Places,
+) -> tuple[Array, Cache | None]:
+    start = 0 if places.start is None else places.start
+    if layer.rope is not None:
+        positions = start + jnp.arange(query.shape[1])[None] if places.packed is None else places.packed
+        angles = layer.rope.angles(positions, query.shape[-1])
+        query, key = rope.rotate(query, *angles), rope.rotate(key, *angles)
+    if cache is not None:
+        cache = (
+            lax.dynamic_update_slice_in_dim(cache[0], key, start, axis=1),
+            lax.dynamic_update_slice_in_dim(cache[1], value, start, axis=1),
+        )
+        if places.start is not None:
+            return attention.dense(query, *cache, scale, layer.window, start=start), cache
+    return attention.attend(query, key, value, scale, layer.window, places.packed), cache
+
+
+class Perceptron(nn.Module):
+    """The gated perceptron: down(activation(gate(x)) * up(x))."""
 
     architecture: Architecture
     lora_scale: float
@@ -175,7 +240,8 @@ class SwiGLU(nn.Module):
         linear = functools.partial(Linear, use_bias=shape.mlp_bias, lora_scale=self.lora_scale)
         gate = linear(shape.intermediate_size, name="gate_proj")(x)
         up = linear(shape.intermediate_size, name="up_proj")(x)
-        return linear(shape.hidden_size, name="down_proj")(nn.silu(gate) * up)
+        activation = nn.gelu if shape.is_gemma else nn.silu
+        return linear(shape.hidden_size, name="down_proj")(activation(gate) * up)
 
 
 class Linear(nn.Module):
@@ -200,15 +266,21 @@ class Linear(nn.Module):
 class RMSNorm(nn.Module):
     """Root-mean-square normalisation, computed in float32."""
 
-    epsilon: float
+    architecture: Architecture
 
     @nn.compact
     def __call__(self, x: Array) -> Array:
-        """Normalises the last axis of [B, T, features]."""
-        weight = self.param("weight", nn.initializers.ones, x.shape[-1:])
+        """Normalises the last axis."""
+        shape = self.architecture
+        weight = cast(self.param("weight", nn.initializers.ones, x.shape[-1:]), jnp.float32)
         wide = x.astype(jnp.float32)
-        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + self.epsilon)
-        return (wide * cast(weight, jnp.float32)[None, None]).astype(x.dtype)
+        # An untrained token's zero embedding stays zero at the start of a sequence. Each norm would
+        # multiply its gradient by 1 / sqrt(eps), until it overflows.
+        is_zero = jnp.mean(wide**2, axis=-1, keepdims=True) < 1e-6 * shape.rms_norm_eps
+        wide = jnp.where(is_zero, lax.stop_gradient(wide), wide)
+        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + shape.rms_norm_eps)
+        gain = 1 + weight if shape.is_gemma else weight
+        return (wide * lax.broadcast_to_rank(gain, x.ndim)).astype(x.dtype)
 
 
 class Embedding(nn.Module):

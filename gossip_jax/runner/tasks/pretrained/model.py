@@ -1,6 +1,7 @@
 """A pretrained model on disk: its architecture, tokenizer and weights."""
 
 import functools
+import warnings
 from pathlib import Path
 
 from gossip_jax.runner.tasks.pretrained import architecture, hub, weights
@@ -31,6 +32,11 @@ class Pretrained:
         self.folder: Path = hub.fetch(name, revision, [hub.CONFIG]).absolute()
         self.name = str(self.folder) if self.is_local else name
         self.architecture = architecture.read(self.folder)
+        if self.is_local and (self.folder / hub.ADAPTER_CONFIG).exists():
+            warnings.warn(
+                f"{self.folder} also holds an adapter, which only --adapter {self.folder} applies",
+                stacklevel=2,
+            )
         self._expected = revision if self.is_local else None
 
     @property

@@ -1,5 +1,6 @@
 """Reads and writes Hugging Face safetensors checkpoints, in one file or sharded."""
 
+import dataclasses
 import hashlib
 import json
 import math
@@ -20,6 +21,7 @@ from gossip_jax.runner.tasks.pretrained.architecture import Architecture
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 SHARD_BYTES = 2 * 10**9
+HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
 
 _DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
 _ALIGNMENT = 64  # bytes: JAX uses a host array that is aligned like this on CPU without a copy
@@ -39,7 +41,10 @@ class Tensor(NamedTuple):
 
 
 class Checkpoint:
-    """The weight files of a model. Opening checks their headers and reads no tensor.
+    """The weight files of a model. Opening checks their headers.
+
+    If the config ties the output layer to the embedding but the files hold a different one, that one
+    is used, as in transformers 5.
 
     Attributes:
       tensors: those that the model uses, by their Hugging Face names.
@@ -52,18 +57,22 @@ class Checkpoint:
         self._folder = folder
         self._architecture = architecture
         self._files = _weight_files(folder)
-        found = {name: tensor for file in self._files for name, tensor in _header(file).items()}
+        found = {name: tensor for file in self._files for name, tensor in header(file).items()}
         self.tensors = self._matching(found)
+        if HEAD in found and HEAD not in self.tensors:
+            self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
+            tied, self.tensors = self.tensors, self._matching(found)
+            if np.array_equal(self.read(HEAD), self.read(EMBEDDING)):
+                self._architecture, self.tensors = architecture, tied
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The type of the model: that of its embedding."""
+        return _DTYPES[self.tensors[EMBEDDING].dtype]
 
     def read(self, name: str) -> np.ndarray:
         """One tensor in its stored type; raises ValueError if it is not finite."""
-        file = self.tensors[name].file
-        # Opened for each tensor, because the pages of an open file count as resident memory.
-        with safetensors.safe_open(file, framework="numpy") as opened:
-            tensor = opened.get_tensor(name)
-        if not np.isfinite(tensor).all():
-            raise _damaged(file, f"{name} contains NaN or infinity")
-        return tensor
+        return read(self.tensors[name].file, name)
 
     def load(self) -> Any:
         """The "params" collection of `llama.Llama`: host arrays in their stored types.
@@ -72,7 +81,7 @@ class Checkpoint:
         """
         loaded = {}
         for path, leaf in _flat_shapes(self._architecture).items():
-            names = _names(path, leaf.shape)
+            names = names_of(path, leaf.shape)
             dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
             array = _aligned_empty(leaf.shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
             for name, part in zip(names, _layers(path, array), strict=True):
@@ -101,21 +110,35 @@ class Checkpoint:
         used = {}
         for path, leaf in _flat_shapes(self._architecture).items():
             shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
-            for name in _names(path, leaf.shape):
-                if name not in found:
-                    raise ValueError(f"{problem}: {name} is missing")
-                tensor = used[name] = found[name]
-                if tensor.dtype not in _DTYPES:
-                    raise ValueError(
-                        f"{tensor.file}: {name} has type {tensor.dtype}, not {' or '.join(_DTYPES)}"
-                    )
-                if tensor.shape != shape:
-                    raise ValueError(f"{problem}: {name} has shape {tensor.shape}, not {shape}")
+            for name in names_of(path, leaf.shape):
+                used[name] = require(found, name, shape, problem)
         for name in sorted(found.keys() - used.keys()):
             # Some checkpoints store a copy of a tied embedding, or the RoPE frequencies.
-            if name != "lm_head.weight" and not name.endswith("rotary_emb.inv_freq"):
+            if name != HEAD and not name.endswith("rotary_emb.inv_freq"):
                 raise ValueError(f"{problem}: {name} is not part of such a model")
         return used
+
+
+def read(file: Path, name: str) -> np.ndarray:
+    """One tensor of a file in its stored type; raises ValueError if it is not finite."""
+    # Opened for each tensor, because the pages of an open file count as resident memory.
+    with safetensors.safe_open(file, framework="numpy") as opened:
+        tensor = opened.get_tensor(name)
+    if not np.isfinite(tensor).all():
+        raise _damaged(file, f"{name} contains NaN or infinity")
+    return tensor
+
+
+def require(found: Mapping[str, Tensor], name: str, shape: tuple[int, ...], problem: str) -> Tensor:
+    """Returns the float tensor of this name and shape, or raises ValueError with `problem`."""
+    if name not in found:
+        raise ValueError(f"{problem}: {name} is missing")
+    tensor = found[name]
+    if tensor.dtype not in _DTYPES:
+        raise ValueError(f"{tensor.file}: {name} has type {tensor.dtype}, not {' or '.join(_DTYPES)}")
+    if tensor.shape != shape:
+        raise ValueError(f"{problem}: {name} has shape {tensor.shape}, not {shape}")
+    return tensor
 
 
 def unstack(tree: Any) -> dict[str, np.ndarray]:
@@ -123,7 +146,7 @@ def unstack(tree: Any) -> dict[str, np.ndarray]:
     flat: Any = traverse_util.flatten_dict(tree)
     tensors = {}
     for path, leaf in flat.items():
-        tensors.update(zip(_names(path, leaf.shape), _layers(path, leaf), strict=True))
+        tensors.update(zip(names_of(path, leaf.shape), _layers(path, leaf), strict=True))
     return tensors
 
 
@@ -176,7 +199,7 @@ def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:
     return traverse_util.flatten_dict(llama.weight_shapes(architecture))
 
 
-def _names(path: tuple[str, ...], shape: tuple[int, ...]) -> list[str]:
+def names_of(path: tuple[str, ...], shape: tuple[int, ...]) -> list[str]:
     """The Hugging Face names of a leaf: one for each layer if it is stacked."""
     if path[0] == "layers":
         return [".".join(("model.layers", str(layer), *path[1:])) for layer in range(shape[0])]
@@ -204,7 +227,8 @@ def _weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted(set(names.values()))]
 
 
-def _header(file: Path) -> dict[str, Tensor]:
+def header(file: Path) -> dict[str, Tensor]:
+    """The tensors of a safetensors file; raises ValueError if it is missing or damaged."""
     if not file.is_file():
         raise ValueError(f"{file} is missing, although {INDEX} lists it")
     with file.open("rb") as raw:

@@ -1,3 +1,5 @@
+import types
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -84,7 +86,9 @@ def test_frozen_bfloat16_weights_are_widened_one_layer_at_a_time(tmp_path):
 
 
 @pytest.mark.slow
-def test_greedy_decoding_with_a_cache_picks_the_most_likely_tokens(base):
+@pytest.mark.parametrize("variant", ["llama", "gemma3"])
+def test_greedy_decoding_with_a_cache_picks_the_most_likely_tokens(tmp_path, variant):
+    base = Pretrained(str(tiny_llama.write(tmp_path, variant, tie_word_embeddings=False)))
     model, variables = llama.Llama(base.architecture), {"params": base.checkpoint.load()}
     new = sampling.generate(model, variables, TOKENS[0, :5], jax.random.key(0), length=8, top_k=1)
     logits = logits_of(model, variables, np.concatenate([TOKENS[0, :5], new])[None])
@@ -97,3 +101,34 @@ def test_a_packed_example_gives_what_it_gives_alone(base):
     segments = np.array([[1] * 7 + [2] * 10 + [1] * 7, [5] * 24])
     hidden, _ = jax.jit(model.apply)(variables, tokens, segments=segments)
     np.testing.assert_allclose(hidden[0, 7:17], hidden[1, :10], atol=1e-5)
+
+
+@pytest.mark.slow
+def test_a_zero_embedding_at_the_start_gives_finite_gradients(tmp_path):
+    base = Pretrained(str(tiny_llama.write(tmp_path, num_hidden_layers=32)))
+    params = jax.tree.map(lambda leaf: llama.cast(leaf, jnp.float32), base.checkpoint.load())
+    params["embed_tokens"]["weight"] = params["embed_tokens"]["weight"].at[TOKENS[0, 0]].set(0)
+    model = llama.Llama(base.architecture)
+    gradient = jax.grad(lambda params: logits_of(model, {"params": params}, TOKENS[:1, :4]).sum())
+    assert all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(jax.jit(gradient)(params)))
+
+
+@pytest.mark.parametrize(
+    ("backend", "capabilities", "expected"),
+    [
+        ("cpu", [None], "float32"),
+        ("tpu", [None], "bfloat16"),
+        ("gpu", ["7.5"], "float32"),
+        ("gpu", ["8.0", "7.0"], "float32"),
+        ("gpu", ["8.0", "12.0"], "bfloat16"),
+        ("gpu", ["gfx90a"], "bfloat16"),
+    ],
+)
+def test_the_default_type_follows_the_compute_capability(monkeypatch, backend, capabilities, expected):
+    devices = [
+        types.SimpleNamespace(compute_capability=one) if one else object() for one in capabilities
+    ]
+    monkeypatch.setattr(jax, "default_backend", lambda: backend)
+    monkeypatch.setattr(jax, "local_devices", lambda: devices)
+    assert llama.compute_type("auto") == expected
+    assert llama.compute_type("bfloat16") == "bfloat16"

@@ -34,7 +34,11 @@ def refusal(model, revision=None):
         ({"hidden_act": "gelu"}, 'hidden_act "gelu"'),
         ({"attention_dropout": 0.1}, "attention_dropout"),
         ({"sliding_window": 16}, "sliding_window"),
-        ({"model_type": "qwen2", "architectures": None, "use_sliding_window": True}, "use_sliding_w"),
+        ({"use_sliding_window": True}, "use_sliding_window"),
+        ({"model_type": "gemma3"}, 'model_type "gemma3" .*gemma3_text'),
+        (tiny_llama.VARIANTS["gemma3"] | {"final_logit_softcapping": 30.0}, "final_logit_softcapping"),
+        (tiny_llama.VARIANTS["gemma3"] | {"use_bidirectional_attention": True}, "bidirectional"),
+        (tiny_llama.VARIANTS["gemma3"] | {"rope_parameters": {"factor": 2}}, "rope_parameters.factor"),
         ({"layer_types": ["full_attention", "sliding_attention"]}, "sliding_attention"),
         ({"quantization_config": {"bits": 4}}, "quantization_config"),
         ({"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "auto_map"),
@@ -53,6 +57,23 @@ def test_an_invalid_config_value_is_named(value):
     for name in tiny_llama.LLAMA.keys() - {"architectures", "bos_token_id", "eos_token_id"}:
         with pytest.raises(ValueError, match=name):
             architecture.parse(tiny_llama.LLAMA | {name: value})
+
+
+@pytest.mark.parametrize("variant", ["qwen3_window", "mistral", "smollm3", "smollm3_window", "gemma3"])
+def test_an_invalid_value_of_a_family_is_named(variant):
+    own = tiny_llama.VARIANTS[variant]
+    for name in own.keys() - {"architectures", "pad_token_id"}:
+        for value in ("8", [7], -0.5):
+            with pytest.raises(ValueError, match=name):
+                architecture.parse(tiny_llama.LLAMA | own | {name: value})
+    with pytest.raises(ValueError, match="num_hidden_layers must be at most"):
+        architecture.parse(tiny_llama.LLAMA | own | {"num_hidden_layers": 2**30})
+
+
+def test_an_adapter_beside_the_weights_is_not_ignored_silently(tmp_path):
+    (tiny_llama.write(tmp_path) / "adapter_config.json").write_text("{}")
+    with pytest.warns(UserWarning, match="--adapter"):
+        Pretrained(str(tmp_path))
 
 
 @pytest.mark.parametrize(
