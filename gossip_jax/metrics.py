@@ -9,7 +9,7 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Float, Int, Int32, Shaped
 
-from gossip_jax._util import _finite
+from gossip_jax._util import _buckets, _finite
 from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax._util._typing import jitted
 from gossip_jax.wire import at_least_float32
@@ -70,40 +70,94 @@ def mean_replica(params: Any) -> Any:
       ValueError: the arrays' leading axes differ, as they do in a single replica.
     """
     leaves, structure = jax.tree.flatten(params)
-    means = iter(_means(_stacked("mean_replica", leaves)))
+    arrays = _stacked("mean_replica", leaves)
+    means = iter(_means(arrays, _buckets.of_stacked(arrays)))
     return structure.unflatten([next(means) if _is_array(leaf) else leaf for leaf in leaves])
 
 
 @on_own_mesh
-@jitted()
-def _means(leaves: list[Array]) -> list[Array]:
-    return [_mean(leaf).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf) for leaf in leaves]
+@jitted("buckets")
+def _means(leaves: list[Array], buckets: _buckets.Buckets) -> list[Array]:
+    def reduce(leaf: Array) -> Array:
+        return _mean(leaf).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
+
+    return _by_bucket(reduce, leaves, buckets)
 
 
-def consensus_distance(params: Any) -> Float[Array, ""]:
+def _by_bucket(
+    reduce: Callable[[Array], Array], leaves: list[Array], buckets: _buckets.Buckets
+) -> list[Array]:
+    """Reduces every leaf over workers, with one call of `reduce` for each bucket."""
+    reduced: dict[int, Array] = {}
+    for bucket in buckets:
+        own = [leaves[index] for index in bucket]
+        row = reduce(_buckets.join_rows(own))
+        reduced.update(zip(bucket, _buckets.split_rows(row, own), strict=True))
+    return [reduced[index] for index in range(len(leaves))]
+
+
+def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
     """The root mean square distance of the replicas from their mean θ̄: `sqrt(mean_i ‖θ_i - θ̄‖²)`.
 
     Args:
       params: stacked parameters, with leaves [W, ...]. All floating-point leaves count, so leave out
         the optimizer's state. A mask of `-inf` or `finfo.min` that all workers hold adds nothing.
+      mean: θ̄, if you have it from `mean_replica`. Then only a scalar is sent between devices. The
+        result is the same up to rounding, which includes that of θ̄ to its dtype.
 
     Returns:
       A scalar in the parameters' dtype, but at least float32.
 
     Raises:
-      ValueError: the arrays' leading axes differ, as they do in a single replica.
+      ValueError: the arrays' leading axes differ, as they do in a single replica; or `mean` does not
+        have the shapes of one replica.
     """
-    leaves = _stacked("consensus_distance", jax.tree.leaves(params))
-    return _distance([leaf for leaf in leaves if _is_floating(leaf)])
+    leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
+    spans_processes = any(map(_buckets.spans_processes, leaves))
+    if mean is None:
+        if spans_processes:
+            return _distance_in_buckets(leaves, _buckets.of_stacked(leaves))
+        return _distance(leaves)
+    means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
+    if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
+        raise ValueError(
+            "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
+        )
+    if spans_processes:  # an array on this process's devices alone cannot enter the program
+        means = [leaf if _buckets.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
+    return _distance_from(leaves, means)
+
+
+@on_own_mesh
+@jitted("buckets")
+def _distance_in_buckets(leaves: list[Array], buckets: _buckets.Buckets) -> Array:
+    return _distance_from(leaves, _by_bucket(_mean, leaves, buckets))
+
+
+@on_own_mesh
+@jitted()
+def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
+    """Sums each worker's squares over all leaves first, so that the workers add up one scalar."""
+
+    def squares(leaf: Array, mean: Array) -> Array:
+        leaf = _real(at_least_float32(leaf))
+        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - _real(mean[None]).astype(leaf.dtype))
+        return jnp.square(deviation).sum(axis=range(1, leaf.ndim))
+
+    return jnp.sqrt(_total([squares(*pair) for pair in zip(leaves, means, strict=True)]).mean())
 
 
 @on_own_mesh
 @jitted()
 def _distance(leaves: list[Array]) -> Array:
     squares = [_mean_square_distance(_real(at_least_float32(leaf))) for leaf in leaves]
+    return jnp.sqrt(_total(squares))
+
+
+def _total(squares: list[Array]) -> Array:
     is_wide = any(square.dtype == jnp.float64 for square in squares)
     total = jnp.float64 if is_wide else jnp.float32
-    return jnp.sqrt(sum((square.astype(total) for square in squares), start=jnp.zeros((), total)))
+    return sum((square.astype(total) for square in squares), start=jnp.zeros((), total))
 
 
 def _mean_square_distance(leaf: Array) -> Array:

@@ -10,7 +10,7 @@ from jax import Array, lax
 
 from gossip_jax import axis
 from gossip_jax._compat import _deprecated
-from gossip_jax._util import _finite
+from gossip_jax._util import _buckets, _finite
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
@@ -39,7 +39,7 @@ def chunks(leaves: Sequence[Array], small: int, min_bytes: int | None = None) ->
 
 
 def pack(leaves: Sequence[Array], small: int) -> tuple[list[Array], Callable[[Sequence[Array]], Any]]:
-    """Packs leaves into messages: one for each large leaf, and one for all small leaves of a dtype.
+    """Packs leaves into messages: one for each large leaf, and buckets for the small ones of a dtype.
 
     Args:
       leaves: arrays of one worker.
@@ -49,19 +49,19 @@ def pack(leaves: Sequence[Array], small: int) -> tuple[list[Array], Callable[[Se
       The messages, and a function that unpacks such messages into leaves.
     """
     # Leaves that shard_map splits over further axes do not share a message with the others.
-    groups: dict[Any, list[int]] = {}
-    for index, leaf in enumerate(leaves):
-        is_small = leaf.size * leaf.dtype.itemsize <= small
-        kind = (leaf.dtype, axis.varying_over(leaf)) if is_small else index
-        groups.setdefault(kind, []).append(index)
+    kinds = [
+        (leaf.dtype, axis.varying_over(leaf)) if leaf.size * leaf.dtype.itemsize <= small else None
+        for leaf in leaves
+    ]
+    groups = _buckets.assign(leaves, kinds)
     messages = [
         leaves[group[0]] if len(group) == 1 else jnp.concatenate([leaves[i].ravel() for i in group])
-        for group in groups.values()
+        for group in groups
     ]
 
     def unpack(messages: Sequence[Array]) -> list[Array]:
         unpacked = list(leaves)
-        for group, message in zip(groups.values(), messages, strict=True):
+        for group, message in zip(groups, messages, strict=True):
             if len(group) == 1:  # not flattened, which would gather a sharded leaf
                 unpacked[group[0]] = message
                 continue

@@ -19,13 +19,13 @@ def mesh_of(tree: Any) -> AbstractMesh:
     return next((mesh for mesh in meshes if not mesh.empty), jax.sharding.get_abstract_mesh())
 
 
-def on_own_mesh(function: Callable[[Any], R]) -> Callable[[Any], R]:
+def on_own_mesh(function: Callable[..., R]) -> Callable[..., R]:
     """Runs a function of a tree on the mesh of its arrays, even if `jax.set_mesh` set another."""
 
     @functools.wraps(function)
-    def called(tree: Any) -> R:
+    def called(tree: Any, *others: Any) -> R:
         with jax.sharding.use_abstract_mesh(mesh_of(tree)):
-            return function(tree)
+            return function(tree, *others)
 
     return called
 

@@ -91,7 +91,7 @@ def receive(
 
     parts = [list(range(len(leaves)))]
     if transport.crosses_devices and (_uses_all(counts, in_use) or _keeps_conditionals_in_order()):
-        parts = wire.chunks(leaves, transport.pack_below)
+        parts = wire.chunks(leaves, transport.pack_below, min_bytes=transport.pack_below)
 
     def fold_part(route: ArrayLike, part: list[int], totals: list[Array]) -> list[Array]:
         mine, theirs = _swap([leaves[i] for i in part], route, transport)

@@ -9,10 +9,11 @@ import numpy as np
 from jax import Array, lax
 
 from gossip_jax import axis, wire
-from gossip_jax._util import _finite
+from gossip_jax._util import _buckets, _finite
 from gossip_jax._util._mesh import inner_axes
 from gossip_jax.axis import Axis, AxisName, stack_replicas
 from gossip_jax.exchange._conditional import varying
+from gossip_jax.exchange._transport import uses_gloo
 
 _MAX_UNROLLED_ROWS = 16
 
@@ -25,7 +26,17 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
         stack = stack_replicas(leaf, workers)
         return lax.all_gather(stack, workers.devices, tiled=True) if workers.num_devices > 1 else stack
 
-    return jax.tree.map(gather, varying(tree, axis_name))
+    leaves, structure = jax.tree.flatten(varying(tree, axis_name))
+    if not _needs_buckets(workers) or not leaves:
+        return structure.unflatten(map(gather, leaves))
+    messages, unpack = wire.pack(leaves, _buckets.MAX_BYTES)
+    return structure.unflatten(jax.vmap(unpack)([gather(message) for message in messages]))
+
+
+def _needs_buckets(workers: Axis) -> bool:
+    """Whether to pack leaves. On accelerators, XLA itself combines collectives."""
+    # Packing leaves that are sharded within a worker would gather them first.
+    return workers.num_devices > 1 and uses_gloo() and not inner_axes()
 
 
 def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> Any:
@@ -52,17 +63,21 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
                 f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
             )
 
-    def mean_of_leaf(leaf: Array) -> Array:
+    def mean_on_device(leaf: Array) -> Array:
         leaf = wire.round_to(jnp.asarray(leaf), wire_dtype)
-        if workers.replicas is not None:
-            rows = stack_replicas(leaf, workers)
-            leaf = wire.round_to(_mean_of_rows(rows), wire_dtype)
-        # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
-        if workers.num_devices == 1 and (workers.devices is None or inner_axes()):
+        if workers.replicas is None:
             return leaf
-        return _mean_over_devices(leaf, workers, wire_dtype)
+        return wire.round_to(_mean_of_rows(stack_replicas(leaf, workers)), wire_dtype)
 
-    return jax.tree.map(mean_of_leaf, tree)
+    leaves, structure = jax.tree.flatten(jax.tree.map(mean_on_device, tree))
+    # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
+    if workers.num_devices == 1 and (workers.devices is None or inner_axes()):
+        return structure.unflatten(leaves)
+    messages, unpack = leaves, list
+    if _needs_buckets(workers):
+        messages, unpack = wire.pack(leaves, _buckets.MAX_BYTES)
+    means = [_mean_over_devices(message, workers, wire_dtype) for message in messages]
+    return structure.unflatten(unpack(means))
 
 
 def _mean_over_devices(leaf: Array, workers: Axis, wire_dtype: np.dtype | None) -> Array:

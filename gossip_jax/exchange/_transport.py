@@ -11,6 +11,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 
 from gossip_jax import axis, wire
+from gossip_jax._util import _buckets
 from gossip_jax._util._mesh import inner_axes
 from gossip_jax.axis import Axis, stack_replicas
 from gossip_jax.graphs import routing
@@ -30,11 +31,12 @@ class Transport:
         self.wire_dtype = wire_dtype
         self._graph, self._workers = graph, workers
         self.crosses_devices = workers.devices is not None
-        uses_gloo = _has_several_processes() and axis.is_on_cpu()
         # Under `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
-        self._swaps_by_sum = self.crosses_devices and uses_gloo and not checks_vma
+        self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
+        self.pack_below = 0
         # Packing leaves that are sharded within a worker would gather them first.
-        self.pack_below = wire.SMALL if self.crosses_devices and not inner_axes() else 0
+        if self.crosses_devices and not inner_axes():
+            self.pack_below = _buckets.MAX_BYTES if uses_gloo() else wire.SMALL
 
     def receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends `messages` along a route, and returns those of this worker's source."""
@@ -111,6 +113,11 @@ class Transport:
         unpaired = set(range(self._workers.num_devices)) - partner.keys()
         groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
         return lax.psum(message, self._workers.devices, axis_index_groups=groups) - message
+
+
+def uses_gloo() -> bool:
+    """Whether collectives may cross a network by gloo, where each array costs its own round trips."""
+    return _has_several_processes() and axis.is_on_cpu()
 
 
 def _has_several_processes() -> bool:

@@ -74,13 +74,11 @@ def _if(is_due: Array | None, change: Callable[[Any], Any], tree: Any, axis_name
 
 def _mean(tree: Any, axis_name: Any) -> Any:
     """Averages the floating-point leaves, which the caller may have averaged already."""
-
-    def mean(leaf: Any) -> Any:
-        if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
-            return leaf
-        return exchange.mean(exchange.varying(leaf, axis_name), axis_name)
-
-    return jax.tree.map(mean, tree)
+    leaves, structure = jax.tree.flatten(tree)
+    floats = [leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.floating) else None for leaf in leaves]
+    means = exchange.mean(exchange.varying(floats, axis_name), axis_name)
+    pairs = zip(leaves, means, strict=True)
+    return structure.unflatten([leaf if mean is None else mean for leaf, mean in pairs])
 
 
 def _averaged_objective(

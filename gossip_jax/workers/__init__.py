@@ -13,6 +13,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import axis, limits
 from gossip_jax._compat import _deprecated
+from gossip_jax._util import _buckets
+from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax.workers import _explicit, _mapping, _shard_map
 from gossip_jax.workers._pmap import Pmapped
 
@@ -361,10 +363,16 @@ class Placement:
 
     def gather(self, tree: Any) -> Any:
         """Copies stacked values to the host of every process, as NumPy arrays [W, ...]."""
-        if self.has_several_processes:
-            # Leaf by leaf, because every device holds all W rows of a leaf while it is gathered.
-            return jax.tree.map(lambda leaf: jax.device_get(self.share(leaf)), tree)
-        return jax.device_get(jax.tree.map(_alias, tree))
+        if not self.has_several_processes:
+            return jax.device_get(jax.tree.map(_alias, tree))
+        leaves, structure = jax.tree.flatten(tree)
+        gathered: dict[int, np.ndarray] = {}
+        # Bucket by bucket, because every device holds all W rows of what is being gathered.
+        for bucket in _buckets.of_stacked(leaves):
+            own = [leaves[index] for index in bucket]
+            rows = jax.device_get(self.share(_join_rows(own) if len(own) > 1 else own[0]))
+            gathered.update(zip(bucket, _buckets.split_rows(rows, own), strict=True))
+        return structure.unflatten([gathered[index] for index in range(len(leaves))])
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
         """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
@@ -384,6 +392,9 @@ class Placement:
         if self.explicit_mesh is None or not _explicit.is_set(self.explicit_mesh):
             return tree
         return _explicit.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
+
+
+_join_rows = on_own_mesh(jax.jit(_buckets.join_rows))
 
 
 def _as_tuple(numbers: int | Sequence[int]) -> tuple[int, ...]:
