@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
-from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.tasks.custom import OWN, TaskInfo
 from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.registry import TASKS
 
@@ -93,6 +93,10 @@ def unused(config: "Config") -> set[str]:
         names |= {"peers", "graph", "routes"}
     if config.optimization.optimizer != "sgd":
         names.add("momentum")
+    if config.optimization.optimizer == OWN:
+        names.add("optimizer_args")
+    if config.optimization.schedule == OWN:
+        names |= {"learning_rate", "warmup", "halve_after", "tenth_after"}
     return names
 
 

@@ -181,7 +181,7 @@ class OptimizerConfig:
 
     optimizer: str | None = field(default=None, metadata=COMPILED | added("sgd"))
     """sgd (with Nesterov momentum), adamw, muon, or any other optax optimizer that takes a learning
-    rate. Default: adamw for text, else sgd."""
+    rate. Default: a task's own (task), adamw for text, else sgd."""
 
     optimizer_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
     """Keyword arguments of the optimizer, such as weight_decay=0.1 b2=0.95."""
@@ -192,10 +192,11 @@ class OptimizerConfig:
     momentum: float | None = field(default=None, metadata=COMPILED)
     """Nesterov momentum of SGD. Default: 0.99, or 0 with quasi_global_momentum, which has its own."""
 
-    schedule: Literal["constant", "cosine"] | None = field(
+    schedule: Literal["constant", "cosine", "task"] | None = field(
         default=None, metadata=COMPILED | added("constant")
     )
-    """Learning-rate schedule; cosine decays to a tenth. Default: cosine for text, else constant."""
+    """Learning-rate schedule; cosine decays to a tenth. Default: a task's own (task), cosine for text,
+    else constant."""
 
     warmup: int | None = field(default=None, metadata=COMPILED | added(0))
     """Number of warm-up steps. Default: 20 for text, else 0."""

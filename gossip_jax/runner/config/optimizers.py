@@ -55,8 +55,12 @@ def make(
     given = _parsed(name, arguments)
     if name == "sgd":
         given = {"momentum": momentum or None, "nesterov": True} | given  # 0 would keep a buffer
-    made = _function(name)(learning_rate, **given)
-    return optax.chain(optax.clip_by_global_norm(clip), made) if clip else made
+    return clipped(_function(name)(learning_rate, **given), clip)
+
+
+def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.GradientTransformation:
+    """Returns the optimizer for gradients that are clipped to a global norm, unless that is 0."""
+    return optax.chain(optax.clip_by_global_norm(clip), optimizer) if clip else optimizer
 
 
 @functools.cache  # a table checks the same one for each of its rows

@@ -11,6 +11,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import optimizers
 from gossip_jax.runner.config.defaults import DEPENDS_ON
 from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
+from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import require_local
 
@@ -151,6 +152,11 @@ def _check_task(config: "Config") -> None:
         _require(data.text_file is None, "text_file", f"left out {named}", data.text_file)
     if task.labels is None:
         _require(data.shards == "iid", "shards", f"iid {named}", data.shards)
+    for name in ("optimizer", "schedule"):
+        if task.defaults.get(name) == OWN:
+            _require(config[name] == OWN, name, f"left out {named}, which has its own", config[name])
+        else:
+            _require(config[name] != OWN, name, f"another {named}, which has none of its own", OWN)
     allowed = " or ".join(task.models) or "left out"
     _require(model in (None, *task.models), "model", f"{allowed} {named}", model)
 
@@ -183,7 +189,8 @@ def _check_optimizer_ranges(settings: OptimizerConfig) -> None:
 
 def _check_optimizer(settings: OptimizerConfig) -> None:
     assert settings.optimizer is not None
-    optimizers.check(settings.optimizer, settings.optimizer_args)
+    if settings.optimizer != OWN:
+        optimizers.check(settings.optimizer, settings.optimizer_args)
     milestones = [name for name in _MILESTONES if getattr(settings, name)]
     if settings.schedule == "cosine" and milestones:
         raise ValueError(
@@ -191,7 +198,7 @@ def _check_optimizer(settings: OptimizerConfig) -> None:
             f"{_listed(getattr(settings, milestones[0]))}"
         )
     if settings.optimizer == "rprop" and (
-        milestones or settings.warmup or settings.schedule == "cosine"
+        milestones or settings.warmup or settings.schedule != "constant"
     ):
         raise ValueError(
             "train: rprop ignores a learning rate that changes: give --schedule constant "

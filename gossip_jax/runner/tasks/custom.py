@@ -2,23 +2,29 @@
 
 import dataclasses
 import functools
+import json
 import multiprocessing
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 
-from gossip_jax.runner.tasks.data import Dataset, number_of
+from gossip_jax.runner.tasks import checks
+from gossip_jax.runner.tasks.data import Dataset, checksum, number_of
 from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
 from gossip_jax.runner.tasks.loading import Source, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.util import keywords
+
+OWN = "task"
+"""The value of the settings `optimizer` and `schedule` if the task brings its own."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -31,7 +37,15 @@ class TaskInfo:
     @classmethod
     def of(cls, task: Task | TaskSpec) -> "TaskInfo":
         """Returns that of a task."""
-        return cls(tuple(task.metrics), tuple(sorted(task.defaults.items())))
+        defaults = {
+            name: value.item() if isinstance(value, np.generic) else value
+            for name, value in task.defaults.items()
+        }
+        if isinstance(task, Task) and task.optimizer is not None:
+            defaults |= {"optimizer": OWN} | ({} if callable(task.optimizer) else {"schedule": OWN})
+        if isinstance(task, Task) and task.schedule is not None:
+            defaults["schedule"] = OWN
+        return cls(tuple(task.metrics), tuple(sorted(defaults.items())))
 
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values."""
@@ -80,7 +94,7 @@ def describe_in_child(source: Source) -> TaskInfo:
 
 def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
     """Returns the spec of a user's task. With `info`, it is imported only when a function is called."""
-    described = info or source.load()
+    described = info or TaskInfo.of(source.load())
     return TaskSpec(
         name=source.reference.rpartition(":")[2],
         metrics=tuple(described.metrics),
@@ -91,6 +105,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         make=lambda dataset, frozen=None: _learner(source.load(), frozen),
         labels=functools.partial(_labels, source),
         frozen=functools.partial(_load_frozen, source),
+        optimizer=lambda rate: _optimizer(source.load(), rate),
+        schedule=lambda: source.load().schedule,
     )
 
 
@@ -123,12 +139,20 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
     for name in ("test", "validation"):
         if name in arrays and task.count is not None and not _count(task, arrays[name]) > 0:
             raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
-    return dataclasses.replace(dataset, **arrays)
+    try:
+        json.dumps(about := dict(dataset.about))
+    except (TypeError, ValueError) as error:
+        raise ValueError(
+            f"the about of {source.reference} must be a dict of JSON values: {error}"
+        ) from error
+    about = about or {"sha256": checksum(jax.tree.leaves(arrays))}
+    return dataclasses.replace(dataset, **arrays, about=about)
 
 
 def _as_arrays(examples: Any, what: str) -> Any:
     """Returns a split as NumPy arrays, after checking that they hold equally many examples."""
-    arrays = jax.tree.map(np.asarray, examples)
+    with user_code(f"converting {what} to arrays"):
+        arrays = jax.tree.map(np.asarray, examples)
     shapes = [leaf.shape for leaf in jax.tree.leaves(arrays)]
     if len({shape[:1] for shape in shapes}) != 1 or shapes[0][:1] in ((), (0,)):
         raise ValueError(
@@ -144,7 +168,38 @@ def _as_arrays(examples: Any, what: str) -> Any:
 def _load_frozen(source: Source) -> Any:
     frozen = source.load().frozen
     with user_code(f"the frozen function of {source.reference}"):
-        return frozen() if callable(frozen) else frozen
+        frozen = frozen() if callable(frozen) else frozen
+    checks.require_arrays(frozen, f"the frozen function of {source.reference}")
+    return frozen
+
+
+def _optimizer(task: Task, rate: Array) -> optax.GradientTransformation:
+    with user_code("the task's optimizer"):
+        made = task.optimizer(rate) if callable(task.optimizer) else task.optimizer
+    if isinstance(made, optax.MultiSteps):
+        made = made.gradient_transformation()
+    if not isinstance(made, optax.GradientTransformation):
+        raise ValueError(
+            f"the task's optimizer must be an optax transformation, or a function of the learning rate "
+            f"that returns one; got {type(made).__name__}"
+        )
+    return made
+
+
+def _trace_optimizer(task: Task, params: Any) -> None:
+    """Raises the errors of the task's schedule and optimizer, which protocols call deep inside."""
+
+    def step(params: Any, count: Array) -> None:
+        with user_code("the task's schedule"):
+            rate = jnp.asarray(1.0 if task.schedule is None else task.schedule(count), jnp.float32)
+        if rate.ndim:
+            raise ValueError(f"the task's schedule must return a scalar; got shape {rate.shape}")
+        if task.optimizer is not None:
+            made = _optimizer(task, rate)
+            with user_code("the task's optimizer"):
+                optax.apply_updates(params, made.update(params, made.init(params), params)[0])
+
+    jax.eval_shape(step, params, jax.ShapeDtypeStruct((), jnp.int32))
 
 
 def _labels(source: Source, examples: Any) -> Any:
@@ -172,15 +227,22 @@ def _learner(task: Task, frozen: Any) -> Learner:
 
     def init(key: Array) -> tuple[Any, Any]:
         made = call("init", key)
-        return _pair(made, "init", "(params, state)") if has_state else (made, {})
+        params, state = _pair(made, "init", "(params, state)") if has_state else (made, {})
+        checks.require_parameters(params)
+        checks.require_arrays(state, "the task's init function")
+        _trace_optimizer(task, params)
+        return params, state
 
-    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+    def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
         result = call("loss", params, batch, key=key, state=state)
         value, state = _pair(result, "loss", "(loss, state)") if has_state else (result, state)
-        if getattr(value, "shape", None) != ():
-            got = f"shape {value.shape}" if hasattr(value, "shape") else type(value).__name__
-            raise ValueError(f"the task's loss function must return a scalar; got {got}")
+        checks.require_loss(value)
         return value, state
+
+    def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+        value, new_state = forward(params, state, batch, key)
+        checks.require_same_state(state, new_state)
+        return value, new_state
 
     def loss_or_zero(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
         # A mean over nothing may be NaN. Selecting, unlike multiplying by 0, also drops its gradient.
@@ -190,17 +252,20 @@ def _learner(task: Task, frozen: Any) -> Learner:
 
     def score_batch(params: Any, state: Any, batch: Any) -> dict[str, Array]:
         if task.score is None:
-            scores = {"loss": loss(params, state, batch, jax.random.key(0))[0]}
+            scores = {"loss": forward(params, state, batch, jax.random.key(0))[0]}
         else:
             scores = call("score", params, batch, state=state)
         names = [metric.name for metric in task.metrics]
-        is_complete = isinstance(scores, dict) and all(name in scores for name in names)
-        if not is_complete or any(jnp.ndim(scores[name]) for name in names):
+        found = {name: scores.get(name) if isinstance(scores, Mapping) else None for name in names}
+        if not all(
+            isinstance(one, (Array, np.ndarray, np.generic, float, int)) and not jnp.ndim(one)
+            for one in found.values()
+        ):
             raise ValueError(
                 f"the task's score function must return a dict with a scalar for each of its metrics: "
                 f"{', '.join(names)}"
             )
-        return {name: jnp.asarray(scores[name], jnp.float32) for name in names}
+        return {name: jnp.asarray(one, jnp.float32) for name, one in found.items()}
 
     def score(params: Any, state: Any, examples: Any) -> dict[str, Array]:
         return _in_batches(functools.partial(score_batch, params, state), examples, task)

@@ -1,6 +1,8 @@
 """The `Dataset` of a task, and how its examples are split and sharded."""
 
 import dataclasses
+import hashlib
+from collections.abc import Iterable
 from typing import Any, NamedTuple, TypeVar
 
 import jax
@@ -24,7 +26,8 @@ class Dataset:
       validation: a validation set, used instead of holding examples out. `train` must then be in
         random order, because `--train-examples` takes its first examples.
       about: JSON values that describe the data. They are stored with a run, which refuses to resume
-        if they have changed. If there is a key "sha256", only that is compared.
+        if they have changed. If there is a key "sha256", only that is compared. Default: a checksum
+        of the arrays.
     """
 
     train: Any
@@ -71,6 +74,17 @@ class Images(Dataset):
 def number_of(examples: Any) -> int:
     """Counts examples that are not sharded."""
     return len(jax.tree.leaves(examples)[0])
+
+
+def checksum(arrays: Iterable[np.ndarray]) -> str:
+    """Returns the SHA-256 of the shapes and values of arrays, without copying them whole."""
+    digest = hashlib.sha256()
+    for array in arrays:
+        digest.update(repr(array.shape).encode())
+        rows = max(2**20 * len(array) // max(array.size, 1), 1)
+        for start in range(0, len(array), rows):
+            digest.update(array[start : start + rows].tobytes())
+    return digest.hexdigest()
 
 
 def hold_out(train: T, num_validation: int, key: Array) -> tuple[T, T]:

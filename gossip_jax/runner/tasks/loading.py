@@ -5,6 +5,7 @@ import dataclasses
 import functools
 import hashlib
 import importlib
+import importlib.machinery
 import importlib.util
 import inspect
 import sys
@@ -67,7 +68,19 @@ def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
     location, _, name = reference.rpartition(":")
     if not location or not name.isidentifier():
         raise ValueError(f"--task must be FILE.py:NAME or MODULE:NAME; got {reference}")
-    module = _import(location, directory)
+    if location.endswith(".py"):
+        path = (directory / Path(location).expanduser()).resolve()
+        with _modules_of(path.parent, but=path.stem):
+            return _find(_import_file(path, location), reference, arguments)
+    # A built-in task imports nothing from the directory in which it happens to be started.
+    with contextlib.nullcontext() if location.startswith("gossip_jax.") else _modules_of(directory):
+        with _importing(location):
+            module = importlib.import_module(location)
+        return _find(module, reference, arguments)
+
+
+def _find(module: ModuleType, reference: str, arguments: tuple[str, ...]) -> Task:
+    location, _, name = reference.rpartition(":")
     if not hasattr(module, name):
         tasks = [key for key, value in vars(module).items() if isinstance(value, Task)]
         hint = f"; it has {', '.join(tasks)}" if tasks else ""
@@ -87,13 +100,7 @@ def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
     return found
 
 
-def _import(location: str, directory: Path) -> ModuleType:
-    """Imports a file or a module. Its directory joins `sys.path`, so it can import its neighbours."""
-    if not location.endswith(".py"):
-        _add_to_path(directory)
-        with user_code(f"--task: importing {location}"):
-            return importlib.import_module(location)
-    path = (directory / Path(location).expanduser()).resolve()
+def _import_file(path: Path, location: str) -> ModuleType:
     if not path.is_file():
         raise ValueError(f"--task: there is no file {path}; if it has moved, give --task-dir")
     name = f"_gossip_jax_task_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
@@ -101,10 +108,9 @@ def _import(location: str, directory: Path) -> ModuleType:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
         assert spec.loader is not None
-        _add_to_path(path.parent)
         sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look their module up
         try:
-            with user_code(f"--task: importing {location}"):
+            with _importing(location):
                 spec.loader.exec_module(sys.modules[name])
         except ValueError:
             del sys.modules[name]
@@ -112,9 +118,53 @@ def _import(location: str, directory: Path) -> ModuleType:
     return sys.modules[name]
 
 
-def _add_to_path(directory: Path) -> None:
-    if str(directory) not in sys.path:
-        sys.path.append(str(directory))
+@contextlib.contextmanager
+def _importing(location: str) -> Iterator[None]:
+    try:
+        with user_code(f"--task: importing {location}"):
+            yield
+    except SystemExit as error:
+        raise UserCodeError(
+            f"--task: importing {location} called sys.exit({error.code!r}); put a script's own code "
+            f'under if __name__ == "__main__"'
+        ) from error
+
+
+@contextlib.contextmanager
+def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
+    """Lets a task import the modules of its directory before any others, as a script does.
+
+    Modules of the same names that are already imported, by us or by another task, are hidden meanwhile.
+    """
+    sys.path[:] = [str(directory), *(entry for entry in sys.path if entry != str(directory))]
+    importlib.invalidate_caches()
+    shadowed = set()
+    for name in {name for name in list(sys.modules) if "." not in name} - {
+        "__main__",
+        "gossip_jax",
+        but,
+    }:
+        beside = importlib.machinery.PathFinder.find_spec(name, [str(directory)])
+        if not (beside and beside.origin):  # a folder without __init__.py, such as wandb/, is no module
+            continue
+        imported = getattr(sys.modules[name], "__spec__", None)
+        if (
+            imported
+            and imported.has_location
+            and Path(imported.origin).resolve() != Path(beside.origin).resolve()
+        ):
+            shadowed.add(name)
+
+    def remove_shadowed() -> dict[str, ModuleType]:
+        names = [name for name in list(sys.modules) if name.partition(".")[0] in shadowed]
+        return {name: sys.modules.pop(name) for name in names}
+
+    hidden = remove_shadowed()
+    try:
+        yield
+    finally:
+        remove_shadowed()
+        sys.modules.update(hidden)
 
 
 def _parse_arguments(

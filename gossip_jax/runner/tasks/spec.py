@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+import optax
 from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset
@@ -43,6 +44,8 @@ class TaskSpec:
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None.
+      optimizer: `learning rate -> transformation`, used if the setting `optimizer` is "task".
+      schedule: loads the task's own learning-rate schedule, or returns None.
     """
 
     name: str
@@ -56,6 +59,8 @@ class TaskSpec:
     labels: Callable[[Any], np.ndarray] | None = None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[[], Any] = lambda: None
+    optimizer: Callable[[Array], optax.GradientTransformation] | None = None
+    schedule: Callable[[], optax.Schedule | None] = lambda: None
 
     @property
     def metric(self) -> Metric:

@@ -1,8 +1,11 @@
 """`Task`: the interface for a user's own data, model and loss."""
 
 import dataclasses
+import numbers
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
+
+import optax
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
@@ -50,6 +53,11 @@ class Task:
       labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
       sample: `params -> str`, called on the host with the mean replica and printed after training.
       export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
+      optimizer: each worker's optimizer, instead of `--optimizer`. Either a function
+        `learning_rate -> optax transformation`, which follows `--learning-rate` and the schedule, or a
+        transformation that has its own learning rate.
+      schedule: `steps done -> learning rate`, an optax schedule, instead of `--learning-rate`,
+        `--schedule` and `--warmup`.
       defaults: defaults of the optimizer's settings, and of `steps` and `eval_every`, such as
         `{"optimizer": "adamw", "learning_rate": 3e-4}`.
       eval_batch_size: examples that `score` gets at once.
@@ -77,6 +85,8 @@ class Task:
     labels: Callable[[Any], Any] | None = None
     sample: Callable[..., str] | None = None
     export: Callable[..., None] | None = None
+    optimizer: Callable[..., optax.GradientTransformation] | optax.GradientTransformation | None = None
+    schedule: optax.Schedule | None = None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     eval_batch_size: int = 256
     name: str = "task"
@@ -84,22 +94,37 @@ class Task:
     def __post_init__(self) -> None:
         if not self.metrics or not all(isinstance(metric, Metric) for metric in self.metrics):
             raise ValueError(f"Task: metrics must hold at least one Metric; got {self.metrics!r}")
-        if unknown := self.defaults.keys() - _MAY_HAVE_DEFAULTS:
+        if unknown := self.defaults.keys() - _MAY_HAVE_DEFAULTS.keys():
             raise ValueError(
                 f"Task: defaults can be given for {', '.join(_MAY_HAVE_DEFAULTS)}; got "
                 f"{', '.join(sorted(unknown))}"
             )
-        if self.eval_batch_size < 1:
+        for name, value in self.defaults.items():
+            kind, wanted = _MAY_HAVE_DEFAULTS[name]
+            if value is not None and not isinstance(value, kind):
+                raise ValueError(
+                    f"Task: the default of {name} must be {wanted}; got {type(value).__name__}"
+                )
+        if not isinstance(self.eval_batch_size, numbers.Integral) or self.eval_batch_size < 1:
             raise ValueError(f"Task: eval_batch_size must be 1 or more; got {self.eval_batch_size}")
+        for name in ("init", "loss", "score", "count", "labels", "sample", "export", "schedule"):
+            value = getattr(self, name)
+            if not callable(value) and (value is not None or name in ("init", "loss")):
+                raise ValueError(f"Task: {name} must be a function; got {type(value).__name__}")
+        if not (self.optimizer is None or callable(self.optimizer)) and self.schedule is not None:
+            raise ValueError(
+                "Task: the optimizer has its own learning rate, so schedule would have no effect. Give "
+                "the schedule to optax, or the optimizer as a function of the learning rate"
+            )
 
 
-_MAY_HAVE_DEFAULTS = (
-    "optimizer",
-    "learning_rate",
-    "momentum",
-    "schedule",
-    "warmup",
-    "clip",
-    "steps",
-    "eval_every",
-)
+_MAY_HAVE_DEFAULTS = {
+    "optimizer": (str, "a name (your own is Task(optimizer=...))"),
+    "learning_rate": (numbers.Real, "a number (a schedule is Task(schedule=...))"),
+    "momentum": (numbers.Real, "a number"),
+    "schedule": (str, "a name (your own is Task(schedule=...))"),
+    "warmup": (numbers.Real, "a number"),
+    "clip": (numbers.Real, "a number"),
+    "steps": (numbers.Integral, "an int"),
+    "eval_every": (numbers.Integral, "an int"),
+}

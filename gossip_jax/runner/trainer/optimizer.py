@@ -3,11 +3,13 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax.numpy as jnp
 import optax
 from jax import Array
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Config, optimizers
+from gossip_jax.runner.tasks.custom import OWN
 
 
 def make_optimizer(
@@ -36,6 +38,8 @@ def make_optimizer(
 def learning_rate(config: Config, peak: Any, updates_per_epoch: int) -> optax.ScalarOrSchedule:
     """Returns `peak` if the learning rate is constant, else a function of the steps done."""
     settings, length = config.optimization, config.training
+    if settings.schedule == OWN:
+        return config.task.schedule() or peak
     factors: dict[int, float] = {}
     for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):
         for step in (epoch * updates_per_epoch for epoch in epochs):
@@ -53,6 +57,8 @@ def local_optimizer(config: Config, rate: Any) -> optax.GradientTransformation:
     name, arguments, momentum, clip = config.select(
         ("optimizer", "optimizer_args", "momentum", "clip")
     ).values()
+    if name == OWN and (own := config.task.optimizer):
+        return optimizers.clipped(own(rate), clip)
     return optimizers.make(name, arguments, rate, momentum, clip)
 
 
@@ -61,7 +67,7 @@ def _by_round(config: Config, rate: Callable[[Any], Any]) -> optax.GradientTrans
 
     def at(count: Any) -> optax.GradientTransformationExtraArgs:
         now = rate(count)
-        is_scalar = config.optimization.optimizer in optimizers.SCALAR_RATE_ONLY
+        is_scalar = config.optimization.optimizer in (*optimizers.SCALAR_RATE_ONLY, OWN)
         return optax.with_extra_args_support(
             local_optimizer(config, now if is_scalar else lambda _: now)
         )
@@ -69,4 +75,4 @@ def _by_round(config: Config, rate: Callable[[Any], Any]) -> optax.GradientTrans
     def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         return at(extra["round"].step - 1).update(updates, state, params, **extra)
 
-    return optax.GradientTransformationExtraArgs(lambda params: at(0).init(params), update)
+    return optax.GradientTransformationExtraArgs(lambda params: at(jnp.int32(0)).init(params), update)

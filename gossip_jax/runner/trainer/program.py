@@ -17,6 +17,7 @@ from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import fsdp
 from gossip_jax.runner.trainer.accumulation import accumulated
@@ -106,13 +107,8 @@ class Program:
         def trace(frozen: Any, batch: Any, evaluation_sets: Any) -> None:
             learner = self._with(frozen)
             params, model_state = learner.init(key)
-            for leaf in jax.tree.leaves(params):
-                if not jnp.issubdtype(jnp.result_type(leaf), jnp.inexact):
-                    raise ValueError(
-                        f"the task's init function must return floating-point parameters; got "
-                        f"{jnp.result_type(leaf)}. Constants belong in its frozen function"
-                    )
-            learner.loss(params, model_state, batch, key)
+            with user_code("the gradient of the task's loss function"):
+                jax.grad(learner.loss, has_aux=True)(params, model_state, batch, key)
             for examples in evaluation_sets:
                 learner.score(params, model_state, examples)
 

@@ -4,7 +4,6 @@ Equivalent forms give identical datasets: pixels as bytes or as floats, with the
 missing; labels as numbers, strings or one-hot rows.
 """
 
-import hashlib
 import math
 from collections.abc import Iterator, Mapping
 
@@ -66,13 +65,8 @@ def to_dataset(name: str, splits: Mapping[str, Examples]) -> Images:
     if (unseen := np.setdiff1d(test.label, train.label)).size:
         progress.warn(f"{name} has no training example of the class {classes[unseen[0]]!r}")
     mean, std = _statistics(train.image, white)
-    digest = hashlib.sha256()
-    for array in (*train, *test, *(validation or ())):
-        digest.update(repr(array.shape).encode())
-        for block in _blocks(array):
-            digest.update(block.tobytes())
     about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
-    about |= {"classes": len(classes), "sha256": digest.hexdigest()}
+    about |= {"classes": len(classes), "sha256": data.checksum((*train, *test, *(validation or ())))}
     return Images(
         train,
         test,

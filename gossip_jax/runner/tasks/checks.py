@@ -1,0 +1,59 @@
+"""Checks of what a user's functions return, so that a mistake is named before JAX fails on it."""
+
+import jax
+import jax.numpy as jnp
+from jaxtyping import PyTree
+
+
+def require_arrays(tree: PyTree, what: str) -> None:
+    """Raises ValueError if a leaf is neither an array nor a number."""
+    for path, leaf in jax.tree.leaves_with_path(tree):
+        try:
+            jax.typeof(leaf)
+        except (TypeError, OverflowError):
+            raise ValueError(
+                f"{what} must return only arrays; got {type(leaf).__name__}{_at(path)}. Keep the rest "
+                f"outside, as equinox.partition and nnx.split do"
+            ) from None
+
+
+def require_parameters(params: PyTree) -> None:
+    """Raises ValueError unless there is at least one parameter, and all are floating-point arrays."""
+    require_arrays(params, "the task's init function")
+    if not jax.tree.leaves(params):
+        raise ValueError(f"the task's init function must return parameters; got {params!r}")
+    for path, leaf in jax.tree.leaves_with_path(params):
+        if not jnp.issubdtype(dtype := jax.typeof(leaf).dtype, jnp.inexact):
+            raise ValueError(
+                f"the task's init function must return floating-point parameters; got {dtype}"
+                f"{_at(path)}. Constants belong in its frozen function"
+            )
+
+
+def require_loss(value: object) -> None:
+    """Raises ValueError unless a loss is a floating-point scalar."""
+    shape, dtype = getattr(value, "shape", None), getattr(value, "dtype", None)
+    if shape != ():
+        got = type(value).__name__ if shape is None else f"shape {shape}"
+        raise ValueError(f"the task's loss function must return a scalar; got {got}")
+    if not jnp.issubdtype(dtype, jnp.floating):  # pyright: ignore[reportArgumentType]
+        raise ValueError(f"the task's loss function must return a floating-point scalar; got {dtype}")
+
+
+def require_same_state(before: PyTree, after: PyTree) -> None:
+    """Raises ValueError if the loss changed the structure, a shape or a dtype of the model state."""
+    require_arrays(after, "the task's loss function")
+    expected = "the task's loss function must return a state like the one that it gets"
+    if (structure := jax.tree.structure(before)) != jax.tree.structure(after):
+        raise ValueError(f"{expected}, {structure!s:.200}; got {jax.tree.structure(after)!s:.200}")
+    for (path, old), new in zip(jax.tree.leaves_with_path(before), jax.tree.leaves(after), strict=True):
+        old, new = jax.typeof(old), jax.typeof(new)
+        # A Python number takes the dtype of whatever it is combined with.
+        if old.shape != new.shape or (old.dtype != new.dtype and not old.weak_type):
+            raise ValueError(
+                f"{expected}, {old.dtype}{list(old.shape)}{_at(path)}; got {new.dtype}{list(new.shape)}"
+            )
+
+
+def _at(path: jax.tree_util.KeyPath) -> str:
+    return f" at {jax.tree_util.keystr(path)}" if path else ""

@@ -1,0 +1,151 @@
+"""A user's task: its own optimizer, the modules beside it, changed data, and the usual mistakes."""
+
+import dataclasses
+import statistics
+import sys
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+from gossip_jax import runner
+from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.tasks.loading import Source
+from gossip_jax.runner.trainer import run
+from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
+
+# The gradient is always 1, so the weight is minus the sum of the learning rates.
+SLOPE = Task(
+    data=Dataset(np.ones(40, np.float32), np.ones(4, np.float32)),
+    init=lambda key: jnp.zeros(()),
+    loss=lambda weight, batch: jnp.mean(weight * batch),
+)
+STEPS = SMALL.replace(protocol="no_communication", steps=3, eval_every=3)
+
+
+def by_step(step):
+    return step.astype(jnp.float32) + 1
+
+
+def with_task(task, **settings):
+    return STEPS.replace(task="task", task_object=task, **settings)
+
+
+@pytest.mark.parametrize(
+    ("parts", "settings", "moved"),
+    [
+        ({"optimizer": optax.chain(optax.clip(0.5), optax.sgd(1.0))}, {}, 1.5),
+        ({"optimizer": lambda rate: optax.scale(-rate)}, {"learning_rate": 2.0, "clip": 0.5}, 3),
+        ({"optimizer": optax.sgd, "schedule": by_step}, {}, 1 + 2 + 3),
+        ({"schedule": by_step}, {"momentum": 0.0}, 1 + 2 + 3),
+    ],
+)
+def test_a_task_brings_its_own_optimizer_and_schedule(parts, settings, moved):
+    _, progress = trained_params(dataclasses.replace(SLOPE, **parts), STEPS.replace(**settings))
+    np.testing.assert_allclose(progress.state.params, -moved)
+
+
+def test_flags_that_a_tasks_own_optimizer_replaces_are_reported_also_without_the_task():
+    given = with_task(dataclasses.replace(SLOPE, optimizer=optax.sgd(1.0)), learning_rate=0.1, p=None)
+    stored = from_stored(to_stored(given.checked())).checked()
+    assert "learning_rate" in stored.without_effect(given)
+    with pytest.raises(ValueError, match="--optimizer must be left out"):
+        given.replace(optimizer="adamw").checked()
+    with pytest.raises(ValueError, match="none of its own"):
+        with_task(SLOPE, schedule="task").checked()
+
+
+@pytest.mark.slow
+def test_a_run_with_its_own_optimizer_resumes_exactly_and_only_on_the_same_arrays(tmp_path):
+    optimizer = optax.sgd(lambda step: 0.1 / by_step(step) ** 0.25, momentum=0.5)
+    task = dataclasses.replace(LINE, optimizer=optimizer)
+    whole = runner.train(task, SMALL.replace(epochs=2, out=tmp_path / "whole"), quiet=True)
+    first = runner.train(task, SMALL.replace(out=tmp_path / "parts"), quiet=True)
+    changed = dataclasses.replace(task, data=Dataset((X[:200], -Y[:200]), task.data.test))
+    with pytest.raises(ValueError, match="other data"):
+        runner.train(changed, Config(resume=first.path, epochs=2), quiet=True)
+    assert runner.train(task, Config(resume=first.path, epochs=2), quiet=True).scores == whole.scores
+
+
+def test_the_checksum_follows_the_values_of_every_split_but_not_their_memory_layout():
+    def checksum(*splits, **more):
+        task = dataclasses.replace(SLOPE, data=Dataset(*splits, **more))
+        return with_task(task).checked().load().about["sha256"]
+
+    assert checksum(X, X) == checksum(np.asfortranarray(X), jnp.asarray(X))
+    others = checksum(X[::-1], X), checksum(X, X[1:]), checksum(X, X, validation=X)
+    assert len({checksum(X, X), *others}) == 4
+    assert checksum(X, X, about={"sha256": "mine"}) == "mine"
+
+
+def with_state(change):
+    return {
+        "init": lambda key: (jnp.zeros(()), {"mean": jnp.zeros(2)}),
+        "loss": lambda weight, batch, state: (weight, change(state)),
+    }
+
+
+def looping(weight, batch):
+    return jax.lax.while_loop(lambda value: value < 1, lambda value: value + 1, weight)
+
+
+@pytest.mark.parametrize(
+    ("parts", "message"),
+    [
+        ({"init": lambda key: {"act": jax.nn.relu}}, r"only arrays; got \w+ at \['act'\]"),
+        ({"init": lambda key: None}, "must return parameters"),
+        ({"init": jnp.zeros(())}, "init must be a function"),
+        ({"frozen": lambda: {"name": "bert"}}, "frozen function of task must return only arrays"),
+        (with_state(lambda state: {"batch_stats": state}), "a state like .*batch_stats"),
+        (with_state(lambda state: {"mean": jnp.zeros(3)}), r"at \['mean'\]; got float32\[3\]"),
+        (with_state(lambda state: {"mean": jnp.zeros(2, int)}), r"got int32\[2\]"),
+        ({"loss": lambda weight, batch: jnp.sum(weight > 0)}, "floating-point scalar; got int32"),
+        ({"loss": looping}, "while_loop"),
+        ({"score": lambda weight, batch: {"loss": "low"}}, "a scalar for each of its metrics"),
+        ({"defaults": {"learning_rate": optax.constant_schedule(1)}}, r"Task\(schedule="),
+        ({"defaults": {"optimizer": optax.sgd(1.0)}}, r"Task\(optimizer="),
+        ({"defaults": {"steps": 1e3}}, "steps must be an int"),
+        ({"optimizer": "adam"}, "must be an optax transformation"),
+        ({"optimizer": optax.contrib.reduce_on_plateau()}, "optimizer raised TypeError"),
+        ({"optimizer": optax.sgd(1.0), "schedule": by_step}, "schedule would have no effect"),
+        ({"schedule": lambda step: 1 if step < 5 else 0.1}, r"schedule raised .*test_custom.py"),
+        ({"data": Dataset(X, X, about={"mean": X[0]})}, "JSON values"),
+    ],
+)
+def test_a_mistake_is_named_in_one_line_before_training(parts, message):
+    def set_up():
+        config = with_task(dataclasses.replace(SLOPE, **parts)).checked()
+        run.set_up(config, config.load())
+
+    with pytest.raises(ValueError, match=message) as raised:
+        set_up()
+    assert "\n" not in str(raised.value)
+
+
+NAMED_AFTER = """
+import {0}
+from gossip_jax.runner import Task
+task = Task(data=print, init=print, loss=print, name={0}.ORIGIN)
+"""
+
+
+@pytest.mark.parametrize("module", ["installed_elsewhere", "statistics"])
+def test_each_task_gets_the_module_beside_it(module, tmp_path, monkeypatch):
+    for folder in ("installed", "first", "second"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / f"{module}.py").write_text(f"ORIGIN = {folder!r}")
+        (tmp_path / folder / f"uses_{module}.py").write_text(NAMED_AFTER.format(module))
+    monkeypatch.syspath_prepend(tmp_path / "installed")
+    assert Source(f"first/uses_{module}.py:task", directory=tmp_path).load().name == "first"
+    assert Source(f"uses_{module}:task", directory=tmp_path / "second").load().name == "second"
+    assert sys.modules["statistics"] is statistics
+
+
+def test_a_task_file_that_exits_is_a_mistake(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    (tmp_path / "script.py").write_text("raise SystemExit(1)")
+    with pytest.raises(ValueError, match=r"called sys.exit\(1\)"):
+        Source("script.py:task", directory=tmp_path).load()
