@@ -261,6 +261,12 @@ class AsynchronousConfig:
     """With --asynchronous: seconds after which a silent peer is avoided. It must exceed the step time
     of the slowest worker."""
 
+    worker_resources: Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=AMOUNT")] = field(
+        default=(), metadata=PLACE | MAY_CHANGE | NOT_STORED
+    )
+    """With --ray: the Ray resources of each worker, such as GPU=1 CPU=4. State them if the cluster
+    scales up from zero. Default: CPU=1, and one GPU or TPU chip if the cluster has any now."""
+
 
 @dataclasses.dataclass(frozen=True)
 class FaultConfig:

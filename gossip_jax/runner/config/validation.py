@@ -166,6 +166,9 @@ def _check_asynchronous(config: "Config") -> None:
     slowdown, timeout = settings.straggler, settings.exchange_timeout
     _require(1 <= slowdown <= 1000, "straggler", "from 1 to 1000", slowdown)
     _require(0 < timeout <= 1e6, "exchange_timeout", "positive, and at most 1e6", timeout)
+    if settings.ray is None:
+        resources = settings.worker_resources
+        _require(not resources, "worker_resources", "left out without --ray", _listed(resources))
     if not settings.asynchronous:
         for name, default in dataclasses.asdict(AsynchronousConfig()).items():
             _require(config[name] == default, name, "left out without --asynchronous", config[name])
