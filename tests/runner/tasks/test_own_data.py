@@ -295,6 +295,11 @@ def test_a_prepared_dataset_may_have_mixed_sizes_and_an_unlabelled_test_set():
     assert (found.test.image.shape, found.test.label.tolist()) == ((1, 6, 8, 3), [1])
 
 
+def test_a_prepared_drawing_in_white_stays_visible_when_it_is_scaled():
+    prepare(images=np.concatenate([np.full((30, 8, 8, 3), 255, np.uint8), GREY], -1), shape=(8, 8, 4))
+    assert np.ptp(load("plants", data_dir="tfds", image_size=7).train.image) > 128
+
+
 def test_a_prepared_dataset_that_is_truncated_or_no_classification_is_refused():
     (file,) = prepare(file_format="tfrecord").glob("*-test*")
     file.write_bytes(file.read_bytes()[:-9])

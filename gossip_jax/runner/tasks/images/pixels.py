@@ -14,6 +14,9 @@ MAX_KEPT_SIDE = 128
 
 DEFAULT_SIDE = 64
 
+REVISION = 2
+"""Of the decoding of images: a new one invalidates cached arrays."""
+
 Size = tuple[int, int]  # width, height
 
 
@@ -36,20 +39,7 @@ def is_grey(image: Image.Image) -> bool:
 
 
 def to_array(image: Image.Image, size: Size, channels: int) -> np.ndarray:
-    """Returns uint8 [height, width, channels]: scaled, cropped around the centre, on white."""
-    if image.mode == "F" or image.mode.startswith("I"):  # Pillow would clip these at 255
-        values = np.nan_to_num(np.asarray(image, np.float32))
-        peak = values.max()
-        white = (
-            65_535
-            if "16" in image.mode or peak > 255
-            else 1
-            if image.mode == "F" and peak <= 1
-            else 255
-        )
-        image = Image.fromarray(np.rint(values * (255 / white)).clip(0, 255).astype(np.uint8))
-    if image.has_transparency_data:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    """Returns an opaque 8-bit image as uint8 [height, width, channels], scaled and centre-cropped."""
     image = image.convert("L" if channels == 1 else "RGB")
     if image.size != size:
         image = ImageOps.fit(image, size, Image.Resampling.BILINEAR)

@@ -3,6 +3,7 @@
 import itertools
 import math
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,8 @@ from PIL import Image
 
 from gossip_jax.runner.tasks import paths, progress, tfds
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, pixels
+from gossip_jax.runner.tasks.images import arrays, pixels, shades
+from gossip_jax.runner.tasks.images.shades import Shades
 from gossip_jax.runner.util import cache
 
 _SPLITS = ("train", "validation", "test")
@@ -31,7 +33,7 @@ def read(name: str, data_dir: Path, folder: Path, image_size: int | None = None)
       ValueError: it is damaged, too large, or no classification dataset.
       OSError: a file cannot be read.
     """
-    key = [image_size, paths.fingerprint(tfds.files(name, data_dir, folder))]
+    key = [pixels.REVISION, image_size, paths.fingerprint(tfds.files(name, data_dir, folder))]
     cached = re.sub(r"[^\w.-]", "_", name)
     found = cache.arrays(cached, key, lambda: _decode(name, data_dir, folder, image_size))
     return {
@@ -56,8 +58,9 @@ def _decode(name: str, data_dir: Path, folder: Path, image_size: int | None) -> 
             arrays.check_size(total * math.prod(shape) * dtype.itemsize, "use a smaller --image-size")
         except ValueError as error:
             raise _unsuitable(name, data_dir, str(error)) from error
+        tones = Shades.of(_surveys(builder, splits, inputs, shape))
         for split in splits:
-            image, label = _read_split(builder, split, inputs, labels, shape, dtype)
+            image, label = _read_split(builder, split, inputs, labels, shape, dtype, tones)
             if split != "train" and (label == -1).all():  # the labels of some test sets are secret
                 continue
             if not 0 <= label.min() <= label.max() < builder.info.features[labels].num_classes:
@@ -99,16 +102,38 @@ def _input_type(builder: Any, inputs: str, image_size: int | None) -> tuple[tupl
     return (size[1], size[0], 1 if channels == 1 else 3), np.dtype(np.uint8)
 
 
+def _surveys(
+    builder: Any, splits: list[str], inputs: str, shape: tuple[int, ...]
+) -> Iterator[shades.Survey]:
+    """Surveys the images if they must be converted, and may be deep or transparent."""
+    feature = builder.info.features[inputs]
+    if feature.shape == shape or (feature.np_dtype == np.uint8 and feature.shape[-1] in (1, 3)):
+        return
+    for split in splits:
+        total = builder.info.splits[split].num_examples
+        for example in progress.examples(tfds.examples(builder, split), total):
+            yield shades.survey(_picture(np.asarray(example[inputs])))
+
+
+def _picture(values: np.ndarray) -> Image.Image:
+    return Image.fromarray(values[..., 0] if values.shape[-1] == 1 else values)
+
+
 def _read_split(
-    builder: Any, split: str, inputs: str, labels: str, shape: tuple[int, ...], dtype: np.dtype
+    builder: Any,
+    split: str,
+    inputs: str,
+    labels: str,
+    shape: tuple[int, ...],
+    dtype: np.dtype,
+    tones: Shades,
 ) -> Examples:
     total = builder.info.splits[split].num_examples
     image, label = np.empty((total, *shape), dtype), np.empty(total, np.int32)
     for index, example in enumerate(progress.examples(tfds.examples(builder, split), total)):
         one = np.asarray(example[inputs])
         if one.shape != shape or (len(shape) == 3 and one.dtype.itemsize > dtype.itemsize):
-            picture = Image.fromarray(one[..., 0] if one.shape[-1] == 1 else one)
-            one = pixels.to_array(picture, (shape[1], shape[0]), shape[2])
+            one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
         image[index], label[index] = one, example[labels]
     return Examples(image, label)
 
