@@ -252,6 +252,8 @@ def _normalised_weights(weights: np.ndarray, num_workers: int) -> np.ndarray:
     if not (np.isfinite(weights).all() and (weights >= 0).all()):
         raise ValueError("uniform_peers: weights must be finite and not negative; got " + str(weights))
     weights = weights * (1 - np.eye(num_workers))
+    # Scaled so that the sum cannot overflow; by a power of two, which changes no ratio.
+    weights = np.ldexp(weights, -np.frexp(weights.max(axis=1, keepdims=True))[1])
     total = weights.sum(axis=1, keepdims=True)
     if num_workers > 1 and (total == 0).any():
         raise ValueError(

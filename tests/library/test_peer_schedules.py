@@ -200,6 +200,14 @@ def test_contact_probability_matches_the_distribution(num_workers, p):
         np.testing.assert_allclose(draw.contact_probability(), want, atol=1e-12)
 
 
+@pytest.mark.parametrize("scale", [1e308, 5e-324])
+def test_only_the_ratios_of_weights_matter(scale):
+    weights = np.array([[0, 1, 1], [1, 1, 0], [1, 1, 1]], float)
+    scaled, plain = (gj.uniform_peers(3, 1.0, weights=one) for one in (scale * weights, weights))
+    np.testing.assert_array_equal(scaled.contact_probability(), plain.contact_probability())
+    np.testing.assert_array_equal(sample(scaled, 8), sample(plain, 8))
+
+
 def test_drawn_peers_match_golden_values():
     """Golden values, drawn with jax 0.10.2: a change breaks the reproduction of every run before it."""
     golden = {
