@@ -10,6 +10,15 @@ import numpy as np
 Path = tuple[str, ...]
 """The names and indices on the way to a leaf, whatever containers they belong to."""
 
+# A state does not record its pattern, and its layout is released. So the last `init` for a model leaves
+# a note here, under the paths of the parameters.
+_HAS_OLD_FRAGMENTS: dict[tuple[Path, ...], bool] = {}
+
+
+def _note_fragments(params: Any, are_as_in_0_2_0: bool) -> None:
+    """Records whether `streaming_diloco` splits these parameters as version 0.2.0 did."""
+    _HAS_OLD_FRAGMENTS[tuple(path for path, _ in _by_path(params))] = are_as_in_0_2_0
+
 
 def upgrade_state(stored: Any, like: Any) -> Any:
     """Returns a stored state in the structure of the current version.
@@ -18,6 +27,10 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     one per fragment, and now has one for the parameters' tree. All other leaves are matched by path and
     returned as they are, so it is safe to pass any state, old or current, through this function.
 
+    Version 0.2.0 always used `pattern="contiguous"`, which is no longer the default for stacked layers.
+    Its state is refused if the optimizer that was last initialised for these parameters has a named or
+    default pattern that splits them differently.
+
     Args:
       stored: a pytree that contains the state, with any containers. For example the result of orbax's
         `restore` without a target, or a flat dictionary keyed by `jax.tree_util.keystr`.
@@ -25,7 +38,8 @@ def upgrade_state(stored: Any, like: Any) -> Any:
         must be stacked over workers if `stored` is.
 
     Raises:
-      ValueError: the two have different leaves or shapes; the message names the first.
+      ValueError: the two have different leaves or shapes; the message names the first. Or the state
+        of `streaming_diloco` has other fragments.
 
     Examples:
       >>> import gossip_jax as gj
@@ -39,7 +53,9 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     found, expected = dict(_by_path(stored)), _by_path(like)
     for path, node in jax.tree.leaves_with_path(like, is_leaf=_is_streaming):
         if _is_streaming(node):
-            found = _merge_fragments(found, (*_path(path), "optimizers"), node)
+            prefix = (*_path(path), "optimizers")
+            _check_fragments(stored, prefix, node)
+            found = _merge_fragments(found, prefix, node)
     for path, leaf in expected:
         if path not in found:
             raise ValueError(f"upgrade_state: the stored state has no leaf {'/'.join(path)}")
@@ -63,6 +79,27 @@ def _path(keys: Any) -> Path:
 
 def _by_path(tree: Any) -> list[tuple[Path, Any]]:
     return [(_path(keys), leaf) for keys, leaf in jax.tree.leaves_with_path(tree)]
+
+
+def _check_fragments(stored: Any, prefix: Path, like: Any) -> None:
+    """Raises ValueError if a state of version 0.2.0 would continue with other fragments."""
+    if _HAS_OLD_FRAGMENTS.get(tuple(path for path, _ in _by_path(like.params)), True):
+        return
+
+    def ends(tree: Any) -> set[Path]:
+        """The paths of leaves and of empty containers, which are all that plain SGD stores."""
+        nodes = jax.tree.leaves_with_path(
+            tree, is_leaf=lambda node: not jax.tree.structure(node).children()
+        )
+        return {_path(keys) for keys, _ in nodes}
+
+    below = {path[len(prefix) :] for path in ends(stored) if path[: len(prefix)] == prefix}
+    if below - ends(like.optimizers):
+        raise ValueError(
+            "upgrade_state: version 0.2.0 stored this state of streaming_diloco, with whole leaves as "
+            'fragments, but the optimizer splits this model differently. Pass pattern="contiguous" to '
+            "streaming_diloco, and take `like` from that optimizer's init"
+        )
 
 
 def _merge_fragments(found: dict[Path, Any], prefix: Path, like: Any) -> dict[Path, Any]:

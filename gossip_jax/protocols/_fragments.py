@@ -74,6 +74,17 @@ def partition(owner: str, params: Any, count: int, pattern: Any) -> list[list[Pi
     return fragments
 
 
+def differs_from_contiguous(params: Any, count: int, pattern: Any) -> bool:
+    """Whether a named or default pattern gives other fragments than "contiguous" does."""
+    if not isinstance(pattern, str | None):
+        return False
+    own, contiguous = (
+        [[(piece.leaf, piece.rows is None) for piece in pieces] for pieces in fragments]
+        for fragments in (partition("", params, count, one) for one in (pattern, "contiguous"))
+    )
+    return own != contiguous
+
+
 def _is_scanned(leaves: Sequence[Any], count: int) -> bool:
     """Whether most parameters are in stacks of matrices whose layers divide evenly among fragments."""
     stacked = sum(leaf.size for leaf in leaves if leaf.ndim >= 3 and leaf.shape[0] % count == 0)

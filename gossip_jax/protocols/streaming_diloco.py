@@ -22,12 +22,13 @@ from gossip_jax._core._protocol import Protocol
 from gossip_jax._util import _finite
 from gossip_jax._util._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
-from gossip_jax.migration import upgrade_state
+from gossip_jax.migration import _note_fragments, upgrade_state
 from gossip_jax.protocols import _fragment_optimizer, _outer, _outer_mean
 from gossip_jax.protocols._fragments import (
     Pattern,
     Piece,
     check_pattern,
+    differs_from_contiguous,
     partition,
     read_pieces,
     write_pieces,
@@ -100,8 +101,8 @@ def streaming_diloco(
 
     Returns:
       A protocol that goes after the optimizer and needs no communication schedule. Its state is a
-      `StreamingState`; `gj.upgrade_state` converts one that version 0.2.0 stored. All replicas must
-      start equal.
+      `StreamingState`; `gj.upgrade_state` converts one that version 0.2.0 stored, whose pattern was
+      always "contiguous". All replicas must start equal.
 
     Raises:
       ValueError: an argument is out of range. In `update`: `pattern` does not fit the parameters,
@@ -164,6 +165,7 @@ class _Stream:
 
     def init(self, params: Any) -> StreamingState:
         start = _outer.float32_copy(params)
+        _note_fragments(start, not differs_from_contiguous(start, self.count, self.pattern))
         optimizers = _fragment_optimizer.init(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
         return StreamingState(start, optimizers, flight, self.mean.init_error(start))
@@ -182,7 +184,7 @@ class _Stream:
         if not values:
             return tree, state
         if isinstance(state.optimizers, list):  # unpickled from version 0.2.0
-            state = upgrade_state(state, jax.eval_shape(self.init, state.params))
+            state = upgrade_state(state, jax.eval_shape(lambda: self.init(state.params)))
         fragments = partition(_NAME, state.params, self.count, self.pattern)
 
         def send(fragment: int, replica: Replica, state: Any, round: Round) -> Any:

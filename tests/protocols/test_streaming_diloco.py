@@ -158,6 +158,34 @@ def test_an_orbax_checkpoint_in_the_old_layout_is_upgraded(tmp_path):
     assert jax.tree.map(np.sum, optax.tree.get(state, "trace")) == {"a": 6, "b": 8}
 
 
+@pytest.mark.parametrize("momentum", [0.9, None])
+def test_an_old_state_of_stacked_layers_continues_exactly_or_is_refused(momentum):
+    """Version 0.2.0 had the head in fragment 0 and all layers in fragment 2."""
+    outer, place = optax.sgd(1.0, momentum), gj.place(W, "vmap")
+    params = {"head": jnp.zeros(3), "layers": jnp.zeros((4, 3, 3))}
+    optimizers = [outer.init(leaves) for leaves in ([params["head"]], [], [params["layers"]], [])]
+    stored = place.replicate(gj.StreamingState(params, optimizers, None))
+
+    def step(protocol, state):
+        def update(state, slope):
+            updates = jax.tree.map(lambda leaf: jnp.full_like(leaf, slope), params)
+            return protocol.update(updates, state, params, round=gj.Round([-1] * W, step=2))[0]
+
+        return place.map(update)(state, jnp.array([1.0, 3.0]))
+
+    default = gj.streaming_diloco(outer, period=4)
+    like = place.replicate(default.init(params))
+    assert jax.tree.structure(gj.upgrade_state(like, like)) == jax.tree.structure(like)
+    with pytest.raises(ValueError, match='pattern="contiguous"'):
+        gj.upgrade_state(stored, like)
+    with pytest.raises(ValueError, match='pattern="contiguous"'):
+        step(default, stored)  # as unpickled
+    contiguous = gj.streaming_diloco(outer, period=4, pattern="contiguous")
+    updates = step(contiguous, gj.upgrade_state(stored, place.replicate(contiguous.init(params))))
+    assert (updates["layers"] == 2).all()
+    assert updates["head"][:, 0].tolist() == [1, 3]
+
+
 def test_a_stored_state_of_another_model_is_refused():
     like = {"a": np.zeros(2)}
     for stored, message in (
