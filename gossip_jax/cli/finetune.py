@@ -1,10 +1,11 @@
-"""`gossip-jax finetune`: fine-tunes a pretrained language model on a text."""
+"""`gossip-jax finetune`: fine-tunes a pretrained language model on text or chats."""
 
 import dataclasses
+import math
 from collections.abc import Sequence
 from dataclasses import field
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import tyro
 
@@ -21,10 +22,15 @@ from gossip_jax.runner.config.groups import (
 )
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.pretrained import settings
 from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
-from gossip_jax.runner.util import extras
-from gossip_jax.runner.util.cli import flag, make_console, reported
+from gossip_jax.runner.tasks.records import hub as datasets
+from gossip_jax.runner.util import cache, extras
+from gossip_jax.runner.util.cli import announce, flag, make_console, reported
+
+if TYPE_CHECKING:
+    from gossip_jax.runner.tasks.pretrained.task import Finetuning
 
 _PROGRAM = "gossip-jax finetune"
 _SEQUENCES_PER_WORKER = 4
@@ -32,17 +38,22 @@ _SEQUENCES_PER_WORKER = 4
 
 @dataclasses.dataclass(frozen=True)
 class _Text:
-    """The training text."""
+    """The training data."""
 
     text_file: Path | None = None
-    """A file or folder: plain text or JSON Lines, maybe compressed. Each machine may have its own."""
+    """Text, chats or instructions: a file (plain, JSON, JSON Lines, CSV, TSV, Parquet or Arrow, maybe
+    compressed), a folder, or a Hugging Face dataset as OWNER/NAME. Each machine may have its own."""
 
     text_encoding: str | None = None
     """The encoding of the text, such as cp1250 or shift_jis. Default: detected."""
 
     text_field: str | None = None
-    """The field of each JSON record that holds the text, or several, as in prompt,completion. Default:
-    text, content or body, or else the only string."""
+    """The field of each record that holds the text or the chat; several fields of text, as in
+    title,body; or a question and its answer, as in user=problem,assistant=solution. Default:
+    detected."""
+
+    dry_run: bool = False
+    """Show what is read, with an example, and stop."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -52,8 +63,11 @@ class _Training(TrainingConfig):
     workers: int = 2
     """Number of workers, W."""
 
-    steps: int | None = settings.DEFAULT_STEPS
-    """Number of training steps."""
+    steps: int | None = None
+    """Number of training steps. Default: 1000."""
+
+    epochs: float | None = None  # pyright: ignore[reportIncompatibleVariableOverride]
+    """Instead of --steps: the number of passes that the workers together make over the data."""
 
     eval_every: int | None = None
     """Steps between evaluations. Checkpoints and recovery use the same interval, which other flags call
@@ -62,7 +76,6 @@ class _Training(TrainingConfig):
     batch_size: int | None = None  # pyright: ignore[reportIncompatibleVariableOverride]
     """Sequences in a step, over all workers. Default: 4 for each worker."""
 
-    epochs: tyro.conf.Suppress[int] = TrainingConfig.epochs
     aggregate_statistics: tyro.conf.Suppress[Any] = TrainingConfig.aggregate_statistics
 
 
@@ -89,7 +102,7 @@ class _Optimizer(OptimizerConfig):
 
 @dataclasses.dataclass(frozen=True)
 class Options:
-    """Fine-tune a pretrained language model (Llama, SmolLM2, Qwen2) on several workers."""
+    """Fine-tune a language model (Llama, Mistral, Qwen, SmolLM, Gemma 3) on several workers."""
 
     model: Annotated[tyro.conf.Positional[str], tyro.conf.arg(metavar="MODEL")] = ""
     """A Hugging Face name, such as HuggingFaceTB/SmolLM2-135M-Instruct, or a local folder."""
@@ -116,7 +129,9 @@ _RUN_GROUPS = (
     "faults",
     "output",
 )
-"""The groups of `Options` whose fields are settings of `Config`."""
+"""The groups of `Options` whose fields are settings of `Config`, but for `_OWN_FLAGS`."""
+
+_OWN_FLAGS = ("dry_run", "epochs")  # a run's own epochs are its intervals between evaluations
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -124,13 +139,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     make_console()  # messages may hold any path
     options = _parse(arguments, Options())
     with reported(ValueError, OSError):
-        for module in ("huggingface_hub", "tokenizers"):
+        for module in ("huggingface_hub", "jinja2", "tokenizers"):
             extras.require(module, "finetune", _PROGRAM)
         if options.output.resume is None:
             config = _new_run(options)
         else:
             config = _resumed_run(options.output.resume, arguments)
-    train.run(config, options.processes)
+    if not options.text.dry_run:
+        train.run(config, options.processes)
 
 
 def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
@@ -139,30 +155,64 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
 
 
 def _new_run(options: Options) -> Config:
-    """Checks all that can be checked cheaply, then downloads the model and pins its revision."""
-    from gossip_jax.runner.tasks.pretrained import hub, task  # these need the extra
+    """Checks the settings, shows the data, then downloads the model and pins its revision."""
+    from gossip_jax.runner.tasks.pretrained import hub, lora, task  # these need the extra
     from gossip_jax.runner.tasks.pretrained.model import Pretrained
 
     if not options.model or options.text.text_file is None:
         raise ValueError(f"give a model and a text: {_PROGRAM} MODEL --text-file FILE")
-    own = options.finetuning
-    for name, path in (("text_file", options.text.text_file), ("eval_file", own.eval_file)):
-        if path and not Path(path).exists():
+    for name, path in (
+        ("text_file", options.text.text_file),
+        ("eval_file", options.finetuning.eval_file),
+    ):
+        if path and not (Path(path).exists() or datasets.is_name(Path(path))):
             raise ValueError(f"{flag(name)} {path} does not exist")
-    base = Pretrained(options.model, own.revision or None)
-    training = options.training
-    steps = settings.DEFAULT_STEPS if training.steps is None else training.steps
+    if None not in (options.training.steps, options.training.epochs):
+        raise ValueError("give --steps or --epochs, not both")
+    base = Pretrained(options.model, options.finetuning.revision or None)
+    finetuning = task.Finetuning(base, lora.pinned(options.finetuning))
+    config = _configured(options, options.training.steps)
+    config.replace(task="finetune", task_object=finetuning.task()).checked()
+    config = _configured(options, _show_data(finetuning, config, options))
+    if options.text.dry_run:
+        return config
+    base.download(*hub.WEIGHT_FILES)  # before other processes wait for this one
+    date = finetuning.encoder.template.date if finetuning.has_chats else ""
+    own = dataclasses.replace(_as_stored(finetuning.config), revision=base.revision, chat_date=date)
+    return config.replace(task=settings.TASK, task_args=settings.to_task_args(base.name, own))
+
+
+def _configured(options: Options, steps: int | None) -> Config:
+    steps = settings.DEFAULT_STEPS if steps is None else steps
     defaults = {
-        "steps": steps,
-        "batch_size": _SEQUENCES_PER_WORKER * training.workers,
+        "batch_size": _SEQUENCES_PER_WORKER * options.training.workers,
         "eval_every": min(steps, max(steps // 10, 10), 500),
     }
-    given = _run_settings(options)
-    config = Config(**given | {name: value for name, value in defaults.items() if given[name] is None})
-    config.replace(task="finetune", task_object=task.Finetuning(base, own).task()).checked()
-    base.download(*hub.TOKENIZER_FILES, *hub.WEIGHT_FILES)  # before other processes wait for this one
-    own = dataclasses.replace(_with_absolute_paths(own), revision=base.revision)
-    return config.replace(task=settings.TASK, task_args=settings.to_task_args(base.name, own))
+    given = _run_settings(options) | {"steps": steps}
+    return Config(**given | {name: value for name, value in defaults.items() if given[name] is None})
+
+
+def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> int:
+    """Reads the data and prints what it holds. Returns the steps of the run, which --epochs may set."""
+    from gossip_jax.runner.tasks.pretrained import summary
+
+    data, epochs, batch_size = config.data, options.training.epochs, config.training.batch_size
+    if epochs is not None and not 0 < epochs <= 1e6:
+        raise ValueError(f"--epochs must be above 0 and at most 1e6; got {epochs}")
+    if config.output.cache:
+        cache.use()
+    path = data.text_file and paths.locate(data.text_file, data.task_dir)
+    texts = finetuning.read(path, data.text_encoding, data.text_field)
+    dataset = finetuning.split(texts)
+    announce(summary.describe(texts, dataset, finetuning.encoder))
+    dataset.train.require_batch(batch_size // config.training.workers)
+    steps_per_epoch = dataset.train.num_sequences / batch_size
+    steps = config["steps"] if epochs is None else math.ceil(round(epochs * steps_per_epoch, 9)) or 1
+    passes = steps / steps_per_epoch
+    announce(f"steps: {steps:,} of {batch_size} sequences, {passes:,.2f} passes over this data")
+    if epochs is not None and options.processes.is_distributed:
+        announce("all machines must take the same steps: if their data differ, give --steps")
+    return steps
 
 
 def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
@@ -172,25 +222,44 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
     model, own = settings.from_task_args(stored.data.task_args)
     # Parsed again, so that flags that were not given keep their stored values.
     groups = {name: getattr(Options(), name) for name in _RUN_GROUPS}
-    groups = {name: type(group)(**stored.select(vars(group))) for name, group in groups.items()}
+    groups = {name: type(group)(**stored.select(_settings_of(group))) for name, group in groups.items()}
     options = _parse(arguments, Options(model, finetuning=own, **groups))
     if model not in (options.model, str(Path(options.model).expanduser().absolute())):
         raise ValueError(f"the run in {path} fine-tunes {model}, not {options.model}")
-    for name, value in vars(_with_absolute_paths(options.finetuning)).items():
+    for name, value in vars(_as_stored(options.finetuning)).items():
+        if name == "chat_template_text" and value != own.chat_template_text:
+            raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
         if value != getattr(own, name):
             raise ValueError(
                 f"{flag(name)} is {value}, but {getattr(own, name)} in the run in {path}, and "
                 f"--resume cannot change it: leave it out"
             )
-    return resume.checked(stored, stored.replace(**_run_settings(options)))
+    config = stored.replace(**_run_settings(options))
+    if options.training.epochs is not None and config["steps"] != stored["steps"]:
+        raise ValueError("give --steps or --epochs, not both")
+    if options.text.dry_run or options.training.epochs is not None:
+        from gossip_jax.runner.tasks.pretrained import task
+        from gossip_jax.runner.tasks.pretrained.model import Pretrained
+
+        finetuning = task.Finetuning(Pretrained(model, own.revision or None), own)
+        config = config.replace(steps=_show_data(finetuning, config, options))
+    return config if options.text.dry_run else resume.checked(stored, config)
 
 
 def _run_settings(options: Options) -> dict[str, Any]:
-    return {
-        name: value for group in _RUN_GROUPS for name, value in vars(getattr(options, group)).items()
-    }
+    groups = (_settings_of(getattr(options, group)) for group in _RUN_GROUPS)
+    return {name: value for group in groups for name, value in group.items()}
 
 
-def _with_absolute_paths(own: FinetuneConfig) -> FinetuneConfig:
+def _settings_of(group: object) -> dict[str, Any]:
+    return {name: value for name, value in vars(group).items() if name not in _OWN_FLAGS}
+
+
+def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
     """Lets the run be resumed and exported from any directory."""
-    return dataclasses.replace(own, eval_file=own.eval_file and str(Path(own.eval_file).absolute()))
+    from gossip_jax.runner.tasks.pretrained import hub, task
+
+    if own.eval_file and not datasets.is_name(Path(own.eval_file)):
+        own = dataclasses.replace(own, eval_file=str(Path(own.eval_file).absolute()))
+    adapter = own.adapter and hub.absolute(own.adapter)
+    return dataclasses.replace(task.with_template_text(own), adapter=adapter)

@@ -17,6 +17,7 @@ def warnings(setup: Setup) -> list[str]:
         _second_momentum,
         _disconnected_by_loss,
         _period_too_long,
+        _outer_momentum_overshoots,
         _disconnected_by_pace,
         _weight_drains,
         _mixes_too_rarely,
@@ -61,6 +62,22 @@ def _period_too_long(setup: Setup) -> str | None:
     if run.sent(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).bytes_sent.any():
         return None  # some protocols also communicate within a period
     return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
+
+
+def _outer_momentum_overshoots(setup: Setup) -> str | None:
+    config = setup.config
+    if "outer_momentum" in config.unused or config.output.resume is not None:
+        return None
+    momentum = config["outer_momentum"]
+    synchronisations = setup.steps_after(config.training.epochs) // config["period"]
+    # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
+    if not (0.5 < momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
+        return None
+    return (
+        f"with only {synchronisations} synchronisation(s), an outer momentum of {momentum} overshoots, "
+        f"and the run may end no better than it began: give --outer-momentum 0, a shorter --period, "
+        f"or a longer run"
+    )
 
 
 def _disconnected_by_pace(setup: Setup) -> str | None:

@@ -14,7 +14,9 @@ import numpy as np
 import pytest
 import zstandard
 
-from gossip_jax.runner.tasks.text import containers, json_lines, reader
+from gossip_jax.runner.tasks.records import containers, json_lines
+from gossip_jax.runner.tasks.records import reader as record_reader
+from gossip_jax.runner.tasks.text import reader
 
 TEXT = "".join(f"Line {n}: “Müller's café” costs {n} € – naïve, señor.\n" for n in range(120))
 PLAIN = TEXT.encode()
@@ -194,5 +196,6 @@ def test_an_unknown_encoding_is_refused(encoding, read):
 def test_documents_are_the_files_and_records_without_added_newlines(read, tmp_path):
     content = zipped({"a.txt": b"one\r\ntwo", "b.jsonl": b'{"text": "x\\ud800"}\n{"text": ""}\n"y\\n"'})
     assert read("a.zip", content) == b"one\ntwo\nx?\n\ny\n"
-    found = ["".join(pieces) for pieces in reader.documents(tmp_path / "a.zip")]
+    source = record_reader.Source(tmp_path / "a.zip")
+    found = ["".join(one.pieces) for one in record_reader.read(source, record_reader.Reading())]
     assert found == ["one\ntwo", "x?", "", "y\n"]

@@ -19,7 +19,8 @@ from gossip_jax import keys
 from gossip_jax.runner import training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.stored import from_stored, to_stored
-from gossip_jax.runner.tasks.text import containers, corpus, reader, windows
+from gossip_jax.runner.tasks.records import containers
+from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer import run

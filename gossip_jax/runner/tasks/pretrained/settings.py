@@ -1,8 +1,11 @@
 """The settings of the fine-tuning task: flags of `gossip-jax finetune`, and its `--task-args`."""
 
 import dataclasses
-from collections.abc import Sequence
-from typing import Literal, get_args
+import datetime
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, get_args
+
+from tyro.conf import Suppress
 
 from gossip_jax.runner.util import keywords
 
@@ -12,7 +15,18 @@ TASK = "gossip_jax.runner.tasks.pretrained.task:finetune"
 DEFAULT_STEPS = 1000
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 
+_STORED_BY_0_3 = {
+    "lora_rank",
+    "lora_alpha",
+    "context",
+    "dtype",
+    "remat",
+    "eval_sequences",
+    "sample_tokens",
+}
+
 ComputeType = Literal["auto", "bfloat16", "float32"]
+LossOn = Literal["answers", "all"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,27 +44,47 @@ class FinetuneConfig:
     """The adapters' output is scaled by alpha / rank. Default: twice the rank."""
 
     lora_targets: str = ",".join(LORA_TARGETS)
-    """The linear layers that get an adapter, separated by commas."""
+    """The linear layers that get an adapter, separated by commas, or all-linear."""
+
+    adapter: str = ""
+    """A PEFT LoRA adapter to start from: a folder or a Hugging Face name. It sets rank, alpha and
+    targets."""
 
     context: int = 256
-    """Tokens in a sequence."""
+    """Tokens in a sequence. Chats and instructions are never cut: longer ones are left out."""
+
+    loss_on: LossOn = "answers"
+    """The tokens of chats and instructions that count in the loss. In plain text all do."""
+
+    chat_template: str = ""
+    """A Jinja file that replaces the model's chat template. The run and its exports keep a copy."""
+
+    chat_date: str = ""
+    """The date for a chat template that asks for it, as YYYY-MM-DD. Default: the day the run starts."""
+
+    chat_template_text: Suppress[str] = ""
+    """The content of `chat_template`, which a run stores in its place."""
+
+    legacy_reader: Suppress[bool] = False
+    """Read the data as version 0.3 did, so that its runs resume on the same tokens."""
 
     dtype: ComputeType = "auto"
-    """The compute type of training; auto is float32 on CPU, else bfloat16. Trained weights and
-    evaluation are always float32."""
+    """The compute type of training; auto is bfloat16, but float32 on CPUs and on GPUs older than
+    Ampere. Trained weights and evaluation are always float32."""
 
     remat: bool = True
     """Rematerialisation (gradient checkpointing): recompute each layer in the backward pass instead of
     storing its activations."""
 
     eval_file: str = ""
-    """Held-out text for validation and test. Default: the end of --text-file, at most a tenth of it."""
+    """Held-out data for validation and test. Default: the validation and test files of --text-file, or
+    else at most a tenth of it."""
 
     eval_sequences: int = 16
     """The largest number of sequences in the validation set, and in the test set."""
 
     prompt: str = ""
-    """The text that the final sample continues. Default: the start of the held-out text."""
+    """The text that the final sample continues, or after chats answers. Default: held-out data."""
 
     sample_tokens: int = 48
     """Length of the final sample; 0 for none."""
@@ -66,10 +100,22 @@ class FinetuneConfig:
             value = getattr(self, name)
             if type(value) is not int or value < least:
                 raise ValueError(f"--{name.replace('_', '-')} must be {least} or more; got {value}")
-        if self.dtype not in get_args(ComputeType):
-            raise ValueError(
-                f"--dtype must be one of {', '.join(get_args(ComputeType))}; got {self.dtype}"
-            )
+        for flag, value, allowed in (
+            ("--dtype", self.dtype, ComputeType),
+            ("--loss-on", self.loss_on, LossOn),
+        ):
+            if value not in get_args(allowed):
+                raise ValueError(f"{flag} must be one of {', '.join(get_args(allowed))}; got {value}")
+        try:
+            datetime.date.fromisoformat(self.chat_date or "2000-01-01")
+        except ValueError:
+            raise ValueError(f"--chat-date must be YYYY-MM-DD; got {self.chat_date}") from None
+
+
+def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
+    """Returns the settings. Runs of version 0.3 give all of their own, but no `loss_on`."""
+    is_legacy = given.keys() >= _STORED_BY_0_3 and "loss_on" not in given
+    return FinetuneConfig(**{"legacy_reader": is_legacy, **given})
 
 
 def to_task_args(model: str, config: FinetuneConfig) -> tuple[str, ...]:
@@ -85,4 +131,4 @@ def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
         for name, default in vars(FinetuneConfig()).items()
         if name in given
     }
-    return given.get("model", ""), dataclasses.replace(FinetuneConfig(), **values)
+    return given.get("model", ""), from_keywords(values)

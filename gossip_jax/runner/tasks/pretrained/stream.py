@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 
@@ -18,29 +19,34 @@ class TokenStream:
     all of it.
 
     Attributes:
-      read: maps sequence numbers int [...] to tokens int32 [..., context + 1].
+      read: maps sequence numbers int [...] to a pytree of arrays [..., context + 1].
       num_sequences: how many there are.
     """
 
-    read: Callable[[np.ndarray], np.ndarray]
+    read: Callable[[np.ndarray], Any]
     num_sequences: int
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
-    ) -> np.ndarray:
-        """One worker's batches for consecutive steps, int32 [num_steps, batch_size, context + 1].
+    ) -> Any:
+        """One worker's batches for consecutive steps, as arrays [num_steps, batch_size, context + 1].
 
         Steps are counted from 1.
         """
+        self.require_batch(batch_size)
         size = self.num_sequences
-        if size < batch_size:
-            raise ValueError(
-                f"the text is shorter than one batch: it has {size} training sequences, and a worker "
-                f"needs {batch_size}; use more text, or a smaller --batch-size or --context"
-            )
         drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
         places = (drawn + worker * size // num_workers) % size
         return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
+
+    def require_batch(self, batch_size: int) -> None:
+        """Raises ValueError if there are fewer sequences than one worker's batch takes."""
+        if self.num_sequences < batch_size:
+            raise ValueError(
+                f"the text is shorter than one batch: it has {self.num_sequences} training sequences, "
+                f"and a worker needs {batch_size}; use more text, or a smaller --batch-size or "
+                f"--context"
+            )
 
 
 def shuffle(indices: np.ndarray, size: int, seed: int, passes: np.ndarray) -> np.ndarray:

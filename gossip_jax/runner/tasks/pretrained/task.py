@@ -1,5 +1,7 @@
 """The fine-tuning task, built on the public task interface."""
 
+import dataclasses
+import functools
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +12,21 @@ from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.tasks.pretrained import export, llama, sampling, splits, token_cache
-from gossip_jax.runner.tasks.pretrained.lora import Lora
-from gossip_jax.runner.tasks.pretrained.loss import sequence_losses
+from gossip_jax.runner.tasks.pretrained import (
+    export,
+    llama,
+    lora,
+    loss,
+    packing,
+    sampling,
+    splits,
+    template,
+)
+from gossip_jax.runner.tasks.pretrained.examples import Encoder
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
-from gossip_jax.runner.tasks.pretrained.settings import DEFAULT_STEPS, FinetuneConfig
+from gossip_jax.runner.tasks.pretrained.packing import Packed
+from gossip_jax.runner.tasks.pretrained.settings import DEFAULT_STEPS, FinetuneConfig, from_keywords
+from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.task import Task
 
 LOSS = Metric(
@@ -31,6 +43,10 @@ def finetune(
     lora_targets: str = FinetuneConfig.lora_targets,
     eval_file: str = "",
     prompt: str = "",
+    adapter: str = "",
+    chat_template: str = "",
+    chat_template_text: str = "",
+    chat_date: str = "",
     **settings: Any,
 ) -> Task:
     """Returns the task of fine-tuning a pretrained model on the run's `text_file`.
@@ -43,14 +59,26 @@ def finetune(
       lora_targets: see `FinetuneConfig`.
       eval_file: see `FinetuneConfig`.
       prompt: see `FinetuneConfig`.
+      adapter: see `FinetuneConfig`.
+      chat_template: see `FinetuneConfig`.
+      chat_template_text: see `FinetuneConfig`.
+      chat_date: see `FinetuneConfig`.
       settings: the other fields of `FinetuneConfig`.
 
     Raises:
       ValueError: the model is not found or not supported, or a setting is invalid.
     """
-    config = FinetuneConfig(
-        revision=revision, lora_targets=lora_targets, eval_file=eval_file, prompt=prompt, **settings
-    )
+    texts = {
+        "revision": revision,
+        "lora_targets": lora_targets,
+        "eval_file": eval_file,
+        "prompt": prompt,
+        "adapter": adapter,
+        "chat_template": chat_template,
+        "chat_template_text": chat_template_text,
+        "chat_date": chat_date,
+    }
+    config = from_keywords(texts | settings)
     return Finetuning(Pretrained(model, revision or None), config).task()
 
 
@@ -69,9 +97,17 @@ class Finetuning:
                 raise ValueError(
                     f"{flag} {length} exceeds the model's max_position_embeddings, {limit}"
                 )
-        self.base, self.config = base, config
-        self.lora = _lora(config, base.architecture.hidden_size)
-        self._held_out_start: list[int] = []
+        self.base, self.config = base, with_template_text(config)
+        self.lora = lora.configured(config, base.architecture)
+        self._held_out: np.ndarray | Packed | None = None  # a sequence, for the sample
+        self.has_chats = False
+
+    @functools.cached_property
+    def encoder(self) -> Encoder:
+        """The tokenizer and the chat template."""
+        config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
+        chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
+        return Encoder(tokenizer, chat, config.context, config.loss_on == "all")
 
     def task(self) -> Task:
         """Returns the task, with AdamW at the usual learning rate for LoRA or for full fine-tuning."""
@@ -82,6 +118,7 @@ class Finetuning:
             init=self.init,
             loss=self.loss,
             score=self.score,
+            count=loss.num_counted,
             metrics=(LOSS,),
             sample=self.sample if self.config.sample_tokens else None,
             export=self.export,
@@ -102,23 +139,22 @@ class Finetuning:
         text_encoding: str | None = None,
         text_field: str | None = None,
     ) -> Dataset:
-        """Tokenises the texts, unless they are cached, and splits them."""
+        """Tokenises the data, unless it is cached, and splits it."""
+        return self.split(self.read(text_file, text_encoding, text_field))
+
+    def read(self, text_file: Path | None, encoding: str | None, field: str | None) -> splits.Texts:
+        """Returns the tokens of the training data and of the held-out data."""
         if text_file is None:
-            raise ValueError("fine-tuning needs --text-file, the text to train on")
-
-        def read(path: Path) -> splits.Text:
-            tokens = token_cache.tokenise(path, self.base.tokenizer, text_encoding, text_field)
-            return splits.Text(path, tokens)
-
+            raise ValueError("fine-tuning needs --text-file, the data to train on")
         config = self.config
-        if config.eval_file and Path(config.eval_file).resolve().is_relative_to(text_file.resolve()):
-            raise ValueError(
-                f"--eval-file {config.eval_file} is part of --text-file {text_file}, so it would be "
-                f"trained on; move it elsewhere"
-            )
-        held_out = read(Path(config.eval_file)) if config.eval_file else None
-        dataset = splits.split(read(text_file), held_out, config.context, config.eval_sequences)
-        self._held_out_start = dataset.test[0, :_PROMPT_TOKENS].tolist()
+        source = Source(Path(text_file), encoding, field, is_legacy=config.legacy_reader)
+        return splits.read(source, Path(config.eval_file) if config.eval_file else None, self.encoder)
+
+    def split(self, texts: splits.Texts) -> Dataset:
+        """Returns the training stream, the validation set and the test set."""
+        dataset = splits.split(texts, self.config.context, self.config.eval_sequences)
+        self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
+        self.has_chats = texts.train.tokens.tally.chats > 0
         return dataset
 
     def init(self, key: Array, frozen: Any) -> Any:
@@ -127,39 +163,52 @@ class Finetuning:
             return jax.tree.map(lambda weight: llama.cast(weight, jnp.float32), frozen)
         return self.lora.init(self.base.architecture, key)
 
-    def loss(self, params: Any, batch: Array, frozen: Any) -> Array:
-        """The mean loss per token of a batch int32 [B, context + 1], in the compute type."""
-        dtype = self.config.dtype
-        if dtype == "auto":
-            dtype = "float32" if jax.default_backend() == "cpu" else "bfloat16"
-        return sequence_losses(self._model(dtype), self._variables(params, frozen), batch).mean()
+    def loss(self, params: Any, batch: Array | Packed, frozen: Any) -> Array:
+        """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
+        model = self._model(llama.compute_type(self.config.dtype))
+        return loss.mean_loss(model, self._variables(params, frozen), batch)
 
-    def score(self, params: Any, batch: Array, frozen: Any) -> dict[str, Array]:
+    def score(self, params: Any, batch: Array | Packed, frozen: Any) -> dict[str, Array]:
         """The same in float32, so that it equals the loss of the exported model."""
         with jax.default_matmul_precision("float32"):
-            losses = sequence_losses(self._model("float32"), self._variables(params, frozen), batch)
-        return {LOSS.name: losses.mean()}
+            mean = loss.mean_loss(self._model("float32"), self._variables(params, frozen), batch)
+        return {LOSS.name: mean}
 
     def sample(self, params: Any, key: Array, frozen: Any) -> str:
         """The prompt and its continuation, up to an end-of-sequence token."""
-        tokenizer, config = self.base.tokenizer, self.config
-        given = tokenizer.encode(config.prompt)[-config.context :]
-        prompt = tokenizer.start + given if given else self._held_out_start
+        tokenizer, prompt = self.base.tokenizer, self._prompt()
         model, variables = self._model("float32"), self._variables(params, frozen)
         tokens = np.array(prompt, np.int32)
-        new = sampling.generate(model, variables, tokens, key, config.sample_tokens).tolist()
+        new = sampling.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
         ends = {*tokenizer.end, *self.base.architecture.eos_token_ids}
         length = next((index for index, token in enumerate(new) if token in ends), len(new))
         return tokenizer.decode(prompt + new[:length])
 
-    def export(self, params: Any, folder: Path, merge: bool = False) -> None:
+    def export(self, params: Any, folder: Path, merge: bool = False, dtype: str = "float32") -> None:
         """Writes a PEFT adapter or, with `merge` or without LoRA, a whole model."""
         if self.lora is None:
-            export.write_full(self.base, params, folder)
+            export.write_full(self.base, params, folder, dtype)
         elif merge:
-            export.write_merged(self.base, self.lora, params, folder)
+            export.write_merged(self.base, self.lora, params, folder, dtype)
         else:
-            export.write_adapter(self.base, self.lora, params, folder)
+            export.write_adapter(self.base, self.lora, params, folder, dtype)
+        if text := self.config.chat_template_text:
+            (folder / template.FILE).write_text(text, encoding="utf-8")
+
+    def _prompt(self) -> list[int]:
+        """The user's prompt, in the form of the data; or else a held-out one."""
+        tokenizer, text, held_out = self.base.tokenizer, self.config.prompt, self._held_out
+        if text and self.has_chats:
+            asked = self.encoder.template.render(
+                [{"role": "user", "content": text}], {}, to_answer=True
+            )
+            return tokenizer.encode(asked)[-self.config.context :]
+        if (given := tokenizer.encode(text)[-self.config.context :]) or held_out is None:
+            return tokenizer.started(given)
+        if not isinstance(held_out, Packed):
+            return held_out[:_PROMPT_TOKENS].tolist()
+        tokens, counts = packing.first_example(held_out)
+        return tokens[: _PROMPT_TOKENS if self.encoder.counts_all else counts.argmax()].tolist()
 
     def _model(self, dtype: str) -> llama.Llama:
         scale = 1.0 if self.lora is None else self.lora.scale
@@ -169,14 +218,9 @@ class Finetuning:
         return {"params": params} if self.lora is None else {"params": frozen, "lora": params}
 
 
-def _lora(config: FinetuneConfig, hidden_size: int) -> Lora | None:
-    if not config.lora_rank:
-        return None
-    if config.lora_rank > hidden_size:
-        raise ValueError(
-            f"--lora-rank {config.lora_rank} exceeds the model's hidden_size, {hidden_size}; "
-            f"--lora-rank 0 trains all weights"
-        )
-    alpha = 2.0 * config.lora_rank if config.lora_alpha is None else config.lora_alpha
-    targets = dict.fromkeys(config.lora_targets.replace(",", " ").split())
-    return Lora(config.lora_rank, alpha, tuple(targets))
+def with_template_text(config: FinetuneConfig) -> FinetuneConfig:
+    """Replaces the path of a chat template by its text. Raises ValueError if it cannot be read."""
+    if not config.chat_template:
+        return config
+    text = template.read_file(Path(config.chat_template))
+    return dataclasses.replace(config, chat_template="", chat_template_text=text)

@@ -1,114 +1,154 @@
-"""Tokenises a text once into a file, and reads sequences from it through a memory map."""
+"""Tokenises data once into a file, and reads sequences from it through a memory map."""
 
 import contextlib
+import dataclasses
 import fcntl
 import hashlib
+import itertools
 import json
 import mmap
 import os
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from stat import S_ISREG
 from typing import BinaryIO
 
 import numpy as np
-from rich.console import Console
-from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from gossip_jax.runner.tasks import paths
-from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
-from gossip_jax.runner.tasks.text import reader
+from gossip_jax.runner.tasks import paths, progress
+from gossip_jax.runner.tasks.pretrained import packing
+from gossip_jax.runner.tasks.pretrained.examples import Encoder, Tally
+from gossip_jax.runner.tasks.records import reader
+from gossip_jax.runner.tasks.records.formats import Document
+from gossip_jax.runner.tasks.records.reader import Reading, Source
 from gossip_jax.runner.util import cache
 
-_FORMAT = 1  # part of the cache key: raise it when the same text would give other tokens
+_FORMAT = 2  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
+_LENGTH = 8  # bytes that say where the tokens end
+
+_uncached: dict[str, "Tokens"] = {}  # for the life of the process, since a pipe can be read only once
 
 
 class Tokens:
-    """A file of tokens followed by their SHA-256. It may be deleted once it is open.
+    """A file of tokens, their description in JSON, and a checksum. It may be deleted once it is open.
+
+    Plain text is one run of tokens. Examples are stored as packed sequences.
 
     Attributes:
       sha256: identifies the tokens.
+      total: their number, without padding.
+      counted: how many of them count in the loss.
+      reading: what they were read from.
+      tally: what became of the records, if they are examples.
+      packed_by: identifies the encoder of examples; None for plain text.
 
     Raises:
       ValueError: the file is damaged.
     """
 
-    def __init__(self, file: BinaryIO, dtype: np.dtype):
+    def __init__(self, file: BinaryIO):
         size = os.fstat(file.fileno()).st_size - _DIGEST
-        self.sha256 = _digest(file, size).hex()
-        if size < 0 or file.read().hex() != self.sha256:
+        if size < _LENGTH or _digest(file, size) != file.read():
             raise ValueError("the token file is damaged")
         self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        self._tokens = np.frombuffer(self._map, dtype, size // dtype.itemsize)
+        end = int.from_bytes(self._map[size - _LENGTH : size])
+        about = json.loads(self._map[end : size - _LENGTH])
+        self.sha256: str = about["sha256"]
+        self.total: int = about["total"]
+        self.counted: int = about["counted"]
+        self.packed_by: str | None = about["packed_by"]
+        self.reading, self.tally = Reading(**about["reading"]), Tally(**about["tally"])
+        dtype = np.dtype(about["dtype"])
+        self._tokens = np.frombuffer(self._map, dtype, end // dtype.itemsize)
 
-    def __len__(self) -> int:
-        return len(self._tokens)
+    @property
+    def is_packed(self) -> bool:
+        """Whether the data are whole examples, and not plain text."""
+        return self.packed_by is not None
 
     def num_sequences(self, context: int) -> int:
-        """How many sequences of `context` + 1 tokens there are; neighbours share one token."""
-        return max(len(self) - 1, 0) // context
+        """How many sequences of `context` + 1 tokens there are; in plain text neighbours share one."""
+        return (
+            len(self._tokens) // (context + 1) if self.is_packed else max(self.total - 1, 0) // context
+        )
 
-    def sequences(self, numbers: np.ndarray, context: int) -> np.ndarray:
-        """From sequence numbers, int [...], to int32 [..., context + 1]."""
-        read = np.empty((numbers.size, context + 1), np.int32)
+    def sequences(self, numbers: np.ndarray, context: int) -> np.ndarray | packing.Packed:
+        """From sequence numbers, int [...], to int32 [..., context + 1], or to packed sequences."""
+        read, stride = np.empty((numbers.size, context + 1), np.uint32), context + self.is_packed
         for row, number in zip(read, numbers.ravel().tolist(), strict=True):
-            row[:] = self._tokens[number * context : (number + 1) * context + 1]
+            row[:] = self._tokens[number * stride : number * stride + context + 1]
             # Mapped pages count as resident memory, which would grow to the size of the file.
             self._map.madvise(mmap.MADV_DONTNEED)
-        return read.reshape(*numbers.shape, context + 1)
+        read = read.reshape(*numbers.shape, context + 1)
+        return packing.unpack(read) if self.is_packed else read.view(np.int32)
 
 
-def tokenise(
-    path: Path, tokenizer: Tokenizer, encoding: str | None = None, field: str | None = None
-) -> Tokens:
-    """Returns the tokens of a text, from the user's cache if they are there and undamaged.
-
-    `path`, `encoding` and `field` are as for `reader.documents`.
+def tokenise(source: Source, encoder: Encoder) -> Tokens:
+    """Returns the tokens of data, from the user's cache if they are there and undamaged.
 
     Raises:
-      ValueError: the text is invalid.
+      ValueError: the data is invalid.
       OSError: it cannot be read, or the tokens cannot be written.
     """
-    directory = cache.directory("tokens")
-    pieces = tokenizer.encode_documents(reader.documents(path, encoding, field))  # lazy
-    if directory is None or not (path.is_file() or path.is_dir()):  # a pipe has no version
-        with tempfile.TemporaryFile() as file:
-            return _write(pieces, tokenizer.dtype, file)
-    # Named after the path, so that the tokens of an edited text replace the old ones.
-    name = _key([os.fsdecode(path.resolve()), tokenizer.checksum, encoding, field])
-    cached = directory / f"{name}-{_key([_FORMAT, _versions(path)])}.tokens"
+    path, directory = source.path, cache.directory("tokens")
+    with reader.errors_named():
+        # Named after the path, so that the tokens of an edited text replace the old ones.
+        name = _key([os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum])
+        version = _key([_FORMAT, _versions(path), source.without and _versions(source.without)])
+    if directory is None or not (path.is_file() or path.is_dir()):
+        if (key := _key([name, version, encoder.identity])) not in _uncached:
+            with tempfile.TemporaryFile() as file:
+                _uncached[key] = _write(source, encoder, file)
+        return _uncached[key]
+    cached = directory / f"{name}-{version}.tokens"
     with _locked(directory / f"{name}.lock"):
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
-            return Tokens(file, tokenizer.dtype)
+            if (tokens := Tokens(file)).packed_by in (None, _key(encoder.identity)):
+                return tokens
         for stale in directory.glob(f"{name}-*"):
             stale.unlink(missing_ok=True)
         partial = cached.with_suffix(".partial")
         try:
             with partial.open("w+b") as file:
-                tokens = _write(pieces, tokenizer.dtype, file)
+                tokens = _write(source, encoder, file)
             partial.replace(cached)
         finally:
             partial.unlink(missing_ok=True)
         return tokens
 
 
-def _write(pieces: Iterator[np.ndarray], dtype: np.dtype, file: BinaryIO) -> Tokens:
-    digest, count = hashlib.sha256(), 0
-    columns = SpinnerColumn(), TextColumn("tokenising: {task.completed:,} tokens"), TimeElapsedColumn()
-    shown = Progress(
-        *columns, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()
-    )
-    with shown:
-        row = shown.add_task("", total=None)
-        for tokens in pieces:
-            digest.update(tokens.data)
-            _append(file, tokens.tobytes())
-            count += len(tokens)
-            shown.update(row, completed=count)
-    _append(file, digest.digest())
-    return Tokens(file, dtype)
+def _write(source: Source, encoder: Encoder, file: BinaryIO) -> Tokens:
+    reading, tally = Reading(), Tally()
+    rest = reader.read(source, reading)
+    records = itertools.chain([first := next(rest)], rest)
+    if is_plain := isinstance(first, Document):
+        documents = (record.pieces for record in records if isinstance(record, Document))
+        pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_legacy)
+    else:
+        examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
+        pieces = packing.pack(examples, encoder.context + 1)
+    digest, total, counted, report = hashlib.sha256(), 0, 0, progress.Reporter()
+    for piece in pieces:
+        digest.update(piece.data)
+        _append(file, piece.tobytes())
+        packed = None if is_plain else packing.unpack(piece)
+        total += len(piece) if packed is None else int(np.count_nonzero(packed.segments))
+        counted += len(piece) if packed is None else int(packed.counts.sum())
+        report(f"tokenising: {reading.records:,} records, {total:,} tokens")
+    about = {
+        "sha256": digest.hexdigest(),
+        "total": total,
+        "counted": counted,
+        "packed_by": None if is_plain else _key(encoder.identity),
+        "dtype": (encoder.tokenizer.dtype if is_plain else packing.DTYPE).str,
+        "reading": dataclasses.asdict(reading),
+        "tally": dataclasses.asdict(tally),
+    }
+    digest.update(trailer := json.dumps(about).encode() + file.tell().to_bytes(_LENGTH))
+    _append(file, trailer + digest.digest())
+    return Tokens(file)
 
 
 def _append(file: BinaryIO, data: bytes) -> None:
@@ -130,11 +170,16 @@ def _digest(file: BinaryIO, size: int) -> bytes:
     return digest.digest()
 
 
-def _versions(path: Path) -> list[tuple[str, int, int, int]]:
+def _versions(path: Path) -> list[tuple[object, ...]]:
     """What changes when a file of the text is edited or replaced."""
     files = paths.files(path) if path.is_dir() else [path]
     stats = {os.fsdecode(file.resolve()): file.stat() for file in files}
-    return [(name, one.st_size, one.st_mtime_ns, one.st_ctime_ns) for name, one in stats.items()]
+    return [
+        (name, one.st_size, one.st_mtime_ns, one.st_ctime_ns)
+        if S_ISREG(one.st_mode)
+        else (name, one.st_ino)
+        for name, one in stats.items()
+    ]
 
 
 def _key(content: object) -> str:

@@ -1,5 +1,6 @@
 """A model's tokenizer, for documents of any length."""
 
+import functools
 import hashlib
 import itertools
 import json
@@ -16,6 +17,7 @@ from gossip_jax.runner.tasks.pretrained.architecture import Architecture
 from gossip_jax.runner.util.files import brief
 
 _PIECE = 8192  # characters encoded in one call
+_LAST_TOKENS = 8  # white space may follow the end-of-sequence token of a text
 _BATCH = 32  # pieces encoded in parallel
 # Greedy, so they find the last place: a single space between two words, or else a line break.
 _BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
@@ -73,15 +75,47 @@ class Tokenizer:
         """The tokens of a short text, without `start` and `end`."""
         return self._checked(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
-    def decode(self, tokens: Sequence[int]) -> str:
-        """The text of tokens, without special tokens."""
-        return self._tokenizer.decode(list(tokens))
+    def encode_with_offsets(self, texts: list[str]) -> list[tuple[list[int], list[tuple[int, int]]]]:
+        """Like `encode`, and also where in its text each token starts and ends."""
+        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
+        return [(self._checked(encoding.ids), encoding.offsets) for encoding in encodings]
 
-    def encode_documents(self, documents: Iterable[Iterable[str]]) -> Iterator[np.ndarray]:
+    def decode(self, tokens: Sequence[int], keep_special: bool = False) -> str:
+        """The text of tokens, by default without special tokens."""
+        return self._tokenizer.decode(list(tokens), skip_special_tokens=not keep_special)
+
+    def started(self, tokens: list[int]) -> list[int]:
+        """The tokens of a text after `start`, unless they begin with it already."""
+        return tokens if tokens[: len(self.start)] == self.start else self.start + tokens
+
+    def ending(self, text: str, tokens: list[int]) -> list[int]:
+        """What must follow the tokens of a text: `end`, unless the text ends with it already."""
+        has_end = any(
+            token in tokens[-_LAST_TOKENS:]
+            and text.rstrip().endswith(self._tokenizer.id_to_token(token) or "")
+            for token in self.end
+        )
+        return [] if has_end else self.end
+
+    @functools.cached_property
+    def special(self) -> re.Pattern[str]:
+        """Matches the text of any special token."""
+        texts = {
+            one["content"]
+            for one in hub.read_json(self._path).get("added_tokens", [])
+            if one.get("special")
+        }
+        texts |= {self._tokenizer.id_to_token(token) for token in self.end} - {None}
+        return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
+
+    def encode_documents(
+        self, documents: Iterable[Iterable[str]], always_enclose: bool = False
+    ) -> Iterator[np.ndarray]:
         """Yields the tokens of documents, each between `start` and `end`, in bounded memory.
 
         Args:
           documents: each as consecutive parts of its text, which may be split anywhere.
+          always_enclose: add `start` and `end` even to a document that has them, as version 0.3 did.
         """
         pieces = itertools.chain.from_iterable(map(_pieces, documents))
         lead = len(self.encode(_LEAD))
@@ -92,9 +126,12 @@ class Tokenizer:
             encodings = encode(texts, add_special_tokens=False)
             tokens = []
             for piece, encoding in zip(batch, encodings, strict=True):
-                tokens += self.start * piece.is_first
-                tokens += encoding.ids[lead * piece.needs_lead :]
-                tokens += self.end * piece.is_last
+                own = encoding.ids[lead * piece.needs_lead :]
+                if piece.is_first:
+                    own = self.start + own if always_enclose else self.started(own)
+                if piece.is_last:
+                    own += self.end if always_enclose else self.ending(piece.text, own)
+                tokens += own
             yield np.array(self._checked(tokens), self.dtype)
 
     def _checked(self, tokens: list[int]) -> list[int]:

@@ -10,6 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from gossip_jax.runner.tasks import progress, tfds
+from gossip_jax.runner.tasks.records import hub
+from gossip_jax.runner.tasks.records.reader import errors_named
 from gossip_jax.runner.tasks.text import reader
 
 RAW = "raw"
@@ -53,7 +55,8 @@ def from_path(path: Path, encoding: str | None = None, field: str | None = None)
       ValueError: it is no text, or is damaged, ambiguous or past a limit.
       OSError: it cannot be read.
     """
-    with reader.errors_named():
+    path = hub.locate(path)
+    with errors_named():
         size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
         if encoding == RAW:
             return _raw(path, is_pipe)
@@ -85,7 +88,7 @@ def standard_library() -> Corpus:
     if not files:
         raise ValueError(f"the source of the standard library is not in {where}; give a --text-file")
     name = f"the standard library of Python {platform.python_version()}, {len(files)} files"
-    with reader.errors_named():
+    with errors_named():
         return from_bytes(name, b"".join(map(Path.read_bytes, files)))
 
 
@@ -131,7 +134,7 @@ def _piped(path: Path, chunks: Iterable[bytes]) -> bytes:
 def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:
     def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
         result = np.empty((len(offsets), length), np.uint8)
-        with reader.errors_named(), path.open("rb") as stream:
+        with errors_named(), path.open("rb") as stream:
             for offset, row in zip(offsets.tolist(), result, strict=True):
                 stream.seek(offset)
                 if stream.readinto(row.data) < length:

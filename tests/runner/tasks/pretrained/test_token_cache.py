@@ -5,9 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip_jax.runner.tasks.pretrained import splits
+from gossip_jax.runner.tasks.pretrained import splits, token_cache
+from gossip_jax.runner.tasks.pretrained.examples import Encoder
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
-from gossip_jax.runner.tasks.pretrained.token_cache import tokenise
+from gossip_jax.runner.tasks.pretrained.template import ChatTemplate
+from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.util import cache
 from tests.support import tiny_llama
 
@@ -30,8 +32,12 @@ def written(path, text):
     return path
 
 
+def tokenise(path, tokenizer):
+    return token_cache.tokenise(Source(path), Encoder(tokenizer, ChatTemplate(path.parent), 16))
+
+
 def as_list(tokens):
-    return tokens.sequences(np.array(0), len(tokens) - 1).tolist()
+    return tokens.sequences(np.array(0), tokens.total - 1).tolist()
 
 
 def test_a_text_is_tokenised_once_and_again_after_an_edit_or_damage(tmp_path, tokenizer, cached):
@@ -46,7 +52,7 @@ def test_a_text_is_tokenised_once_and_again_after_an_edit_or_damage(tmp_path, to
     file.write_bytes(b"\7" + file.read_bytes()[1:])
     assert as_list(tokenise(path, tokenizer)) == expected
 
-    assert len(tokenise(written(path, tiny_llama.text(30)), tokenizer)) > len(expected)
+    assert tokenise(written(path, tiny_llama.text(30)), tokenizer).total > len(expected)
     assert len(list(cached.glob("*.tokens"))) == 1
 
 
@@ -75,15 +81,15 @@ def test_tokens_that_were_read_do_not_stay_resident(tmp_path, tokenizer, cached)
 def test_held_out_sequences_are_not_trained_on(tmp_path, tokenizer):
     def text(name, seed):
         path = written(tmp_path / name, tiny_llama.text(100, seed))
-        return splits.Text(path, tokenise(path, tokenizer))
+        return splits.Text(name, tokenise(path, tokenizer))
 
     def rows(sequences):
         return {*map(tuple, sequences.reshape(-1, 17).tolist())}
 
     own, other = text("train.txt", 0), text("eval.txt", 1)
     total = own.tokens.num_sequences(16)
-    for held_out, num_train in ((None, total - 6), (other, total)):
-        dataset = splits.split(own, held_out, context=16, eval_sequences=3)
+    for held_out, num_train in (((), total - 6), ((other,), total)):
+        dataset = splits.split(splits.Texts(own, held_out), context=16, eval_sequences=3)
         trained = rows(dataset.train.batches(0, 1, 1, 2 * total, 1, seed=0))
         assert len(trained) == num_train
         assert len(trained | rows(dataset.validation) | rows(dataset.test)) == num_train + 6

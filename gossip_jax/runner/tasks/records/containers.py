@@ -1,4 +1,4 @@
-"""Streams the files inside a folder, an archive or a compressed file. Content decides, not names."""
+"""Streams the files inside an archive or a compressed file. Content decides, not names."""
 
 import bz2
 import contextlib
@@ -12,7 +12,7 @@ import tarfile
 import tempfile
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, NamedTuple
@@ -20,6 +20,7 @@ from typing import IO, Any, NamedTuple
 import zstandard
 
 from gossip_jax.runner.tasks import paths
+from gossip_jax.runner.tasks.records.layout import TRAIN
 from gossip_jax.runner.util.files import brief
 
 CHUNK_BYTES = 2**20
@@ -44,6 +45,12 @@ class Member(NamedTuple):
     name: str
     chunks: Iterator[bytes]
     is_alone: bool  # False inside a folder or an archive
+    split: str
+    file: Path | None = None  # the same bytes on disk, if they are there
+
+
+Choose = Callable[[str, Sequence[str]], Mapping[str, str]]
+"""From the name of an archive and those of its files to the split of each file that is to be read."""
 
 
 @dataclasses.dataclass
@@ -61,12 +68,7 @@ class _Budget:
                 yield piece
 
     def require(self, size: int) -> None:
-        allowed = ALWAYS_ALLOWED_BYTES // (16 if "json" in Path(self.name).name else 1)
-        if self.expanded + size > max(allowed, MAX_EXPANSION * self.stored):
-            raise ValueError(
-                f"{self.name} expands to more than {allowed >> 20} MiB and {MAX_EXPANSION} times its "
-                f"size, which is the limit; if that is right, unpack it first"
-            )
+        require_expansion(self.name, self.stored, self.expanded + size)
 
 
 class _Entry(NamedTuple):
@@ -89,19 +91,32 @@ class _Reader:
         return bytes(taken) + (self.read(size - len(taken)) if 0 < len(taken) < size else b"")
 
 
-def members(path: Path) -> Iterator[Member]:
-    """Yields the files at `path`, in the natural order of their names.
+def members(file: Path, choose: Choose, split: str | None = None) -> Iterator[Member]:
+    """Yields a file or, of an archive, the chosen files in the natural order of their names.
+
+    Args:
+      file: the file.
+      choose: selects the files of an archive. All those of a held-out archive are held out.
+      split: that of the file, if it is part of a folder.
 
     Raises:
       ValueError: a file is damaged, encrypted or past a limit.
       OSError: a file cannot be read.
     """
-    is_folder = path.is_dir()
-    for file in paths.files(path) if is_folder else [path]:
-        with file.open("rb") as stream:
-            budget, chunks = _Budget(str(file)), _chunks(stream)
-            seekable = stream if file.is_file() else None
-            yield from _unpack(Member(str(file), chunks, not is_folder), budget, 0, seekable)
+    with file.open("rb") as stream:
+        on_disk = file if file.is_file() else None
+        member = Member(str(file), _chunks(stream), split is None, split or TRAIN, on_disk)
+        yield from _unpack(member, choose, _Budget(str(file)), 0, stream if on_disk else None)
+
+
+def require_expansion(name: str, stored: int, expanded: int) -> None:
+    """Raises ValueError if a file of `stored` bytes may not expand to so many."""
+    allowed = ALWAYS_ALLOWED_BYTES // (16 if "json" in Path(name).name else 1)
+    if expanded > max(allowed, MAX_EXPANSION * stored):
+        raise ValueError(
+            f"{name} expands to more than {allowed >> 20} MiB and {MAX_EXPANSION} times its size, "
+            f"which is the limit; if that is right, unpack it first"
+        )
 
 
 def is_container(head: bytes) -> bool:
@@ -110,7 +125,7 @@ def is_container(head: bytes) -> bool:
 
 
 def _unpack(
-    member: Member, budget: _Budget, depth: int, seekable: IO[bytes] | None = None
+    member: Member, choose: Choose, budget: _Budget, depth: int, seekable: IO[bytes] | None = None
 ) -> Iterator[Member]:
     head = next(member.chunks, b"")
     chunks = itertools.chain([head], member.chunks)
@@ -119,7 +134,7 @@ def _unpack(
     if decompress := _decompressor(head):
         chunks = chunks if depth else budget.counted(chunks)
         expanded = _guarded(decompress(chunks), member.name, budget)
-        yield from _unpack(member._replace(chunks=expanded), budget, depth + 1)
+        yield from _unpack(member._replace(chunks=expanded, file=None), choose, budget, depth + 1)
     elif read_archive := _archive_reader(head):
         with contextlib.ExitStack() as stack:
             if seekable is None:  # members are read in sorted order, which needs random access
@@ -135,10 +150,14 @@ def _unpack(
                 return
             budget.require(sum(entry.size for entry in inner.values()))
             visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
-            for name in sorted(visible, key=lambda name: [*map(paths.natural_key, name.split("/"))]):
-                full_name = f"{member.name}/{name}"
+            visible.sort(key=lambda name: [*map(paths.natural_key, name.split("/"))])
+            for name, own in choose(member.name, visible).items():
+                full_name, split = (
+                    f"{member.name}/{name}",
+                    own if member.split == TRAIN else member.split,
+                )
                 expanded = _guarded(_opened(inner[name].open), full_name, budget)
-                yield from _unpack(Member(full_name, expanded, False), budget, depth + 1)
+                yield from _unpack(Member(full_name, expanded, False, split), choose, budget, depth + 1)
     else:
         yield member._replace(chunks=chunks)
 

@@ -1,4 +1,4 @@
-"""Extracts the texts of JSON Lines, or of a JSON array of records."""
+"""Reads the records of JSON Lines, or of a JSON array."""
 
 import itertools
 import json
@@ -11,7 +11,6 @@ MAX_RECORD_CHARACTERS = 2**26
 
 MAX_NESTING = 100
 
-_USUAL_FIELDS = ("text", "content", "body")
 _SUFFIX = re.compile(r"\.(jsonl|ndjson|json|txt)(\.(gz|bz2|xz|lzma|zst|zstd))*$", re.IGNORECASE)
 
 
@@ -28,57 +27,13 @@ def is_json(name: str, head: str) -> bool:
         return False
 
 
-def texts(pieces: Iterator[str], name: str, field: str | None) -> Iterator[str]:
-    """Yields the text of each record. Records whose text is null are skipped.
-
-    Args:
-      pieces: the file's characters.
-      name: the file's name, for messages.
-      field: the key of the text, or several keys separated by commas, whose texts are joined by
-        newlines. Default: text, content or body, or else the only key that holds a string.
+def records(pieces: Iterator[str], name: str) -> Iterator[tuple[str, object]]:
+    """Yields each record as its place, for messages, and its value.
 
     Raises:
-      ValueError: the JSON is invalid or past a limit, or the field is missing or ambiguous.
+      ValueError: the JSON is invalid or past a limit.
     """
-    keys = None
-    for place, record in _records(_lines(pieces, name), name):
-        if isinstance(record, str):
-            values = [record]
-        elif isinstance(record, dict):
-            keys = keys or _text_keys(record, field, place)
-            if missing := [key for key in keys if key not in record]:
-                raise ValueError(f"{place} has no field {missing[0]!r}; it has {_listed(record)}")
-            values = [record[key] for key in keys if record[key] is not None]
-        else:
-            raise ValueError(f"{place} is neither a JSON object nor a string")
-        if not all(isinstance(value, str) for value in values):
-            raise ValueError(f"{place}: the field {','.join(keys or ())!r} must hold a string")
-        if values:
-            text = "\n".join(values).replace("\r\n", "\n")
-            yield text.encode(errors="replace").decode()  # JSON can hold lone surrogates
-
-
-def _text_keys(record: dict[str, Any], field: str | None, place: str) -> list[str]:
-    if field is not None:
-        return [field] if field in record else field.split(",")
-    if chats := [key for key in ("messages", "conversations") if isinstance(record.get(key), list)]:
-        raise ValueError(
-            f"{place} holds a chat in the field {chats[0]!r}, which cannot be read as text"
-        )
-    candidates = [key for key, value in record.items() if isinstance(value, str | None)]
-    usual = [key for name in _USUAL_FIELDS for key in candidates if key.lower() == name]
-    strings = [key for key in candidates if record[key] is not None]
-    if usual or len(strings) == 1:
-        return (usual or strings)[:1]
-    if not strings:
-        raise ValueError(f"{place} has no field that holds a string; it has {_listed(record)}")
-    raise ValueError(
-        f"{place} has several fields that could be the text ({_listed(strings)}); name one, or several "
-        f"separated by commas, with --text-field"
-    )
-
-
-def _records(lines: Iterator[str], name: str) -> Iterator[tuple[str, Any]]:
+    lines = _lines(pieces, name)
     numbered = ((number, line) for number, line in enumerate(lines, 1) if line.strip())
     for index, (number, line) in enumerate(numbered):
         start = line.strip()
@@ -94,7 +49,7 @@ def _records(lines: Iterator[str], name: str) -> Iterator[tuple[str, Any]]:
 def _parse(text: str, name: str, line: int) -> Any:
     too_deep = f"{name}, line {line}: JSON is nested more than {MAX_NESTING} deep, which is the limit"
     try:
-        value = json.loads(text, strict=False, parse_int=float)  # int() refuses very long numbers
+        value = json.loads(text, strict=False, parse_int=_integer)
     except json.JSONDecodeError as error:
         raise ValueError(
             f"{name}, line {line + error.lineno - 1} is not valid JSON: {error.msg}"
@@ -114,16 +69,20 @@ def _parse(text: str, name: str, line: int) -> Any:
     raise ValueError(too_deep)
 
 
+def _integer(digits: str) -> int | float:
+    return int(digits) if len(digits) < 100 else float(digits)  # int() refuses very long numbers
+
+
 def _lines(pieces: Iterator[str], name: str) -> Iterator[str]:
-    rest = ""
+    rest, number = "", 1
     for piece in pieces:
         first, *others = piece.split("\n")
         rest += first
-        _check_length(len(rest), name)
+        _check_length(len(rest), f"{name}, line {number}")
         if others:
             yield rest
             yield from others[:-1]
-            rest = others[-1]
+            rest, number = others[-1], number + len(others)
     yield rest
 
 
@@ -142,7 +101,3 @@ def _check_length(length: int, name: str) -> None:
             f"{name} has a JSON value of more than {MAX_RECORD_CHARACTERS:,} characters, which is the "
             f"limit; save it as JSON Lines, one record a line"
         )
-
-
-def _listed(keys: Any) -> str:
-    return ", ".join(map(repr, itertools.islice(keys, 10))) or "none"

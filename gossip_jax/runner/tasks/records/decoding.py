@@ -77,9 +77,11 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
     encoding = _bom_encoding(chunk) or given or _unicode_encoding(chunk)
     if given and codecs.lookup(given).name in ("utf-16", "utf-32"):  # these need a byte order
         encoding = _unicode_encoding(chunk) or f"{codecs.lookup(given).name}-le"
+    is_wide = encoding is not None and len("aa".encode(encoding)) - len("a".encode(encoding)) > 1
+    if not is_wide and (chunk.startswith(b"%PDF-") or _is_binary(chunk[:_SAMPLE_BYTES])):
+        looks = f", or is {found}" if (found := _unicode_encoding(chunk)) else ""
+        raise NotTextError(f"{name} is a binary file, not a text{looks}")
     if encoding is None:
-        if chunk.startswith(b"%PDF-") or _is_binary(chunk[:_SAMPLE_BYTES]):
-            raise NotTextError(f"{name} is a binary file, not a text")
         while chunk and chunk.isascii():  # the same in every remaining encoding
             yield chunk.decode("ascii")
             chunk, offset = next(chunks, b""), offset + len(chunk)

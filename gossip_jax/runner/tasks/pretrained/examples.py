@@ -1,0 +1,181 @@
+"""Turns chats and completions into tokens, and marks those that count in the loss."""
+
+import dataclasses
+import itertools
+import os
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip_jax.runner.tasks.pretrained.template import ChatTemplate
+from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
+from gossip_jax.runner.tasks.records.formats import Chat, Completion
+
+_BATCH = 32  # examples encoded in parallel
+_MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
+_MAX_TOKEN_CHARACTERS = 64  # on average; a longer text is too long without being tokenised whole
+
+
+class Example(NamedTuple):
+    """One record. Nothing predicts its first token, so that one never counts."""
+
+    tokens: np.ndarray  # int [n]
+    counts: np.ndarray  # bool [n]
+
+
+@dataclasses.dataclass
+class Tally:
+    """What became of the records. It holds only JSON values."""
+
+    kept: int = 0
+    chats: int = 0  # of those that are kept
+    too_long: int = 0
+    longest: int = 0  # in tokens, or at least that many
+    longest_place: str = ""
+    unanswered: int = 0
+    tools_dropped: int = 0
+
+
+@dataclasses.dataclass(frozen=True)
+class Encoder:
+    """Encodes records as examples.
+
+    Attributes:
+      tokenizer: the model's tokenizer.
+      template: renders chats.
+      context: an example has at most one token more, which is predicted but no input.
+      counts_all: whether all tokens count, and not only the answers.
+    """
+
+    tokenizer: Tokenizer
+    template: ChatTemplate
+    context: int
+    counts_all: bool = False
+
+    @property
+    def identity(self) -> list[object]:
+        """JSON values that, with the tokenizer, determine the examples."""
+        return [self.template.identity, self.context, self.counts_all]
+
+    def encode(self, records: Iterable[Chat | Completion], tally: Tally) -> Iterator[Example]:
+        """Yields the examples, but for those that are too long or have no answer.
+
+        Raises:
+          ValueError: the template fails; the message names the record.
+        """
+        rendered = ((record, self._text(record)) for record in records)
+        limit = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
+        while batch := [(record, text[:limit]) for record, text in itertools.islice(rendered, _BATCH)]:
+            encoded = self.tokenizer.encode_with_offsets([text for _, text in batch])
+            for (record, text), (tokens, offsets) in zip(batch, encoded, strict=True):
+                if isinstance(record, Completion):
+                    tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
+                if len(tokens) > self.context + 1 or len(text) == limit:
+                    tally.too_long += 1
+                    if len(tokens) > tally.longest:
+                        tally.longest, tally.longest_place = len(tokens), record.place
+                    continue
+                counts = self._counted(record, text, tokens, offsets)
+                counts[:1] = False
+                if not counts.any():
+                    tally.unanswered += 1
+                    continue
+                tally.kept += 1
+                if isinstance(record, Chat):
+                    tally.chats += 1
+                    tally.tools_dropped += self._drops_tools(record)
+                yield Example(np.array(tokens), counts)
+
+    def _text(self, record: Chat | Completion) -> str:
+        if isinstance(record, Completion):
+            return (record.prompt + record.completion).encode(errors="replace").decode()
+        return self._render(record) if record.messages else ""
+
+    def _render(self, chat: Chat, to_answer: bool = False) -> str:
+        try:
+            return self.template.render(chat.messages, chat.variables, to_answer)
+        except ValueError as error:
+            raise ValueError(f"{chat.place}: {error}") from error
+
+    def _counted(
+        self, record: Chat | Completion, text: str, tokens: list[int], offsets: list[tuple[int, int]]
+    ) -> np.ndarray:
+        """Which tokens count, bool [n]. One that spans the end of the prompt does, as in TRL."""
+        if self.counts_all:
+            return np.ones(len(tokens), bool)
+        if isinstance(record, Completion):
+            prompt = self.tokenizer.started(self.tokenizer.encode(text[: len(record.prompt)]))
+            same = itertools.takewhile(
+                lambda pair: pair[0] == pair[1], zip(prompt, tokens, strict=False)
+            )
+            return np.arange(len(tokens)) >= len([*same])
+        begins, ends = np.array(offsets, int).reshape(-1, 2).T
+        counts = np.zeros(len(tokens), bool)
+        for start, end in self._answers(record, text):
+            counts |= (ends > start) & ((begins < end) | (ends == end))  # offsets may omit spaces
+        return counts
+
+    def _answers(self, chat: Chat, text: str) -> Iterator[tuple[int, int]]:
+        """Yields where in a chat's text each answer starts, and where its end-of-turn token ends.
+
+        Templates may render a turn differently once others follow, so the text of the turns so far is
+        no prefix of the whole. Instead the whole is rendered again with a marker for the answer.
+        """
+        indices = [
+            index
+            for index, turn in enumerate(chat.messages)
+            if index >= chat.first_answer and turn["role"] == "assistant" and turn.get("weight") != 0
+        ]
+        if not indices:
+            return
+        header, end = self._header(chat._replace(messages=chat.messages[: indices[0]])), 0
+        _, closing = self._around(chat._replace(messages=chat.messages[: indices[-1] + 1]), indices[-1])
+        for index in indices:
+            before, after = self._around(chat, index)
+            start = len(os.path.commonprefix([before, text]))  # noqa: RUF071
+            # The model also writes what follows the generation prompt, such as an empty <think> block.
+            if header and (found := text.rfind(header, end, start)) >= 0:
+                start = found + len(header)
+            rest = after[self._end_of_turn(after, closing) :]
+            end = len(text) - len(rest)
+            if not text.endswith(rest) or end < start:
+                raise ValueError(
+                    f"{chat.place}: the answer in turn {index + 1} cannot be found in the chat "
+                    f"template's text; give another --chat-template, or --loss-on all"
+                )
+            yield start, end
+
+    def _header(self, asked: Chat) -> str:
+        """The generation prompt: what the template adds to have the assistant answer."""
+        if not asked.messages:
+            return ""
+        plain, prompted = self._render(asked), self._render(asked, to_answer=True)
+        return prompted[len(os.path.commonprefix([plain, prompted])) :]  # noqa: RUF071
+
+    def _around(self, chat: Chat, index: int) -> tuple[str, str]:
+        """The text before and after the answer at an index."""
+        messages = [*chat.messages]
+        marker = _MARKER
+        while marker in repr(chat):
+            marker += "9"
+        messages[index] = {"role": "assistant", "content": marker}
+        before, found, after = self._render(chat._replace(messages=messages)).partition(marker)
+        if not found:
+            raise ValueError(
+                f"{chat.place}: the chat template leaves out the answer in turn {index + 1}"
+            )
+        return before, after
+
+    def _end_of_turn(self, after: str, closing: str) -> int:
+        """How much of the text `after` an answer ends it. `closing` follows the last of a chat."""
+        if self.tokenizer.special.search(closing) and (token := self.tokenizer.special.search(after)):
+            return token.end()
+        return len(os.path.commonprefix([after, closing]))  # noqa: RUF071
+
+    def _drops_tools(self, chat: Chat) -> bool:
+        source = self.template.source(chat.variables)
+        has_calls = any("tool_calls" in turn for turn in chat.messages)
+        return (has_calls and "tool_calls" not in source) or (
+            bool(chat.variables.get("tools")) and "tools" not in source
+        )

@@ -1,0 +1,177 @@
+"""Reads the rows of CSV and TSV files as spreadsheets and data frames save them."""
+
+import collections
+import csv
+import io
+import itertools
+import re
+import tempfile
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.csv
+
+from gossip_jax.runner.tasks.records import json_lines
+from gossip_jax.runner.util.files import brief
+
+_DELIMITERS = ",;\t|"
+_NO_DELIMITER = "\x1f"  # for a single column, whose commas need no quotes
+_SAMPLE_CHARACTERS = 2**16
+_MAX_TITLE_ROWS = 20
+_BLOCK_BYTES = 2**18  # pyarrow reads many blocks ahead
+_END = "\x1e"  # fills a row that is added last: an unclosed quote swallows it
+
+
+class _Dialect(NamedTuple):
+    delimiter: str
+    is_quoted: bool
+    header: list[str]
+    header_row: int  # from 1
+    start: int  # the character after the header
+    merit: tuple[bool, float, bool]
+
+
+def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterator[tuple[str, object]]:
+    """Yields each row that is not empty as its place, for messages, and a dict of strings.
+
+    Args:
+      pieces: the file's characters, with LF line endings.
+      name: the file's name, for messages.
+      known: names of columns in lower case, by which the header is told from a title above it.
+
+    Raises:
+      ValueError: there is no header, or a row is damaged or too long.
+    """
+    head = ""
+    while len(head) < _SAMPLE_CHARACTERS and (piece := next(pieces, "")):
+        head += piece
+    if not head.strip():
+        return
+    dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known)
+    # Through a file, since pyarrow would call a Python stream from threads that outlive an error.
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as copy:
+        last = "\n"
+        for piece in filter(None, itertools.chain([head[dialect.start :]], pieces)):
+            copy.write(last := piece)
+        copy.write("\n" * (last[-1] != "\n") + dialect.delimiter.join(_END * len(dialect.header)))
+        copy.flush()
+        for number, row in _rows(copy.name, name, dialect):
+            if any(map(str.strip, row)) and list(row) != dialect.header:
+                yield f"{name}, row {number}", dict(zip(dialect.header, row, strict=True))
+
+
+def _sniff(sample: str, name: str, known: Collection[str]) -> _Dialect:
+    found = [one for delimiter in _DELIMITERS if (one := _dialect(sample, delimiter, known))]
+    best = max(found, key=lambda one: one.merit, default=None)
+    if best is None or not (
+        best.merit[0] or any(re.fullmatch(r"[^\W\d]\w*", one) for one in best.header)
+    ):
+        raise ValueError(f"{name} has no header; add a first row that names the columns, such as text")
+    counts = collections.Counter(filter(None, best.header))
+    if twice := [column for column, count in counts.items() if count > 1]:
+        raise ValueError(f"{name}, row {best.header_row}: two columns are named {twice[0]!r}")
+    return best if len(best.header) > 1 else best._replace(delimiter=_NO_DELIMITER)
+
+
+def _dialect(sample: str, delimiter: str, known: Collection[str]) -> _Dialect | None:
+    """Finds the header, and how well the rows fit it, if this is the delimiter."""
+    stream, is_quoted = io.StringIO(sample), True
+    try:
+        collections.deque(csv.reader(stream, delimiter=delimiter, strict=True), maxlen=0)
+    except csv.Error:  # many TSV files have no quoting, and cells that start with a quotation mark
+        is_quoted = delimiter != "\t" or stream.tell() == _SAMPLE_CHARACTERS
+    stream.seek(0)
+    quoting = csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE
+    rows = [
+        (number, [cell.strip() for cell in row], stream.tell())
+        for number, row in enumerate(
+            csv.reader(
+                (line.replace("\r", " ") for line in stream), delimiter=delimiter, quoting=quoting
+            ),
+            1,
+        )
+        if any(map(str.strip, row))
+    ]
+    widths = collections.Counter(len(cells) for _, cells, _ in reversed(rows))
+    usual = max(widths, key=widths.__getitem__, default=0)
+    top = rows[:_MAX_TITLE_ROWS]
+    # A spreadsheet pads its title with empty cells; a data frame's index column has no name.
+    full = [row for row in top if len(row[1]) == usual and (usual == 1 or any(row[1][1:]))]
+    named = [row for row in top if any(cell.lower() in known for cell in row[1])]
+    if named and usual > 1 and named[0] in full[2:]:  # far down, it is a value
+        named = []
+    if not (named or full):
+        return None
+    number, header, start = (named or full)[0]
+    fit = widths[len(header)] / len(rows) if len(header) > 1 else 0.5
+    return _Dialect(delimiter, is_quoted, header, number, start, (bool(named), fit, is_quoted))
+
+
+def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[int, tuple[str, ...]]]:
+    """Yields the rows with their numbers in a spreadsheet. It starts again if one exceeds a block."""
+    last, block = dialect.header_row, _BLOCK_BYTES
+    while True:
+        try:
+            for number, row in _parse(path, name, dialect, block):
+                if row[0] == _END:
+                    return
+                if row[-1].endswith(_END):
+                    break
+                if number > last:
+                    yield (last := number), row
+            raise ValueError(
+                f"{name}, row {last + 1} is damaged or incomplete: a quote is never closed"
+            )
+        except pa.ArrowInvalid as error:
+            if "straddl" not in str(error) and "Empty CSV" not in str(error):
+                raise ValueError(f"{name} is damaged after row {last}: {brief(error)}") from error
+            if block >= json_lines.MAX_RECORD_CHARACTERS:
+                raise ValueError(
+                    f"{name}, row {last + 1} has more than {json_lines.MAX_RECORD_CHARACTERS:,} bytes, "
+                    f"which is the limit, or a quote that is never closed"
+                ) from error
+            block *= 16
+
+
+def _parse(
+    path: str, name: str, dialect: _Dialect, block: int
+) -> Iterator[tuple[int, tuple[str, ...]]]:
+    columns = [str(index) for index in range(len(dialect.header))]
+    uneven: dict[int, pyarrow.csv.InvalidRow] = {}
+
+    def note(row: pyarrow.csv.InvalidRow) -> str:
+        uneven[dialect.header_row + row.number] = row
+        return "skip"
+
+    def skip_empty(number: int) -> int:
+        while row := uneven.pop(number, None):
+            if _END in row.text:
+                raise ValueError(
+                    f"{name}, row {number} is damaged or incomplete: a quote is never closed"
+                )
+            if row.text.strip(f' "{dialect.delimiter}'):
+                raise ValueError(
+                    f"{name}, row {number} has {row.actual_columns} cells, but the header has "
+                    f"{len(columns)}; put quotes around a text that contains {dialect.delimiter!r}"
+                )
+            number += 1
+        return number
+
+    with pyarrow.csv.open_csv(
+        pa.OSFile(path),
+        pyarrow.csv.ReadOptions(use_threads=False, block_size=block, column_names=columns),
+        pyarrow.csv.ParseOptions(
+            delimiter=dialect.delimiter,
+            quote_char='"' if dialect.is_quoted else False,
+            newlines_in_values=True,
+            ignore_empty_lines=False,
+            invalid_row_handler=note,
+        ),
+        pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(columns, pa.string())),
+    ) as batches:
+        number = dialect.header_row
+        for batch in batches:
+            for row in zip(*(column.to_pylist() for column in batch.columns), strict=True):
+                yield (number := skip_empty(number + 1)), row
+        skip_empty(number + 1)

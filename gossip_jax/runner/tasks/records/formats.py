@@ -1,0 +1,271 @@
+"""Decides what the records of a file are (documents, chats or instructions), and converts them."""
+
+import itertools
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from gossip_jax.runner.tasks.records import json_lines, turns
+from gossip_jax.runner.tasks.records.turns import Message
+
+TEXT, CHAT, INSTRUCTION, COMPLETION = "text", "chat", "instruction", "prompt and completion"
+
+_SAMPLE_RECORDS = 1000
+_SAMPLE_CHARACTERS = 2**22
+_TEXT_FIELDS = ("text", "content", "body")
+_CHAT_FIELDS = ("messages", "conversations", "conversation")
+_QUESTIONS = ("instruction", "prompt", "question", "query", "input")
+_ANSWERS = ("output", "response", "answer", "completion")
+_OPTIONAL = {
+    "input": ("input", "context"),
+    "system": ("system", "system_prompt"),
+    "history": ("history",),
+    "tools": ("tools",),
+    "options": ("chat_template_kwargs",),
+}
+_NAMED_PARTS = ("user", "assistant", "system", "input")
+_LABEL_FIELD = re.compile(r"|(.*[_ ])?(id|uuid|idx|index|url|label|source)|unnamed: \d+", re.IGNORECASE)
+_NUMBER = re.compile(r"[-+\d.,eE\s]*")
+
+
+class Document(NamedTuple):
+    """A text in which every token counts: a whole file, or one record."""
+
+    pieces: Iterator[str]
+    is_record: bool
+
+
+class Chat(NamedTuple):
+    """A conversation. The assistant's turns from index `first_answer` on are its answers."""
+
+    place: str  # the file and record, for messages
+    messages: list[Message]
+    variables: Mapping[str, object]  # for the chat template, such as tools
+    first_answer: int = 0
+
+
+class Completion(NamedTuple):
+    """A text and its continuation, to which no chat template is applied."""
+
+    place: str
+    prompt: str
+    completion: str
+
+
+Record = Document | Chat | Completion
+
+
+class Format(NamedTuple):
+    """What a file's records are, and the field that holds each part of one."""
+
+    name: str
+    fields: Mapping[str, str]
+
+    def __str__(self) -> str:
+        fields = ", ".join(map(repr, self.fields.values()))
+        return (
+            f"{self.name}, from the field{'s' * (len(self.fields) > 1)} {fields}"
+            if fields
+            else self.name
+        )
+
+
+def known_fields(field: str | None) -> set[str]:
+    """The names by which a table's header is recognised, in lower case."""
+    if field is not None:
+        return {field.lower(), *(part.rpartition("=")[2].strip() for part in field.lower().split(","))}
+    return {*_TEXT_FIELDS, *_CHAT_FIELDS, *_QUESTIONS, *_ANSWERS}
+
+
+def sample(rows: Iterator[tuple[str, object]]) -> list[tuple[str, object]]:
+    """Takes the first rows, from which the format is decided."""
+    taken, size = [], 0
+    for place, row in itertools.islice(rows, _SAMPLE_RECORDS):
+        taken.append((place, row))
+        if (size := size + _characters(row)) > _SAMPLE_CHARACTERS:
+            break
+    return taken
+
+
+def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: bool) -> Format:
+    """Returns the format of records.
+
+    Args:
+      rows: the result of `sample`, not empty.
+      field: the value of `--text-field`.
+      only_text: whether to look for documents alone.
+
+    Raises:
+      ValueError: the format is ambiguous, or `field` is invalid.
+    """
+    columns: dict[str, list[object]] = {}
+    for _, row in rows:
+        for key, value in row.items() if isinstance(row, dict) else ():
+            columns.setdefault(key, []).extend([] if value is None else [value])
+    chats = [key for key, values in columns.items() if any(map(turns.is_chat, values))]
+    if field is not None:
+        return _named(field, columns, () if only_text else chats)
+    if not any(isinstance(row, dict) for _, row in rows):
+        return Format(TEXT, {})
+    strings = [key for key, values in columns.items() if any(isinstance(one, str) for one in values)]
+    text = _first(_TEXT_FIELDS, [key for key in columns if key in strings or not columns[key]])
+    if not only_text and (found := _dialogue(columns, chats, has_text=text in strings)):
+        return found
+    place, listed = rows[0][0], _listed(columns)
+    if text is not None and (text in strings or not strings):
+        return Format(TEXT, {text: text})
+    if chats and only_text:
+        raise ValueError(f"{place} holds a chat in the field {chats[0]!r}; use gossip-jax finetune")
+    prose = [key for key in strings if not _is_label(key, columns[key])]
+    if len(prose) == 1 and prose[0] == max(
+        (key for key in columns if key in prose or key not in strings),
+        key=lambda key: _characters(columns[key]),
+    ):
+        return Format(TEXT, {prose[0]: prose[0]})
+    pair = "" if only_text else ", or a question and its answer as user=FIELD,assistant=FIELD"
+    raise ValueError(
+        f"{place} has the fields {listed}, and it is not clear which to train on; with --text-field, "
+        f"name one, or several separated by commas{pair}"
+    )
+
+
+def convert(format: Format, place: str, row: object) -> Record | None:
+    """Returns a row as a record, or None if it is empty.
+
+    Raises:
+      ValueError: it does not have this format, or is too long.
+    """
+    if format.name == TEXT and isinstance(row, str):
+        return _document([row], place)
+    if not isinstance(row, dict):
+        raise ValueError(f"{place} is neither a JSON object nor a string of text")
+    for part, key in format.fields.items():
+        if key not in row and (format.name == TEXT or part not in _OPTIONAL):
+            raise ValueError(f"{place} has no field {key!r}; it has {_listed(row)}")
+    parts = {part: row[key] for part, key in format.fields.items() if row.get(key) is not None}
+    if format.name == TEXT:
+        if not (format.fields and all(isinstance(value, str) for value in parts.values())):
+            raise ValueError(f"{place}: the field {','.join(format.fields)!r} must hold a string")
+        return _document([*parts.values()], place) if parts else None
+    _check_length(_characters(parts), place)
+    parts = {part: value for part, value in parts.items() if value not in ("", [])}
+    if not parts.keys() & {"messages", "assistant"}:
+        return None
+
+    def text(part: str) -> str:
+        value = parts.get(part, "")
+        if type(value) not in (str, int, float):
+            raise ValueError(f"{place}: the field {format.fields[part]!r} must hold a string")
+        return str(value)
+
+    def chat(part: str, role: str) -> list[Message]:
+        """A field of turns, or a string as one turn."""
+        if part == "messages" or (format.name == CHAT and turns.is_chat(parts.get(part))):
+            return turns.messages(parts[part], place)
+        content = "\n\n".join(filter(None, [text(part), text("input") if role == "user" else ""]))
+        return [{"role": role, "content": content}]
+
+    if format.name == COMPLETION:
+        return Completion(place, text("user"), text("assistant"))
+    if "messages" in parts:
+        asked, answered = [], chat("messages", "")
+    else:
+        asked, answered = _history(parts, place) + chat("user", "user"), chat("assistant", "assistant")
+    if "system" in parts and not any(turn["role"] == "system" for turn in asked + answered):
+        asked = chat("system", "system") + asked
+    return Chat(place, asked + answered, _variables(parts, place), len(asked) * (format.name == CHAT))
+
+
+def _dialogue(columns: Mapping[str, list[object]], chats: list[str], has_text: bool) -> Format | None:
+    filled = [key for key, values in columns.items() if values]
+    question, answer = _first(_QUESTIONS, filled), _first(_ANSWERS, filled)
+    is_pair = question is not None and answer is not None
+    messages = _first(_CHAT_FIELDS, chats)
+    if messages is None and len(chats) == 1 and not (has_text or is_pair):
+        messages = chats[0]
+    if messages is not None:
+        return _with_optional(CHAT, {"messages": messages}, columns)
+    if question is None or answer is None:
+        return None
+    fields = {"user": question, "assistant": answer}
+    if question in chats or answer in chats:
+        return _with_optional(CHAT, fields, columns)
+    if (question.lower(), answer.lower()) == ("prompt", "completion"):
+        return Format(COMPLETION, fields)
+    if has_text and question.lower() != "instruction":  # Alpaca's text only repeats its other fields
+        return None
+    return _with_optional(INSTRUCTION, fields, columns)
+
+
+def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> Format:
+    if field in chats:
+        return _with_optional(CHAT, {"messages": field}, columns)
+    if field in columns or "=" not in field:
+        return Format(TEXT, {key: key for key in ([field] if field in columns else field.split(","))})
+    fields = {
+        part.strip(): key.strip() for part, _, key in (one.partition("=") for one in field.split(","))
+    }
+    if not {"user", "assistant"} <= fields.keys() <= {*_NAMED_PARTS}:
+        raise ValueError(
+            f"--text-field must be user=FIELD,assistant=FIELD, and may add system=FIELD and "
+            f"input=FIELD; got {field}"
+        )
+    if missing := [key for key in fields.values() if key not in columns]:
+        raise ValueError(f"--text-field names {missing[0]!r}, but the fields are {_listed(columns)}")
+    return Format(CHAT if {*chats} & {*fields.values()} else INSTRUCTION, fields)
+
+
+def _with_optional(name: str, fields: dict[str, str], columns: Mapping[str, object]) -> Format:
+    others = [key for key in columns if key not in fields.values()]
+    parts = [part for part in _OPTIONAL if name == INSTRUCTION or part not in ("input", "history")]
+    return Format(
+        name, fields | {part: key for part in parts if (key := _first(_OPTIONAL[part], others))}
+    )
+
+
+def _history(parts: Mapping[str, object], place: str) -> list[Message]:
+    pairs = turns.parsed(parts.get("history", []))
+    if not (isinstance(pairs, list) and all(isinstance(one, list) and len(one) == 2 for one in pairs)):
+        raise ValueError(f"{place}: the history must be a list of [question, answer] pairs")
+    roles, texts = itertools.cycle(("user", "assistant")), itertools.chain.from_iterable(pairs)
+    return turns.messages([{"role": next(roles), "content": text} for text in texts], place)
+
+
+def _variables(parts: Mapping[str, object], place: str) -> dict[str, object]:
+    tools, options = turns.parsed(parts.get("tools", [])), turns.parsed(parts.get("options", {}))
+    if not (isinstance(tools, list) and isinstance(options, dict)):
+        raise ValueError(f"{place}: tools must be a list, and chat_template_kwargs an object")
+    return {**options, "tools": [*map(turns.parsed, tools)] or None}
+
+
+def _document(texts: list[str], place: str) -> Document:
+    _check_length(sum(map(len, texts)), place)
+    text = "\n".join(texts).replace("\r\n", "\n")
+    return Document(iter([text.encode(errors="replace").decode()]), True)  # JSON has lone surrogates
+
+
+def _check_length(length: int, place: str) -> None:
+    if length > json_lines.MAX_RECORD_CHARACTERS:
+        raise ValueError(
+            f"{place} has more than {json_lines.MAX_RECORD_CHARACTERS:,} characters, which is the limit"
+        )
+
+
+def _is_label(key: str, values: list[object]) -> bool:
+    """Whether a column holds identifiers or numbers, which CSV gives as strings."""
+    return bool(_LABEL_FIELD.fullmatch(key)) or all(_NUMBER.fullmatch(str(one)) for one in values)
+
+
+def _characters(value: object) -> int:
+    if isinstance(value, str | bytes):
+        return len(value)
+    items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    return sum(map(_characters, items))
+
+
+def _first(names: Sequence[str], keys: Sequence[str]) -> str | None:
+    return next((key for name in names for key in keys if key.lower() == name), None)
+
+
+def _listed(keys: Iterable[str]) -> str:
+    return ", ".join(f"{key!r:.40}" for key in itertools.islice(keys, 20)) or "none"

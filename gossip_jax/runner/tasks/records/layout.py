@@ -1,0 +1,99 @@
+"""Decides from their names which files of a folder or archive hold data, and of which split."""
+
+import fnmatch
+import re
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+
+TRAIN, VALIDATION, TEST = "train", "validation", "test"
+
+RECORD_SUFFIXES = ("jsonl", "ndjson", "json", "csv", "tsv", "parquet", "pq", "arrow", "feather")
+TEXT_SUFFIXES = ("txt", "text", "raw", "tokens")
+PACKED_SUFFIXES = ("gz", "bz2", "xz", "lzma", "zst", "zstd", "zip", "tar", "tgz")
+
+_BINARY_SUFFIXES = ("bin", "npy", "npz", "pkl", "pt", "safetensors", "idx", "db", "sqlite")
+_SPLIT_WORDS = {
+    **dict.fromkeys(("train", "training"), TRAIN),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), VALIDATION),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), TEST),
+}
+_CARD = re.compile(
+    r"(readme|licen[cs]e|copying)([-_.].*)?"
+    r"|(notice|citation|changelog|authors|contributing|datasheet|(data(set)?|model)[-_]?card)(\.\w+)?"
+    r"|(md5|sha\d+|check)sums?(\.txt)?|requirements\.txt|_success|_(common_)?metadata"
+)
+_METADATA = re.compile(  # of `datasets`, Kaggle, Croissant and Frictionless
+    r"(dataset_(infos?|dict)|state|(dataset-)?metadata|croissant|datapackage|config|manifest)\.json"
+    r"|metadata\.(jsonl|csv|parquet)|cache-\w+\.arrow"
+)
+
+
+def suffix(name: str) -> str:
+    """The extension of a file in lower case, without those of compression: jsonl for a.jsonl.gz."""
+    found = [one[1:].lower() for one in PurePosixPath(name).suffixes]
+    return next((one for one in reversed(found) if one not in PACKED_SUFFIXES), "")
+
+
+def splits(names: Sequence[str]) -> dict[str, str]:
+    """Returns the split of each file that holds data.
+
+    Cards, licences and metadata are left out. So are scripts and notes beside files of records, and
+    files of no split beside those that are named as training files.
+
+    Args:
+      names: paths relative to the folder or archive, with forward slashes.
+    """
+    names = [name for name in names if not _is_metadata(name)]
+    named = {name: split for name in names if _may_be_data(name) and (split := _named_split(name))}
+    records = {name for name in names if suffix(name) in RECORD_SUFFIXES}
+    train = {name for name, split in named.items() if split == TRAIN}
+    is_mostly_named = 2 * len(named) > sum(map(_may_be_data, names))
+    if train & records or (0 < len(train) < len(named) and is_mostly_named):
+        return named
+    # Without a training file, "the-test.txt" is more likely a story than a split.
+    held_out = {
+        name: split
+        for name, split in named.items()
+        if name in records or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
+    }
+    return {name: held_out.get(name, TRAIN) for name in names if not records or _may_be_data(name)}
+
+
+def declared_splits(names: Sequence[str], patterns: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Like `splits`, for a dataset whose card gives (split, glob pattern) pairs."""
+    found = {}
+    for name in names:
+        matched = [split for split, pattern in patterns if _matches(name, pattern)]
+        if matched and not _is_metadata(name):
+            found[name] = {_named_split(split) for split in matched}
+    if not any(TRAIN in kinds for kinds in found.values()):  # such as one split named "chats"
+        found = {name: {kind or TRAIN for kind in kinds} for name, kinds in found.items()}
+    chosen = {
+        name: [*filter(kinds.__contains__, (TEST, VALIDATION, TRAIN))] for name, kinds in found.items()
+    }
+    return {name: kinds[0] for name, kinds in chosen.items() if kinds}
+
+
+def _matches(name: str, pattern: str) -> bool:
+    pattern = pattern.removeprefix("./")
+    return fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, pattern.replace("**/", ""))
+
+
+def _is_metadata(name: str) -> bool:
+    base, kind = PurePosixPath(name).name.lower(), suffix(name)
+    if kind in RECORD_SUFFIXES:
+        return bool(_METADATA.fullmatch(base))
+    return kind in _BINARY_SUFFIXES or bool(_CARD.fullmatch(base))
+
+
+def _may_be_data(name: str) -> bool:
+    return suffix(name) in ("", *RECORD_SUFFIXES, *TEXT_SUFFIXES)
+
+
+def _named_split(name: str) -> str | None:
+    """The split that the file's name gives, or else the nearest folder's. Held-out splits win a tie."""
+    for part in reversed(PurePosixPath(name).parts):
+        found = {_SPLIT_WORDS.get(word) for word in re.split(r"[^a-z]+", part.lower())}
+        if split := next((one for one in (TEST, VALIDATION, TRAIN) if one in found), None):
+            return split
+    return None

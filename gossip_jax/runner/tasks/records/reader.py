@@ -1,0 +1,202 @@
+"""Streams the records of a file, a folder or an archive, in bounded memory."""
+
+import contextlib
+import dataclasses
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from gossip_jax.runner.tasks import paths, progress
+from gossip_jax.runner.tasks.records import card, containers, decoding, formats, json_lines, layout
+from gossip_jax.runner.tasks.records.containers import Member
+from gossip_jax.runner.tasks.records.formats import Document, Record
+from gossip_jax.runner.util import extras
+from gossip_jax.runner.util.files import reason
+
+T = TypeVar("T")
+
+_LFS_POINTER = b"version https://git-lfs."
+_COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
+_COLUMNAR_SUFFIXES = ("parquet", "pq", "arrow", "feather")
+_DELIMITED_SUFFIXES = ("csv", "tsv")
+
+
+@dataclasses.dataclass(frozen=True)
+class Source:
+    """What to read.
+
+    Attributes:
+      path: a file or a folder.
+      encoding: the encoding of files without a byte order mark. Default: detected.
+      field: the fields that hold the text, as `--text-field` names them. Default: detected.
+      split: which files of a folder or archive to read. A single file is a training set.
+      without: a file or folder that is not read, because it serves another purpose.
+      only_text: whether records must be documents.
+      is_legacy: read as version 0.3 did, for its runs: every file, as JSON or else as plain text.
+    """
+
+    path: Path
+    encoding: str | None = None
+    field: str | None = None
+    split: str = layout.TRAIN
+    without: Path | None = None
+    only_text: bool = False
+    is_legacy: bool = False
+
+
+@dataclasses.dataclass
+class Reading:
+    """What was read, filled in as the records are consumed. It holds only JSON values."""
+
+    files: list[str] = dataclasses.field(default_factory=list)
+    other_splits: dict[str, list[str]] = dataclasses.field(default_factory=dict)
+    left_out: list[str] = dataclasses.field(default_factory=list)
+    formats: list[str] = dataclasses.field(default_factory=list)
+    records: int = 0
+    empty: int = 0
+
+
+class EmptySplitError(ValueError):
+    """There is no record in the split that was asked for."""
+
+
+def read(source: Source, reading: Reading) -> Iterator[Record]:
+    """Yields the records: all documents, or none. Consume a document before asking for the next.
+
+    Files come in the natural order of their names, and text has LF line endings.
+
+    Raises:
+      ValueError: the data is empty, binary, damaged, ambiguous or past a limit; the message says which.
+      OSError: it cannot be read.
+    """
+    if source.encoding is not None:
+        decoding.check_encoding(source.encoding)
+    binary, first = list[str](), dict[bool, str]()
+    for member in _with_errors_named(_members(source, reading)):
+        if member.split != source.split:
+            reading.other_splits.setdefault(member.split, []).append(member.name)
+            continue
+        try:
+            format, records = _open(member, source)
+        except decoding.NotTextError:
+            if member.is_alone or layout.suffix(member.name) in layout.RECORD_SUFFIXES:
+                raise
+            binary.append(member.name)
+            continue
+        if format is None:
+            continue
+        first.setdefault(format.name == formats.TEXT, member.name)
+        if len(first) > 1:
+            raise ValueError(
+                f"{first[True]} holds plain text and {first[False]} examples with answers, which "
+                f"cannot be mixed; give files of one kind"
+            )
+        reading.files.append(member.name)
+        reading.formats = [*dict.fromkeys([*reading.formats, str(format)])]
+        for record in records:
+            reading.records += 1
+            if record is None:
+                reading.empty += 1
+            else:
+                yield record
+    if binary:
+        progress.warn(f"skipped {len(binary)} binary file(s), such as {binary[0]}")
+    reading.left_out += binary
+    if reading.records == reading.empty:
+        unread = [*itertools.chain(*reading.other_splits.values(), reading.left_out)]
+        hint = (
+            f" to train on; a file such as {unread[0]} is read only if it is named itself"
+            if unread
+            else ""
+        )
+        raise EmptySplitError(f"{source.path} holds no text{hint}")
+
+
+def is_table(name: str, head: bytes) -> bool:
+    """Whether a file that starts with these bytes is Parquet, Arrow, CSV or TSV."""
+    return _is_columnar(name, head) or layout.suffix(name) in _DELIMITED_SUFFIXES
+
+
+@contextlib.contextmanager
+def errors_named() -> Iterator[None]:
+    """Gives an OSError a one-line message that names the file."""
+    try:
+        yield
+    except OSError as error:
+        raise OSError(f"the text cannot be read: {reason(error)}") from error
+
+
+def _members(source: Source, reading: Reading) -> Iterator[Member]:
+    def choose(
+        place: str, names: Sequence[str], patterns: Sequence[tuple[str, str]] = ()
+    ) -> dict[str, str]:
+        if source.is_legacy:
+            return dict.fromkeys(names, layout.TRAIN)
+        chosen = layout.declared_splits(names, patterns) or layout.splits(names)
+        reading.left_out += [f"{place}/{name}" for name in names if name not in chosen]
+        return chosen
+
+    if not source.path.is_dir():
+        yield from containers.members(source.path, choose)
+        return
+    names = [file.relative_to(source.path).as_posix() for file in paths.files(source.path)]
+    patterns = [] if source.is_legacy else card.data_files(source.path, str(source.path))
+    without = source.without
+    excluded = (
+        {*map(_identity, paths.files(without) if without.is_dir() else [without])} if without else ()
+    )
+    for name, split in choose(str(source.path), names, patterns).items():
+        if _identity(file := source.path / name) not in excluded:
+            yield from containers.members(file, choose, split)
+
+
+def _identity(file: Path) -> tuple[int, int]:
+    """The same for all links to a file."""
+    status = file.stat()
+    return status.st_dev, status.st_ino
+
+
+def _open(member: Member, source: Source) -> tuple[formats.Format | None, Iterator[Record | None]]:
+    """Returns the format of a file, None if it is empty, and its records."""
+    name, chunks = member.name, _with_errors_named(member.chunks)
+    start = next(chunks, b"")
+    chunks = itertools.chain([start], chunks)
+    if start.startswith(_LFS_POINTER):
+        raise ValueError(f"{name} is a Git LFS pointer, not the data; run `git lfs pull`")
+    if _is_columnar(name, start) and not source.is_legacy:
+        extras.require("pyarrow", "finetune", name)
+        from gossip_jax.runner.tasks.records import columnar
+
+        rows = columnar.records(member._replace(chunks=chunks))
+    else:
+        pieces = filter(None, decoding.decode(chunks, name, source.encoding))
+        head = next(pieces, "")
+        pieces = itertools.chain([head], pieces)
+        has_fields = source.field is not None and member.is_alone
+        is_json = json_lines.is_json(name, head)
+        is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
+        if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_legacy:
+            extras.require("pyarrow", "finetune", name)
+            from gossip_jax.runner.tasks.records import delimited
+
+            rows = delimited.records(pieces, name, formats.known_fields(source.field))
+        elif is_json or has_fields:
+            rows = json_lines.records(pieces, name)
+        else:
+            return formats.Format(formats.TEXT, {}) if head else None, iter([Document(pieces, False)])
+    if not (sample := formats.sample(rows)):
+        return None, iter(())
+    format = formats.detect(sample, source.field, source.only_text or source.is_legacy)
+    return format, (formats.convert(format, *row) for row in itertools.chain(sample, rows))
+
+
+def _is_columnar(name: str, head: bytes) -> bool:
+    return head.startswith(_COLUMNAR_MAGIC) or (
+        bool(head) and layout.suffix(name) in _COLUMNAR_SUFFIXES
+    )
+
+
+def _with_errors_named(items: Iterator[T]) -> Iterator[T]:
+    with errors_named():
+        yield from items
