@@ -102,7 +102,7 @@ def _blockwise(
     if positions is None:
         positions = jnp.arange(length)[None]
     reach = jnp.broadcast_to(_reach(positions, window)[:, :, None, None], (*query.shape[:3], 1))
-    output = _flash(blocks(query), blocks(key), blocks(value), blocks(reach), scale, pairs)
+    output = jnp.asarray(_flash(blocks(query), blocks(key), blocks(value), blocks(reach), scale, pairs))
     output = output.reshape(count, batch_size, key_heads, width, -1).transpose(1, 0, 3, 2, 4)
     return output.reshape(batch_size, count * width, heads, head_dim)[:, :length]
 
@@ -138,7 +138,7 @@ def _forward(
 
     zeros = jnp.zeros_like(query, jnp.float32)
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
-    (peak, total, weighted), _ = lax.scan(step, start, np.array(pairs, np.int32))
+    (peak, total, weighted), _ = lax.scan(step, start, jnp.array(pairs))
     output = (weighted / total).astype(query.dtype)
     return output, (query, key, value, reach, output, peak + jnp.log(total))
 
@@ -161,7 +161,7 @@ def _backward(
         ), None
 
     start = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), (query, key, value))
-    d_query, d_key, d_value = lax.scan(step, start, np.array(pairs, np.int32))[0]
+    d_query, d_key, d_value = lax.scan(step, start, jnp.array(pairs))[0]
     return d_query.astype(query.dtype), d_key.astype(key.dtype), d_value.astype(value.dtype), None
 
 

@@ -1,0 +1,1 @@
+"""Compiles training programs for eight NVIDIA GPUs, on a machine that has none."""

@@ -1,0 +1,166 @@
+"""`make gpu-compile`: `python -m experiments.bench.gpu --help`."""
+
+import dataclasses
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import optax
+import tyro
+
+import gossip_jax as gj
+from experiments.bench.gpu import hlo, programs, target
+from gossip_jax.runner.util.cli import reported
+from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.grids import Grid
+
+Figures = dict[str, float]
+
+_COLLECTIVES = ("permutes", "reductions", "all-gathers")
+COLUMNS = {
+    "step": (*_COLLECTIVES, "silent conditionals", "silent loops", "pair conditionals", "replicas"),
+    "trainer": (*_COLLECTIVES, "conditionals", "replicas"),
+    "fine-tuning": (*_COLLECTIVES, "conditionals", "held GiB", "temporary GiB"),
+}
+"""The figures in each table. replicas: temporary memory, as a multiple of the parameters'."""
+
+GOSSIP_BOUNDS = {"silent conditionals": 1, "silent loops": 0, "pair conditionals": 12, "replicas": 1.17}
+MAX_GROWTH = 2.2
+"""Of temporary memory, when the context doubles."""
+
+
+class Case(NamedTuple):
+    """A program, and the largest figures that it may have."""
+
+    table: str
+    name: str
+    build: Callable[[Sequence[Any]], programs.Built]
+    bounds: Mapping[str, float] = {}
+    half: str = ""  # the name of the same case with half the context
+
+
+@dataclasses.dataclass(frozen=True)
+class Options:
+    """Compile training programs for eight NVIDIA GPUs, without needing one. Nothing is run.
+
+    Prints their collectives, conditionals and memory on each GPU, and exits with 1 if a program does
+    not compile or exceeds a bound. docs/gpu.md explains the tables.
+    """
+
+    gpu: target.Name = "a100"
+    """The model, with 80 GB."""
+
+    only: str = ""
+    """A regular expression that selects programs by name. Default: all."""
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Runs the command. Exits with 1 past a bound, 2 on bad input, and 130 on an interrupt."""
+    options = tyro.cli(Options, prog="python -m experiments.bench.gpu", args=arguments)
+    found: dict[str, Figures] = {}
+    failures: list[str] = []
+    with reported(ValueError, OSError):
+        selected = _selected(options.only)
+        with target.described(options.gpu) as devices:
+            for number, case in enumerate(selected, 1):
+                print(f"compiling {number} of {len(selected)}: {case.name}", file=sys.stderr)
+                try:
+                    found[case.name] = figures(case.build(devices))
+                except jax.errors.JaxRuntimeError as error:
+                    failures.append(f"{case.name} does not compile: {brief(error)}")
+                else:
+                    failures += exceeded(case, found)
+                jax.clear_caches()
+    print(f"Compiled, not run: {target.COUNT} x {options.gpu.upper()}, jax {jax.__version__}")
+    for table, columns in COLUMNS.items():
+        names = [case.name for case in selected if case.table == table and case.name in found]
+        lines = tuple((name, *(f"{found[name][column]:g}" for column in columns)) for name in names)
+        if lines:
+            print(f"\n{Grid(table, (table, *columns), lines).markdown()}")
+    if failures:
+        sys.exit("\n".join(f"error: {failure}" for failure in failures))
+
+
+def cases() -> Iterator[Case]:
+    """All programs. One with half the context comes before the one that it bounds."""
+    adamw = optax.adamw(1e-3)
+    yield Case("step", "AdamW alone", partial(programs.step, optimizer=adamw, layers=6))
+    for schedule, layers in ((gj.uniform_peers, 6), (gj.uniform_peers, 12), (gj.pairing, 6)):
+        optimizer = gj.decentralise(adamw, gj.elastic_gossip(0.5), schedule(target.COUNT, 1 / 32))
+        build = partial(programs.step, optimizer=optimizer, layers=layers)
+        yield Case(
+            "step", f"Elastic Gossip, {schedule.__name__}, {layers} layers", build, GOSSIP_BOUNDS
+        )
+
+    for model, protocols in (
+        ("mlp", gj.protocols.SPECS),
+        ("resnet18", ("all_reduce", "elastic_gossip")),
+    ):
+        for protocol in protocols:
+            build = partial(programs.classifier, model=model, protocol=protocol)
+            yield Case("trainer", f"{model}, {protocol}", build)
+
+    def finetuning(model: str, batch_size: int, context: int, note: str = "", **settings: Any) -> Case:
+        build = partial(programs.finetuning, model=model, batch_size=batch_size, context=context)
+        return Case(
+            "fine-tuning", f"{model}, {batch_size} x {context}{note}", partial(build, **settings)
+        )
+
+    for model, batch_size, limit in (("Llama 1B", 4, 12), ("Llama 8B", 1, 8), ("Gemma 3 1B", 4, 12)):
+        yield (half := finetuning(model, batch_size, 4096))
+        yield finetuning(model, batch_size, 8192)._replace(
+            bounds={"temporary GiB": limit}, half=half.name
+        )
+    evaluation = finetuning("Llama 8B", 1, 8192, ", evaluation", is_evaluation=True)
+    yield evaluation._replace(bounds={"temporary GiB": 8})
+    yield finetuning("Llama 8B", 4, 8192, ", FSDP over 4", devices_per_worker=4)
+    yield finetuning("Llama 1B", 4, 8192, ", FSDP over 4, no LoRA", devices_per_worker=4, lora_rank=0)
+
+
+def figures(built: programs.Built) -> Figures:
+    """What `COLUMNS` names, for one GPU."""
+    text, memory = built.compiled.as_text(), built.compiled.memory_analysis()
+    assert text is not None
+    assert memory is not None
+    every, silent = hlo.count(text), hlo.count(text, "silent")
+    held = memory.argument_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
+    return {
+        "permutes": every["collective-permute"],
+        "reductions": every["all-reduce"] + every["reduce-scatter"],
+        "all-gathers": every["all-gather"] + every["all-to-all"],
+        "conditionals": every["conditional"],
+        "silent conditionals": silent["conditional"],
+        "silent loops": silent["while"],
+        "pair conditionals": hlo.count(text, "exchange")["conditional"],
+        "replicas": round(memory.temp_size_in_bytes / built.replica_bytes, 2),
+        "held GiB": round(held / 2**30, 2),
+        "temporary GiB": round(memory.temp_size_in_bytes / 2**30, 2),
+    }
+
+
+def exceeded(case: Case, found: Mapping[str, Figures]) -> list[str]:
+    """A line for each bound that a case exceeds."""
+    bounds = list(case.bounds.items())
+    if case.half in found:
+        bounds.append(("temporary GiB", MAX_GROWTH * found[case.half]["temporary GiB"]))
+    own = found[case.name]
+    return [
+        f"{case.name}: {name} {own[name]:g} > {most:g}" for name, most in bounds if own[name] > most
+    ]
+
+
+def _selected(pattern: str) -> list[Case]:
+    try:
+        selected = [case for case in cases() if re.search(pattern, case.name)]
+    except re.error as error:
+        raise ValueError(f"--only {pattern!r} is not a regular expression: {error}") from error
+    if not selected:
+        raise ValueError(f"--only {pattern!r} matches no program, such as 'mlp, diloco' or 'Llama 1B'")
+    return selected
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,197 @@
+"""Compiles the project's programs from shapes alone, so the devices need hold no array."""
+
+import json
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+from jax.stages import Compiled
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax import keys, traffic, training
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.presets import at_frequency
+from gossip_jax.runner.tasks.data import Dataset, Examples, Images
+from gossip_jax.runner.tasks.pretrained import llama
+from gossip_jax.runner.tasks.pretrained.model import Pretrained
+from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
+from gossip_jax.runner.tasks.pretrained.task import Finetuning
+from gossip_jax.runner.trainer import fsdp
+from gossip_jax.runner.trainer.program import FROZEN, Program
+
+_STEPS = 32  # in an epoch
+_SIDE = 4096  # of the matrices in `step`
+
+_LLAMA = {
+    "model_type": "llama",
+    "vocab_size": 128_256,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "max_position_embeddings": 131_072,
+}
+MODELS = {
+    "Llama 1B": _LLAMA
+    | {
+        "hidden_size": 2048,
+        "intermediate_size": 8192,
+        "num_hidden_layers": 16,
+        "tie_word_embeddings": True,
+    },
+    "Llama 8B": _LLAMA | {"hidden_size": 4096, "intermediate_size": 14_336, "num_hidden_layers": 32},
+    "Gemma 3 1B": {
+        "model_type": "gemma3_text",
+        "vocab_size": 262_144,
+        "hidden_size": 1152,
+        "intermediate_size": 6912,
+        "num_hidden_layers": 26,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 1,
+        "sliding_window": 512,
+    },
+}
+"""The config.json of each model."""
+
+
+class Built(NamedTuple):
+    """A compiled program, and the bytes of one worker's trained parameters."""
+
+    compiled: Compiled
+    replica_bytes: int
+
+
+def step(devices: Sequence[Any], optimizer: optax.GradientTransformation, layers: int) -> Built:
+    """The README's step, with donation, for a perceptron of square layers."""
+
+    def loss(params: PyTree, x: jax.Array) -> jax.Array:
+        for matrix in params:
+            x = jax.nn.relu(x @ matrix)
+        return jnp.mean(x**2)
+
+    def update(params: PyTree, state: PyTree, batch: jax.Array) -> PyTree:
+        return gj.apply_gradients(optimizer, jax.grad(loss)(params, batch), state, params)
+
+    placement = gj.place(len(devices), devices=devices)
+    params = [jax.ShapeDtypeStruct((_SIDE, _SIDE), jnp.float32)] * layers
+    batch = jax.ShapeDtypeStruct((256, _SIDE), jnp.float32)
+    arguments = _stacked(placement, (params, jax.eval_shape(optimizer.init, params), batch))
+    lowered = placement.map(update, donate_argnums=(0, 1)).lower(*arguments)
+    return Built(lowered.compile(), traffic.num_bytes(params))
+
+
+def classifier(devices: Sequence[Any], model: str, protocol: str) -> Built:
+    """The trainer's epoch for the thesis's MLP on MNIST, or for its ResNet-18 on CIFAR-10."""
+    shape = (28, 28, 1) if model == "mlp" else (32, 32, 3)
+    config = Config(
+        model=model,
+        augment=model != "mlp",
+        workers=len(devices),
+        batch_size=128,
+        **at_frequency(protocol, 1 / _STEPS),
+    )
+    size = _STEPS * 128 // len(devices)
+    shard = Examples(np.zeros((size, *shape), np.uint8), np.zeros(size, np.int32))
+    half = (0.5,) * shape[-1]
+    dataset = Images(shard, shard, num_classes=10, white=255, mean=half, std=half)
+    return _epoch(config, gj.place(len(devices), devices=devices), dataset, shard)
+
+
+def finetuning(
+    devices: Sequence[Any],
+    model: str,
+    batch_size: int,
+    context: int,
+    devices_per_worker: int = 1,
+    lora_rank: int = FinetuneConfig.lora_rank,
+    is_evaluation: bool = False,
+) -> Built:
+    """The trainer's epoch for `gossip-jax finetune` with DiLoCo, or its evaluation.
+
+    `batch_size` is that of one worker. The pretrained weights are bfloat16.
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "config.json").write_text(json.dumps(MODELS[model]), encoding="utf-8")
+        base = Pretrained(folder)
+    task = Finetuning(base, FinetuneConfig(context=context, lora_rank=lora_rank)).task()
+    workers = len(devices) // devices_per_worker
+    config = Config(
+        task="finetune",
+        task_object=task,
+        workers=workers,
+        devices_per_worker=devices_per_worker,
+        batch_size=batch_size * workers,
+        **at_frequency("diloco", 1 / _STEPS),
+    )
+    placement = gj.place(workers, devices=devices)
+    if devices_per_worker > 1:
+        grid = np.array(devices).reshape(workers, -1)
+        mesh = Mesh(grid, ("workers", fsdp.AXIS), axis_types=(AxisType.Auto,) * 2)
+        placement = fsdp.ShardedPlacement(**vars(gj.place(workers, mesh=mesh)))
+    weights = llama.weight_shapes(base.architecture)
+    frozen = jax.tree.map(lambda leaf: _on(placement, leaf.shape, jnp.uint16, is_split=True), weights)
+    rows = batch_size if is_evaluation else _STEPS * batch_size
+    shard = jax.ShapeDtypeStruct((rows, context + 1), jnp.int32)
+    return _epoch(config, placement, Dataset(shard, shard), shard, frozen, is_evaluation)
+
+
+def _epoch(
+    config: Config,
+    placement: gj.Placement,
+    dataset: Dataset,
+    shard: PyTree,
+    frozen: PyTree = None,
+    is_evaluation: bool = False,
+) -> Built:
+    config, key = config.checked(), keys.run_key(0)
+    program = Program(config.compiled(), _STEPS, dataset, placement, frozen)
+    rounds = jax.eval_shape(lambda: training.draw_rounds(config.draw, key, 1, _STEPS))
+    traced = {name: jnp.float32(value) for name, value in config.traced.items()}
+    rounds, key, traced = _shared(placement, (rounds, key, traced))
+    traced |= {} if frozen is None else {FROZEN: frozen}
+    state = jax.eval_shape(program.init, key, traced)
+    state = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
+    states = _stacked(placement, state)
+    if is_evaluation:
+        score = placement.map(
+            lambda params, model_state, examples, frozen: program.learner(frozen).score(
+                params, model_state, examples
+            ),
+            in_axes=(0, 0, None, None),
+        )
+        compiled = score.lower(*states[:2], _shared(placement, shard), frozen).compile()
+    else:
+        compiled = program.compile_epoch(states, _stacked(placement, shard), rounds, key, traced, None)
+    return Built(compiled, traffic.num_bytes(state.params))
+
+
+def _stacked(placement: gj.Placement, tree: PyTree) -> PyTree:
+    return jax.tree.map(
+        lambda leaf: _on(placement, leaf.shape, leaf.dtype, is_stacked=True, is_split=True), tree
+    )
+
+
+def _shared(placement: gj.Placement, tree: PyTree) -> PyTree:
+    return jax.tree.map(lambda leaf: _on(placement, leaf.shape, leaf.dtype), tree)
+
+
+def _on(
+    placement: gj.Placement,
+    shape: tuple[int, ...],
+    dtype: jax.typing.DTypeLike,
+    is_stacked: bool = False,
+    is_split: bool = False,
+) -> jax.ShapeDtypeStruct:
+    """An array for each worker or for all, and with `is_split` sharded as FSDP shards it."""
+    assert placement.mesh is not None
+    spec = placement._spec(shape) if is_split and isinstance(placement, fsdp.ShardedPlacement) else ()
+    if is_stacked:
+        shape, spec = (placement.num_workers, *shape), (placement.mesh_axis, *spec)
+    return jax.ShapeDtypeStruct(
+        shape, dtype, sharding=NamedSharding(placement.mesh, PartitionSpec(*spec))
+    )
