@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from experiments.thesis import agreement
+from experiments.thesis import agreement, narrow
 from experiments.thesis.claims import CLAIMS, CONFIDENCE, Claim, findings, verdict
 from experiments.thesis.requirements import Evidence, Finding, Verdict
 from gossip_jax.runner.report import comparison, labels
@@ -57,6 +57,7 @@ def add(document: Document, results: Results) -> None:
         "[The comparisons behind each claim](claims.md)",
         "## Agreement with the thesis",
         *agreement_paragraphs(every),
+        *narrow.section(results),
     ]
     document.pages[FIRST_PAGE] = Page("Elastic Gossip: the thesis's results, reproduced", parts)
     document.pages["claims"] = _claims_page(judged)

@@ -68,6 +68,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         dataset = SETTINGS.load()
         RunDirectory(out).make()
     records = {}
+    # A terminal shows a bar while a protocol trains. Elsewhere, progress would be many lines.
+    bar = make_console(quiet=not console.is_terminal or console.is_dumb_terminal)
     compiler = ThreadPoolExecutor(2)
     setups = {name: compiler.submit(_warm_up, config, dataset) for name, config in configs.items()}
     with reported(OSError, kept=out):
@@ -75,8 +77,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for name, setup in setups.items():
                 directory = RunDirectory(out / name)
                 directory.make()
-                journal, progress = training.begin(setup.result(), directory, console)
-                records[name] = training.train(journal, progress, directory, console)
+                journal, progress = training.begin(setup.result(), directory, bar)
+                records[name] = training.train(journal, progress, directory, bar)
+                console.print(f"{len(records)}/{len(setups)} {name}: done", soft_wrap=True)
         finally:
             compiler.shutdown(cancel_futures=True)
         plot(records).savefig(out / "accuracy.png", dpi=150)

@@ -21,6 +21,7 @@ class Options:
     """Write REPORT.md, a page for each table, plots and LaTeX tables into a results folder.
 
     With --html, also write the report as one interactive page that needs no network and no other file.
+    If REPORT.md has a title of its own, as the thesis's has, the report goes to the subfolder general.
     """
 
     results: Path = Path("runs")
@@ -80,6 +81,8 @@ def run(
                     f"first, or give --runs for runs of gossip-jax train"
                 )
             path = output.write_markdown(document, options.results)
+            if path.parent != options.results:
+                console.print(f"another report is in {options.results}, and was kept", soft_wrap=True)
             if options.export is not None:
                 output.export(document, results, options.export)
         if options.html is not None:

@@ -297,7 +297,7 @@ def test_the_demo_compares_the_usual_protocols(monkeypatch, capsys, tmp_path):
     shown = capsys.readouterr().out
     for protocol in DEFAULT_PROTOCOLS:
         assert (tmp_path / "demo" / protocol / "result.json").exists()
-        assert shown.count(protocol) >= 2  # in the progress and in the table
+        assert shown.count(protocol) == 2  # one line of progress, and one in the table
     assert (tmp_path / "demo" / "accuracy.png").read_bytes().startswith(b"\x89PNG")
 
 

@@ -5,6 +5,8 @@ import pytest
 from experiments import tables
 from experiments.report import build_report
 from experiments.thesis.pages import agreement_paragraphs
+from gossip_jax.cli import report
+from gossip_jax.runner.report import output, static_charts
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from tests.support.fabricated import write_run
@@ -70,6 +72,40 @@ def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
     assert "have 1 runs here" in text
     assert text.index("took 0:13:20") < text.index("took 0:26:40")
     assert text.index(f"[{MNIST.title}]") < text.index(f"[{PAIRING.title}]")
+
+
+def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
+    full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow"))
+    for row in narrow.rows:
+        (same,) = full.select([row.label])
+        assert row.run(seed=0).settings() == same.run(seed=0).settings() | {"model": "resnet18_narrow"}
+    write(tmp_path, "AR-4", 0.97)
+    write(tmp_path, "AR-4", 0.89, table=narrow)
+    write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
+    pages = build_report(Results(tmp_path, [MNIST, full, narrow])).pages
+    assert "| EG-4-0.031 | 1 | 88.50 | −0.50 | −0.71 |" in pages["REPORT"].text
+    assert "| GS-4-0.031 | not run |  |  | −1.45 |" in pages["REPORT"].text
+    assert "| CIFAR-10 | not run |  |" in pages["REPORT"].text
+    assert "cifar10_narrow-50-epochs-accuracy.png" in pages["cifar10_narrow"].text
+
+
+def test_a_single_worker_is_named_as_such(tmp_path):
+    write(tmp_path, "SW-1", 0.97)
+    text = build_report(Results(tmp_path, [MNIST])).pages["mnist_protocols"].text
+    assert "NC for no communication, SW for a single worker" in text
+
+
+def test_the_general_report_keeps_the_files_of_the_projects_report(tmp_path, called, monkeypatch):
+    monkeypatch.setattr(static_charts, "write_png", lambda figure, path: None)
+    write(tmp_path, "AR-4", 0.97)
+    table_file.save_copy(MNIST, tmp_path)
+    output.write_markdown(build_report(Results(tmp_path, [MNIST])), tmp_path)
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
+    code, shown, _ = called(report.main, "--results", tmp_path)
+    assert code == 0
+    assert {path: path.read_bytes() for path in before} == before
+    assert str(tmp_path / "general" / "REPORT.md") in shown
+    assert (tmp_path / "general" / "mnist_protocols.md").is_file()
 
 
 def test_without_runs_of_the_thesis_the_report_is_the_general_one(tmp_path):

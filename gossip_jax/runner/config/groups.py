@@ -116,9 +116,9 @@ class ModelConfig:
     """The model of a built-in task."""
 
     model: ModelName | None = field(default=None, metadata=COMPILED)
-    """An MLP with three hidden layers, a pre-activation ResNet-18, a ResNet-20 or VGG-11 without batch
-    statistics, a linear model, or a transformer. Default: mlp for images, else the only one that fits.
-    """
+    """An MLP with three hidden layers, a pre-activation ResNet-18 (narrow: a quarter of its channels),
+    a ResNet-20 or VGG-11 without batch statistics, a linear model, or a transformer. Default: mlp for
+    images, else the only one that fits."""
 
     width: int = field(default=1024, metadata=COMPILED)
     """Units in each hidden layer of the MLP."""

@@ -10,6 +10,8 @@ from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.grids import Grid
 
 FIRST_PAGE = "REPORT"
+GENERAL_TITLE = "Results"
+"""The title of the first page, unless a project writes that page itself."""
 
 
 class Page(NamedTuple):

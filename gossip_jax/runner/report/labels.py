@@ -46,7 +46,9 @@ def abbreviations(table: Table) -> dict[str, str]:
         return {}
     pairs = {(row.label[:2], row.config.spec.label) for row in table.rows}
     found = dict(sorted(pairs))
-    return found if len(found) == len(pairs) else {}
+    several = {row.label[:2] for row in table.rows if row.config.training.workers > 1}
+    alone = dict.fromkeys(found.keys() - several, "a single worker")
+    return found | alone if len(found) == len(pairs) else {}
 
 
 def legend_names(rows: Sequence[RowRuns], omit: Collection[str] = ()) -> list[str]:

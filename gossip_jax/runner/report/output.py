@@ -7,14 +7,23 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.report import html_page, static_charts
-from gossip_jax.runner.report.document import FIRST_PAGE, Document, figure_path
+from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Document, figure_path
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping
 from gossip_jax.runner.util.files import write_atomically
 
 
 def write_markdown(document: Document, directory: Path) -> Path:
-    """Writes the pages, `figures/*.png` and `tables/*.tex`, and returns the path of the first page."""
+    """Writes the pages, `figures/*.png` and `tables/*.tex`, and returns the path of the first page.
+
+    The general report does not replace one with another title, such as a project's own. It then goes
+    into the subfolder `general`.
+    """
+    first, existing = document.pages.get(FIRST_PAGE), directory / f"{FIRST_PAGE}.md"
+    if first and first.title == GENERAL_TITLE and existing.is_file():
+        heading, *_ = existing.read_bytes().splitlines() or [b""]
+        if heading not in (b"", f"# {GENERAL_TITLE}".encode()):
+            directory /= "general"
     figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}
     for path, figure in figures.items():
         static_charts.write_png(figure, path)

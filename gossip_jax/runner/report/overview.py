@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from gossip_jax.runner.report import comparison, labels, plots
-from gossip_jax.runner.report.document import Page
+from gossip_jax.runner.report.document import GENERAL_TITLE, Page
 from gossip_jax.runner.report.provenance import training_time
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_page import Excerpts
@@ -20,7 +20,7 @@ def first_page(
     for table, (summary, shown) in excerpts.items():
         plot = shown.get(plots.AGAINST_BYTES) or shown.get(plots.CURVES, "")
         parts += [_heading(table, page_of[table]), headline(results, table), summary, plot]
-    return Page("Results", parts)
+    return Page(GENERAL_TITLE, parts)
 
 
 def headline(results: Results, table: Table) -> str:

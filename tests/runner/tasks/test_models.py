@@ -15,6 +15,7 @@ from gossip_jax.runner.tasks.images.models import (
     PreActBlock,
     PreActResNet18,
     ResNet20,
+    make_model,
 )
 
 MODEL = PreActResNet18(num_classes=10)
@@ -107,6 +108,16 @@ def test_the_resnet_has_the_parameters_of_the_thesis(initial):
     ]
     assert len(leaves) == 20 + 16 * 2 + 2
     assert len(jax.tree.leaves(initial["batch_stats"])) == 16 * 2
+
+
+def test_the_narrow_resnet_has_a_quarter_of_the_channels():
+    def shapes(name):
+        init = partial(make_model(name, 10, width=1024).init, train=False)
+        variables = jax.eval_shape(init, jax.random.key(0), jnp.zeros((1, 32, 32, 3)))
+        return [leaf.shape for leaf in jax.tree.leaves(variables)]
+
+    expected = [tuple(n // 4 if n >= 64 else n for n in shape) for shape in shapes("resnet18")]
+    assert shapes("resnet18_narrow") == expected
 
 
 def test_weights_are_initialised_he_normal(initial):

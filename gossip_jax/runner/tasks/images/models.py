@@ -4,6 +4,7 @@ With non-IID data, batch statistics differ between workers, and averaging replic
 that. Decentralised methods are therefore usually compared on models without them.
 """
 
+import functools
 from collections.abc import Callable
 
 import flax.linen as nn
@@ -45,21 +46,23 @@ class PreActResNet18(nn.Module):
 
     Weights start He-normal (fan-in, not truncated), the last layer's biases uniform(±1/√fan_in). The
     running statistics, in the collection `batch_stats`, are local to each worker and have a momentum
-    of 0.9. With CIFAR-10's images it has 11,171,146 parameters.
+    of 0.9. With CIFAR-10's images it has 11,171,146 parameters at the usual `width`, the channels of
+    the first stage.
 
     References:
       He et al. (2016), Identity Mappings in Deep Residual Networks, https://arxiv.org/abs/1603.05027.
     """
 
     num_classes: int
+    width: int = 64
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
         """Maps float32 images [B, height, width, channels] to logits [B, num_classes]."""
-        x = _conv(images, 64, size=3)
-        for features, stride in ((64, 1), (128, 2), (256, 2), (512, 2)):
-            x = PreActBlock(features, stride)(x, train)
-            x = PreActBlock(features)(x, train)
+        x = _conv(images, self.width, size=3)
+        for factor, stride in ((1, 1), (2, 2), (4, 2), (8, 2)):
+            x = PreActBlock(factor * self.width, stride)(x, train)
+            x = PreActBlock(factor * self.width)(x, train)
         # The paper has another norm and ReLU here; as in kuangliu's pytorch-cifar, the thesis has none.
         return _dense(x.mean(axis=(1, 2)), self.num_classes)
 
@@ -185,7 +188,12 @@ def _dense(x: Array, features: int) -> Array:
     return nn.Dense(features, kernel_init=_he_normal, bias_init=uniform, dot_general=multiply)(x)
 
 
-_IMAGE_MODELS = {"resnet18": PreActResNet18, "resnet20": ResNet20, "vgg11": VGG11}
+_IMAGE_MODELS = {
+    "resnet18": PreActResNet18,
+    "resnet18_narrow": functools.partial(PreActResNet18, width=16),
+    "resnet20": ResNet20,
+    "vgg11": VGG11,
+}
 FIXED_WIDTH_MODELS = tuple(_IMAGE_MODELS)
 MODELS = ("mlp", *FIXED_WIDTH_MODELS)
 
