@@ -9,7 +9,7 @@ install = $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/pytho
 # The tests start Python many times, which is slow without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo setup oracles test test-slow lint docs dist clean
+.PHONY: demo setup oracles test test-slow test-lowest gpu-compile lint docs dist clean
 
 demo: $(STAMP)-plain  ## compares protocols on digits: a table and a plot
 	$(BIN)/gossip-jax demo
@@ -24,6 +24,12 @@ test: $(STAMP)-test  ## the default tests
 
 test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow
+
+test-lowest: .venv-lowest/.installed  ## the default tests at the lowest declared versions
+	.venv-lowest/bin/python -m pytest -n 2 -m "not slow"
+
+gpu-compile: .venv-gpu/.installed  ## compiles for eight GPUs without one; Linux, Python 3.12 or newer, 6 GB
+	.venv-gpu/bin/python -m experiments.bench.gpu
 
 lint: setup
 	$(BIN)/ruff format --check .
@@ -41,12 +47,25 @@ dist: setup  ## builds and checks the wheel and the source archive, in dist/
 	$(BIN)/twine check --strict dist/*
 
 clean:
-	rm -rf .venv site
+	rm -rf .venv .venv-gpu .venv-lowest site
 
 .venv/.created:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossip_jax needs Python 3.11 or newer; name one: make PYTHON=python3.11")'
 	$(PYTHON) -m venv .venv
 	-$(PIP) uv
+	touch $@
+
+.venv-lowest/.installed: pyproject.toml .venv/.created
+	rm -rf .venv-lowest
+	$(BIN)/uv venv --quiet --python $(BIN)/python .venv-lowest
+	$(BIN)/uv pip install --quiet --compile-bytecode --python .venv-lowest/bin/python --resolution lowest-direct --editable '.[test]'
+	touch $@
+
+# JAX is pinned because the bounds on memory are those of one compiler.
+.venv-gpu/.installed: pyproject.toml
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12) and "gpu-compile needs Python 3.12 or newer; name one: make gpu-compile PYTHON=python3.13")'
+	$(PYTHON) -m venv .venv-gpu
+	.venv-gpu/bin/python -m pip install --quiet --disable-pip-version-check --no-cache-dir --editable '.[cuda12,finetune]' jax==0.12.1
 	touch $@
 
 $(STAMP)-plain: pyproject.toml .venv/.created

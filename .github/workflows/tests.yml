@@ -1,4 +1,5 @@
-# Lint and the default tests on every supported Python, and the slow tests on the newest.
+# Lint and the default tests on every supported Python, the slow tests on the newest, and the lowest
+# declared versions of the dependencies on the oldest.
 name: tests
 
 on:
@@ -24,6 +25,8 @@ jobs:
         target: [test]
         include:
           - {python: "3.13", target: test-slow}
+          - {python: "3.11", target: test-lowest}
+          - {python: "3.13", target: gpu-compile}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5

@@ -34,7 +34,7 @@ def built(tmp_path_factory) -> Path:
     for tool in ("build", "twine"):
         pytest.importorskip(tool, reason="needs the extra dev")
     folder = tmp_path_factory.mktemp("release")
-    unwanted = (".git", ".venv", ".hypothesis", ".*_cache", "*.egg-info", "build", "dist", "runs")
+    unwanted = (".git", ".venv*", ".hypothesis", ".*_cache", "*.egg-info", "build", "dist", "runs")
     shutil.copytree(ROOT, folder / "copy", ignore=_at_the_top(*unwanted))
     # Without isolation nothing is downloaded: the extra dev has setuptools.
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, cwd=folder / "copy")

@@ -80,15 +80,16 @@ class DataConfig:
     Default: the size that most of them have, if that is at most 128; otherwise at most 64."""
 
     text_file: Path | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
-    """With --dataset text: the text to train on. A file or a folder, plain or JSON Lines, optionally
-    compressed (gzip, bzip2, xz, zstd, zip, tar). Default: the source of Python's standard library."""
+    """With --dataset text: the text to train on. A file (plain, JSON, JSON Lines, CSV, TSV, Parquet
+    or Arrow, optionally compressed), a folder, or a Hugging Face dataset as OWNER/NAME. Default: the
+    source of Python's standard library."""
 
     text_encoding: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
     """The encoding of --text-file, such as cp1250 or shift_jis; raw uses its bytes without any
     conversion. Default: detected."""
 
     text_field: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
-    """The field of each JSON record that holds the text, or several, as in prompt,completion. Default:
+    """The field of each record that holds the text, or several, as in prompt,completion. Default:
     text, content or body, or else the only string."""
 
     text_bytes: int = field(default=200_000, metadata=RESULT | ADDED)
