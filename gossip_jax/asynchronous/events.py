@@ -17,8 +17,8 @@ class Event:
 
     Attributes:
       kind: "snapshot" and "apply" are the start and the end of one side of an exchange. "serve" is the
-        snapshot that a newcomer asked for, and "fetch" its arrival. "step" marks progress, at most ten
-        times a second. The others are "join", "leave", "refusal" and "failure".
+        snapshot that a new or stale peer asked for, and "fetch" its arrival. "step" marks progress, at
+        most ten times a second. The others are "join", "leave", "refusal" and "failure".
       peer: the name of the peer that logged the event.
       step: the number of steps that it had made.
       time: seconds since the epoch, by its own clock.

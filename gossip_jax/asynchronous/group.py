@@ -30,6 +30,8 @@ class Group(abc.ABC):
         timeout: float = 30.0,
         name: str | None = None,
         log: Callable[[Event], object] | None = None,
+        step: int = 0,
+        max_lag: float | None = None,
     ) -> Peer:
         """Adds a worker to the group.
 
@@ -39,7 +41,8 @@ class Group(abc.ABC):
         Args:
           params: the worker's replica: any pytree, on any devices of this process. Its floating-point
             arrays are exchanged; other leaves stay as they are.
-          p: the probability of contacting a random peer after a step, if no exchange is open.
+          p: the probability of contacting a random peer after a step. If an exchange is open, the
+            contact follows it.
           alpha: the moving rate α, in (0, 1]. With 0.5, two peers move to their mean.
           wire_dtype: the dtype in which snapshots are sent, such as "bfloat16". Default: their own.
           mask: the leaves to exchange, as for `optax.masked`: a pytree of bools, a prefix of one, or a
@@ -49,6 +52,10 @@ class Group(abc.ABC):
             until it answers again. It must exceed the slowest worker's step time.
           name: unique in the group. Default: a generated one.
           log: called with each `Event`, for example `events.append` or an `EventFile`. Keep it quick.
+          step: the steps for which `params` has been trained, if it comes from a checkpoint.
+          max_lag: a worker that has fallen more than so many steps behind a partner, by a stall or by
+            joining late, copies the partner's replica instead of mixing. A steadily slow worker still
+            mixes. `math.inf` turns this off. Default: 200, or the steps of `timeout` seconds if fewer.
 
         Raises:
           ValueError: an argument is out of range, the mask does not fit, `params` has nothing to
@@ -58,10 +65,24 @@ class Group(abc.ABC):
         p = checks.in_range("join", "p", p, "[0, 1]")
         alpha = checks.in_range("join", "alpha", alpha, "(0, 1]")
         timeout = checks.in_range("join", "timeout", timeout, "(0, 1e6]")
+        if not checks.in_range("join", "step", step, "[0, inf)").is_integer():
+            raise ValueError(f"join: step must be a whole number; got {step!r}")
+        if max_lag is not None:
+            max_lag = checks.in_range("join", "max_lag", max_lag, "[0, inf]")
         if name is not None and not (isinstance(name, str) and name):
             raise ValueError(f"join: name must be a non-empty string; got {name!r}")
         if log is not None and not callable(log):
             raise ValueError(f"join: log must be a function, such as EventFile(path); got {log!r}")
         layout = Layout(params, mask, checks.wire_dtype("join", wire_dtype))
-        layout.compile(params)
-        return Peer(self.connect(name), layout, p=p, alpha=alpha, seed=seed, timeout=timeout, log=log)
+        layout.compile(params, alpha)
+        return Peer(
+            self.connect(name),
+            layout,
+            p=p,
+            alpha=alpha,
+            seed=seed,
+            timeout=timeout,
+            log=log,
+            step=int(step),
+            max_lag=max_lag,
+        )

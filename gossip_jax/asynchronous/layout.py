@@ -4,6 +4,7 @@ import contextlib
 import functools
 import hashlib
 import math
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -14,10 +15,18 @@ from jax import Array
 from jax.core import Tracer
 
 from gossip_jax import wire
-from gossip_jax.asynchronous.messages import Signature
+from gossip_jax.asynchronous.messages import Chunk, Signature
 from gossip_jax.asynchronous.rule import correction
 
 CHUNK_BYTES = 4 * 2**20  # a third of a second at 100 Mbit/s, so that a timeout sees progress
+
+# Arrays at these paths hold variances or second moments in flax, haiku, Keras, PyTorch or optax. A
+# delayed correction could make them negative, so they move towards the other snapshot instead.
+_VARIANCE = re.compile(
+    r"\b(var|variance|running_var|moving_variance)\W*(value)?$"
+    r"|\b(var_ema|nu|sum_of_squares|v_row|v_col)\b"
+)
+_WATCHED_SIZES = range(4, 2**16 + 1)  # of other arrays that may be variances
 
 
 class NonFiniteError(ArithmeticError):
@@ -29,6 +38,13 @@ class Piece(NamedTuple):
 
     leaf: int
     elements: slice
+
+
+class Correction(NamedTuple):
+    """What an exchange adds to each leaf, and the small leaves without a negative entry on any side."""
+
+    values: list[Array]
+    nonnegative: list[int]
 
 
 class Placement(NamedTuple):
@@ -73,6 +89,7 @@ class Layout:
         self.wire_dtype = wire_dtype
         self._paths = [jax.tree_util.keystr(with_paths[index][0]) for index in self._indices]
         self._types = [_shape_and_dtype(with_paths[index][1]) for index in self._indices]
+        self._variances = frozenset(i for i, path in enumerate(self._paths) if _VARIANCE.search(path))
 
     def signature(self, alpha: float) -> Signature:
         """Returns what two peers must agree on for their corrections to cancel."""
@@ -108,29 +125,49 @@ class Layout:
             leaves[index] = leaf
         return jax.tree.unflatten(self._structure, leaves)
 
-    def add(self, params: Any, corrections: list[Array]) -> Any:
-        """Returns `params` plus corrections, whose buffers are donated to the result."""
-        return self.replace(params, _add(self.select(params), corrections))
+    def add(self, params: Any, correction: Correction, alpha: float) -> Any:
+        """Returns `params` plus a correction, whose buffers are donated to the result."""
+        return self.replace(
+            params, _add(self.select(params), correction.values, self._variances, alpha)
+        )
 
-    def compile(self, params: Any) -> None:
+    def turned_negative(self, before: Any, after: Any, correction: Correction) -> list[str]:
+        """Returns the paths of the leaves that had no negative entry until `correction` was added."""
+        old, new, leaves = self.select(before), self.select(after), correction.nonnegative
+        values = jax.device_get([new[leaf] for leaf in leaves])
+        return [
+            self._paths[leaf]
+            for leaf, value in zip(leaves, values, strict=True)
+            if (value < 0).any() and (np.asarray(old[leaf]) >= 0).all()
+        ]
+
+    def compile(self, params: Any, alpha: float) -> None:
         """Compiles the snapshot and the addition, so that no exchange pauses training for it."""
         leaves = self.select(params)
         _copy.lower(leaves, self.wire_dtype).compile()
-        _add.lower(leaves, leaves).compile()
+        _add.lower(leaves, leaves, self._variances, alpha).compile()
 
     def snapshot(self, params: Any, is_exact: bool = False) -> "Snapshot":
         """Starts a copy on the device: in the wire dtype, or if `is_exact` without rounding."""
         leaves, wire_dtype = self.select(params), None if is_exact else self.wire_dtype
-        dtypes = [dtype for _, dtype in self._types]
-        placements = [Placement.of(leaf) for leaf in leaves]
-        return Snapshot(_copy(leaves, wire_dtype), self._chunks(wire_dtype), dtypes, placements)
+        copies, magnitudes = _copy(leaves, wire_dtype)
+        chunks, placements = self._chunks(wire_dtype), [Placement.of(leaf) for leaf in leaves]
+        return Snapshot(copies, magnitudes, chunks, self._types, placements, self._variances)
 
-    def assemble(self, chunks: dict[int, Any], like: Any) -> Any:
-        """Returns `like` with the leaves of an exact snapshot. Empties `chunks` to free memory."""
-        placements = [Placement.of(leaf) for leaf in self.select(like)]
-        pieces = _pop_pieces(chunks, self._chunks(None))
-        values = ((piece, data.view(self._types[piece.leaf][1])) for piece, data in pieces)
-        return self.replace(like, _put_leaves(values, self._types, placements))
+    def placements(self, params: Any) -> list[Placement]:
+        """Returns where the exchanged leaves live."""
+        return [Placement.of(leaf) for leaf in self.select(params)]
+
+    def values(self, chunks: dict[int, Any]) -> Iterator[tuple[Piece, np.ndarray]]:
+        """Yields the pieces of an exact snapshot. Empties `chunks` to free memory."""
+        for piece, data in _pop_pieces(chunks, self._chunks(None)):
+            yield piece, data.view(self._types[piece.leaf][1])
+
+    def assemble(
+        self, values: Iterator[tuple[Piece, np.ndarray]], placements: list[Placement]
+    ) -> list[Array]:
+        """Joins all pieces into leaves, in their own dtypes."""
+        return _put_leaves(values, self._types, placements)
 
     def _chunks(self, wire_dtype: np.dtype | None) -> list[list[Piece]]:
         """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
@@ -158,38 +195,58 @@ class Snapshot:
     def __init__(
         self,
         leaves: list[Any],
+        magnitudes: Array,
         chunks: list[list[Piece]],
-        dtypes: list[np.dtype],
+        types: list[tuple[tuple[int, ...], np.dtype]],
         placements: list[Placement],
+        variances: frozenset[int],
     ):
-        """Takes the copies, and the dtypes and placements of the original leaves."""
-        self._leaves, self._chunks, self._placements = leaves, chunks, placements
-        self._types = [(leaf.shape, dtype) for leaf, dtype in zip(leaves, dtypes, strict=True)]
+        """Takes the copies, and what describes the original leaves."""
+        self._leaves, self._magnitudes, self._chunks = leaves, magnitudes, chunks
+        self._types, self._placements, self._variances = types, placements, variances
         self.num_chunks = len(chunks)
+
+    def magnitudes(self) -> list[float]:
+        """Returns the largest absolute value of each leaf, before it was rounded for the wire."""
+        return np.asarray(self._magnitudes).tolist()
 
     def chunk(self, index: int) -> tuple[np.ndarray, ...]:
         """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
         return tuple(_finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
 
-    def corrections(self, chunks: dict[int, Any], alpha: float) -> list[Array]:
+    def message(self, sender: str, exchange: str, index: int) -> Chunk:
+        """Returns a chunk as a message."""
+        data = self.chunk(index)
+        return Chunk(sender, exchange, index, self.num_chunks, data, sum(one.nbytes for one in data))
+
+    def correction(self, chunks: dict[int, Any], alpha: float) -> Correction:
         """Returns `α (other − own)` on the device, given the chunks of the other snapshot.
 
+        For a variance it is `α other`, and `Layout.add` scales the current value by `1 − α`.
         Both snapshots are used up: their memory is freed while that of the result fills.
 
         Raises:
           NonFiniteError: the result is not finite.
         """
+        watched = {i for i, (shape, _) in enumerate(self._types) if math.prod(shape) in _WATCHED_SIZES}
+        watched -= self._variances
 
         def values() -> Iterator[tuple[Piece, np.ndarray]]:
             for piece, data in _pop_pieces(chunks, self._chunks):
                 own, dtype = self._on_host(piece), self._types[piece.leaf][1]
                 if piece.elements.stop == self._leaves[piece.leaf].size:
                     self._leaves[piece.leaf] = None
+                other = data.view(own.dtype)
+                if piece.leaf in watched and ((own < 0).any() or (other < 0).any()):
+                    watched.remove(piece.leaf)
+                if piece.leaf in self._variances:
+                    own = np.zeros_like(own)
                 with np.errstate(over="ignore", invalid="ignore"):
-                    value = correction(own, data.view(own.dtype), alpha, dtype)
+                    value = correction(own, other, alpha, dtype)
                 yield piece, _finite(value)
 
-        return _put_leaves(values(), self._types, self._placements)
+        leaves = _put_leaves(values(), self._types, self._placements)
+        return Correction(leaves, sorted(watched))
 
     def _on_host(self, piece: Piece) -> np.ndarray:
         if isinstance(leaf := self._leaves[piece.leaf], Array):
@@ -198,13 +255,19 @@ class Snapshot:
 
 
 @functools.partial(jax.jit, static_argnums=1)
-def _copy(leaves: list[Array], dtype: np.dtype | None) -> list[Array]:
-    return [jnp.copy(wire.round_to(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
+def _copy(leaves: list[Array], dtype: np.dtype | None) -> tuple[list[Array], Array]:
+    copies = [jnp.copy(wire.round_to(leaf, dtype).astype(dtype or leaf.dtype)) for leaf in leaves]
+    return copies, jnp.stack([jnp.max(jnp.abs(leaf).astype(jnp.float32), initial=0) for leaf in leaves])
 
 
-@functools.partial(jax.jit, donate_argnums=1)
-def _add(leaves: list[Array], corrections: list[Array]) -> list[Array]:
-    return [leaf + change for leaf, change in zip(leaves, corrections, strict=True)]
+@functools.partial(jax.jit, donate_argnums=1, static_argnums=(2, 3))
+def _add(
+    leaves: list[Array], changes: list[Array], variances: frozenset[int], alpha: float
+) -> list[Array]:
+    return [
+        (leaf * (1 - alpha) if index in variances else leaf) + change
+        for index, (leaf, change) in enumerate(zip(leaves, changes, strict=True))
+    ]
 
 
 def _pop_pieces(

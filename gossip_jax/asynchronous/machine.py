@@ -2,11 +2,13 @@
 
 A peer has at most one open exchange, which goes through these phases:
 
-    REQUESTED --Accept--> ACCEPTED --step boundary--> TRANSFERRING --all sent and received--> RECEIVED
-    RECEIVED --correction computed--> READY --step boundary--> CLOSED
+    initiator:  step boundary --> COPYING --snapshot ready--> REQUESTED --Start--> TRANSFERRING
+    responder:  Request --> ACCEPTED --step boundary--> COPYING --snapshot ready--> TRANSFERRING
+    both:       --all sent and received--> RECEIVED --computed--> READY --step boundary--> CLOSED
 
-The responder starts in ACCEPTED. A refusal, an abort or a timeout closes the exchange without changing
-the replica. A fetch is an exchange in one direction: from the donor to the newcomer.
+Only the initiator ever waits for its partner's loop. It has sent no parameters by then, so it can
+withdraw. A refusal, an abort or a timeout closes the exchange without changing the replica. A fetch is
+an exchange in one direction: from the donor to a newcomer or a stale peer.
 """
 
 import collections
@@ -16,7 +18,7 @@ import itertools
 import logging
 import math
 import random
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from typing import Any, NamedTuple
 
 from gossip_jax.asynchronous.events import Event, Kind
@@ -31,17 +33,25 @@ from gossip_jax.asynchronous.messages import (
     Refuse,
     Request,
     Signature,
+    Start,
 )
+from gossip_jax.asynchronous.screening import Progress, Summary
 
 logger = logging.getLogger("gossip_jax.asynchronous")
 
+DEPARTURE_GRACE = 0.1
+"""The share of the timeout for which the last chunks of a partner that has left may still arrive."""
 # The time between two step events: at least so many seconds, and this share of the time since joining.
 _STEP_EVENT_SECONDS, _STEP_EVENT_SHARE = 0.1, 0.002
-# The share of the timeout for which the last chunks of a partner that has left may still arrive.
-_DEPARTURE_GRACE = 0.1
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
 # if steps are much quicker than messages, all peers always wait for answers and refuse each other.
 _BACKOFF_ROUND_TRIPS = 4
+# An initiator withdraws after this many of its own steps, but waits at least these times for Accept
+# and for Start. Both times grow with the delays that it observes.
+_PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
+_RESERVED_SECONDS = 0.5  # the longest that a donor stays free for a fetch that it had to refuse
+# A peer warns if it makes fewer than this share of so many exchanges that p implies.
+_LOW_RATE_SHARE, _LOW_RATE_EXCHANGES = 1 / 8, 64
 
 
 @dataclasses.dataclass
@@ -51,13 +61,13 @@ class Stats:
     Attributes:
       steps: calls of `Peer.exchange`.
       exchanges: corrections applied.
-      fetches: replicas copied from a peer.
-      refusals: requests that the other peer refused, and exchanges withdrawn before the snapshot.
-      failures: exchanges that timed out, lost their partner or met a non-finite snapshot.
+      fetches: replicas copied from a peer, by `Peer.fetch` or after a stall.
+      refusals: requests that the other peer refused, and exchanges withdrawn before the transfer.
+      failures: exchanges that timed out, lost their partner or met a diverged replica.
       one_sided_failures: failures in which the partner may have applied its half, which shifts the sum
         of the replicas. An upper bound; `one_sided_exchanges` finds the actual cases in the event log.
-      bytes_sent: bytes of parameters sent.
-      bytes_received: bytes of parameters received.
+      bytes_sent: bytes of parameters sent in exchanges and fetches.
+      bytes_received: bytes of parameters received in them.
       total_staleness: local steps between snapshot and correction, summed over the exchanges.
       max_staleness: the most in one exchange.
     """
@@ -79,29 +89,44 @@ class Stats:
         return self.total_staleness / max(self.exchanges, 1)
 
 
-Phase = enum.Enum("Phase", ["REQUESTED", "ACCEPTED", "TRANSFERRING", "RECEIVED", "READY", "CLOSED"])
+Phase = enum.Enum(
+    "Phase", ["ACCEPTED", "COPYING", "REQUESTED", "TRANSFERRING", "RECEIVED", "READY", "CLOSED"]
+)
 Role = enum.Enum("Role", ["SWAP", "FETCH", "SERVE"])
+BEFORE_TRANSFER = (Phase.ACCEPTED, Phase.COPYING, Phase.REQUESTED)
 
 
 @dataclasses.dataclass(eq=False)
 class Exchange:
-    """One side of an exchange. The machine stores `chunks` and `correction` without reading them."""
+    """One side of an exchange. The machine stores `chunks` and `result` without reading them."""
 
     id: str
     partner: str
     role: Role
     phase: Phase
+    is_initiator: bool
+    opened_at: float
     deadline: float
+    own: Summary
+    other: Summary | None = None
     snapshot_step: int = 0
+    patience: tuple[int, float] = (0, math.inf)  # the step and the time after which to withdraw
+    is_accepted: bool = False
     is_sent: bool = False
     is_received: bool = False
     chunks: dict[int, Any] = dataclasses.field(default_factory=dict)
-    correction: Any = None
+    result: Any = None
     reason: Reason | None = None
 
 
 class TakeSnapshot(NamedTuple):
-    """Tells the caller to copy its parameters now, and to send them to the exchange's partner."""
+    """Tells the caller to copy its parameters now, and to call `Machine.copied` when that is done."""
+
+    exchange: Exchange
+
+
+class Receive(NamedTuple):
+    """Tells the caller that a replica was asked for, which it must assemble on arrival."""
 
     exchange: Exchange
 
@@ -110,6 +135,15 @@ class Apply(NamedTuple):
     """Tells the caller to add a correction to its parameters now."""
 
     correction: Any
+
+
+class Replace(NamedTuple):
+    """Tells the caller to replace its parameters with a fetched replica now."""
+
+    replica: Any
+
+
+Action = TakeSnapshot | Receive | Apply | Replace | None
 
 
 @dataclasses.dataclass(eq=False)
@@ -126,6 +160,8 @@ class Machine:
       post: sends a small message to a peer, without blocking.
       log: receives the events.
       id_prefix: starts the IDs of the exchanges that this peer initiates; unique in the group.
+      first_step: the steps for which the replica was trained before it joined.
+      max_lag: see `Group.join`.
     """
 
     name: str
@@ -137,62 +173,87 @@ class Machine:
     post: Callable[[str, Message], object]
     log: Callable[[Event], object]
     id_prefix: str
+    first_step: int = 0
+    max_lag: float | None = None
 
     def __post_init__(self) -> None:
         self.stats = Stats()
+        self.progress = Progress(self.first_step, self.max_lag, self.timeout, self.clock())
         self.open: Exchange | None = None
         self.others: Set[str] = frozenset()
-        self.pongs: dict[str, bool] = {}  # whether each peer that answered `ping_all` is training
-        self._is_training = False
-        self._avoided: dict[str, float] = {}  # unresponsive peers, and when to ping each again
+        self.pongs: dict[str, bool] = {}  # whether each peer that answered a ping is training
+        self.is_training = False
+        self._is_contact_due = False
+        self._missed_donors: Set[str] = frozenset()  # members whose replica a fetch did not get
+        self._donor: tuple[str, Sequence[float]] | None = None  # to copy from, and the own magnitudes
+        self._avoided: dict[str, float] = {}  # peers that are not stepping, and when to ping again
+        self._silent: set[str] = set()  # those of them that have neither answered nor been reported
+        self._accept_seconds: dict[str, float] = {}
         self._incompatible: set[str] = set()
-        self._pinged_by: list[str] = []
+        self._pinged_by: set[str] = set()
         self._aborted = collections.deque[str](maxlen=16)  # an Abort can overtake its Request
         self._warned: set[tuple[str, Reason]] = set()
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
-        self._next_step_event = self._requested_at = self._backoff_until = -math.inf
+        self._next_step_event = self._backoff_until = self._reserved_until = -math.inf
+        self._has_refused_fetch = False
+        self._implied_exchanges, self._stats_before = 0.0, Stats()
         self._joined_at = self.clock()
         self.record("join")
 
+    def summary(self) -> Summary:
+        """Returns the summary of a snapshot taken now, without its magnitudes."""
+        return self.progress.summary(is_untrained=bool(self._missed_donors & self.others))
+
     # Events of the training loop.
 
-    def step(self) -> TakeSnapshot | Apply | None:
+    def step(self) -> Action:
         """Handles a step boundary, and returns what to do with the parameters."""
+        now = self.clock()
         self.stats.steps += 1
-        self._is_training = True
-        if (now := self.clock()) >= self._next_step_event:
+        self.progress.count_step(now)
+        self.is_training = True
+        if now >= self._next_step_event:
             interval = max(_STEP_EVENT_SECONDS, _STEP_EVENT_SHARE * (now - self._joined_at))
             self._next_step_event = now + interval
             self.record("step")
-        self._answer_pings()
-        action = self.due()
-        if not self.open and self.rng.random() < self.p and now >= self._backoff_until:
-            candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
-            if candidates:
-                self._request(self.rng.choice(candidates), Role.SWAP)
-        return action
+        while self._pinged_by:
+            self._pinged_by.remove(other := min(self._pinged_by))
+            self.post(other, Pong(self.name, is_training=True))
+        self._check_rate()
+        self._is_contact_due |= self.rng.random() < self.p
+        if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
+            step, time = exchange.patience
+            if self.stats.steps >= step and now >= time:
+                self._give_up_waiting(exchange)
+        return self.due() if self.open else self._initiate(now)
 
-    def due(self) -> TakeSnapshot | Apply | None:
+    def due(self) -> Action:
         """Advances an exchange that is waiting for the parameters, without counting a step."""
         exchange = self.open
         if exchange and exchange.phase is Phase.ACCEPTED:
-            exchange.phase, exchange.snapshot_step = Phase.TRANSFERRING, self.stats.steps
-            self._extend(exchange)
-            self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
-            return TakeSnapshot(exchange)
-        if exchange and exchange.phase is Phase.READY:
-            action, staleness = Apply(exchange.correction), self.stats.steps - exchange.snapshot_step
-            self.stats.exchanges += 1
-            self.stats.total_staleness += staleness
-            self.stats.max_staleness = max(self.stats.max_staleness, staleness)
-            self._close(exchange, "apply")
-            return action
-        return None
+            return self._take_snapshot(exchange)
+        if not (exchange and exchange.other and exchange.phase is Phase.READY):
+            return None
+        result = exchange.result
+        self.progress.count_transfer()
+        if exchange.role is Role.FETCH:
+            self.stats.fetches += 1
+            self.progress.step, self._missed_donors = exchange.other.step, frozenset()
+            self._close(exchange, "fetch")
+            return Replace(result)
+        staleness = self.stats.steps - exchange.snapshot_step
+        self.stats.exchanges += 1
+        self.stats.total_staleness += staleness
+        self.stats.max_staleness = max(self.stats.max_staleness, staleness)
+        self.progress.step = max(self.progress.step, exchange.other.step)
+        self._close(exchange, "apply")
+        return Apply(result)
 
     def pause(self) -> None:
-        """Refuses new exchanges until the next step, and withdraws from one without a snapshot."""
-        self._is_training = False
-        self._answer_pings()
+        """Refuses new exchanges until the next step, and withdraws from one that has sent nothing."""
+        self.is_training = False
+        for other in sorted(self._pinged_by):
+            self.post(other, Pong(self.name, is_training=False))
         self._withdraw(Reason.INACTIVE)
 
     def ping_all(self) -> None:
@@ -201,42 +262,57 @@ class Machine:
         for other in sorted(self.others):
             self.post(other, Ping(self.name))
 
-    def fetch(self, donor: str) -> Exchange:
-        """Asks a peer for its replica. There must be no open exchange."""
-        return self._request(donor, Role.FETCH)
+    def fetch(self, donor: str, magnitudes: Sequence[float]) -> Exchange:
+        """Asks a peer for its replica, given those of the own. There must be no open exchange."""
+        exchange = self._open(next(self._ids), donor, Role.FETCH, is_initiator=True)
+        exchange.phase, exchange.is_sent = Phase.COPYING, True
+        self.copied(exchange, magnitudes)
+        return exchange
+
+    def miss(self, donors: Set[str]) -> None:
+        """Notes a failed fetch: the replica is untrained for as long as one of `donors` is a member."""
+        self._missed_donors, self._is_contact_due = frozenset(donors), bool(donors)
 
     # Events of a transfer. They have no effect on an exchange that was closed meanwhile.
+
+    def copied(self, exchange: Exchange, magnitudes: Sequence[float]) -> None:
+        """Notes that the snapshot is ready, with the largest absolute value of each array."""
+        if exchange is not self.open:
+            return
+        own = exchange.own = dataclasses.replace(exchange.own, magnitudes=magnitudes)
+        self._extend(exchange)
+        if exchange.other:
+            self.post(exchange.partner, Start(self.name, exchange.id, own))
+            self._screen(exchange, exchange.other)
+            return
+        exchange.phase, is_fetch = Phase.REQUESTED, exchange.role is Role.FETCH
+        self._be_patient(exchange, self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS))
+        self.post(exchange.partner, Request(self.name, exchange.id, self.signature, is_fetch, own))
 
     def sent(self, exchange: Exchange, chunk: Chunk) -> None:
         """Notes that a chunk was delivered. Chunks are sent in order."""
         self.stats.bytes_sent += chunk.num_bytes
         if exchange is self.open:
             exchange.is_sent = chunk.index == chunk.count - 1
-            self._progress(exchange)
+            self._advance(exchange)
 
-    def combined(self, exchange: Exchange, correction: Any) -> None:
-        """Stores the correction, to be applied at the next step boundary."""
+    def combined(self, exchange: Exchange, result: Any) -> None:
+        """Stores the correction or the fetched replica, to be applied at the next step boundary."""
         if exchange is self.open:
-            exchange.phase, exchange.correction = Phase.READY, correction
-
-    def fetched(self, exchange: Exchange) -> None:
-        """Notes that the caller has replaced its parameters with the fetched ones."""
-        self.stats.fetches += 1
-        self._close(exchange, "fetch")
+            exchange.phase, exchange.result = Phase.READY, result
 
     def fail(self, exchange: Exchange, reason: Reason) -> None:
         """Gives up an exchange, and tells the partner."""
         if exchange is not self.open:
             return
         self.post(exchange.partner, Abort(self.name, exchange.id, reason))
-        has_snapshot = exchange.phase not in (Phase.REQUESTED, Phase.ACCEPTED)
+        has_sent = exchange.role is Role.SWAP and exchange.phase not in BEFORE_TRANSFER
         # The partner sees a non-finite snapshot too, and does not apply it either.
-        if exchange.role is Role.SWAP and has_snapshot and reason is not Reason.NON_FINITE:
-            self.stats.one_sided_failures += 1
-        # In ACCEPTED, the exchange was waiting for this peer's own step.
-        if reason in (Reason.TIMEOUT, Reason.UNREACHABLE) and exchange.phase is not Phase.ACCEPTED:
-            self._avoided[exchange.partner] = self.clock()
-            self._warn(exchange.partner, reason, "does not answer and is avoided until it does")
+        self.stats.one_sided_failures += has_sent and reason is not Reason.NON_FINITE
+        is_own_delay = exchange.phase in (Phase.ACCEPTED, Phase.COPYING)
+        if reason in (Reason.TIMEOUT, Reason.UNREACHABLE) and not is_own_delay:
+            self._avoid(exchange.partner)
+            self._report_silent(exchange.partner)
         if reason is Reason.NON_FINITE:
             self._warn(self.name, reason, "has non-finite parameters, which are not exchanged")
         self._close(exchange, "failure", reason)
@@ -249,8 +325,10 @@ class Machine:
         for departed in self.others - others:
             self._avoided.pop(departed, None)
             self._incompatible.discard(departed)
+            if self._donor and self._donor[0] == departed:
+                self._donor = None
             if self.open and self.open.partner == departed and self.open.deadline < math.inf:
-                grace = _DEPARTURE_GRACE * self.timeout
+                grace = DEPARTURE_GRACE * self.timeout
                 self.open.deadline = min(self.open.deadline, self.clock() + grace)
         self.others = others
 
@@ -263,22 +341,34 @@ class Machine:
             if other in self.others and now >= next_ping:
                 self._avoided[other] = now + self.timeout
                 self.post(other, Ping(self.name))
+                if other in self._silent:
+                    self._report_silent(other)
+                    self.stats.failures += 1
+                    self.log(
+                        Event("failure", self.name, self.stats.steps, now, None, other, Reason.TIMEOUT)
+                    )
 
     def receive(self, message: Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
+        if isinstance(message, Abort) and message.reason is Reason.AWAY:
+            self._is_contact_due = True  # makes up for the missed one, so that a slow peer still mixes
         match message:
             case Request() if message.exchange in self._aborted:
                 pass
             case Request():
                 self._answer(message)
             case Ping():
-                self._pinged_by.append(message.sender)
-                if not self._is_training:
-                    self._answer_pings()
+                self._pinged_by.add(message.sender)
+                if not self.is_training:
+                    self.post(message.sender, Pong(self.name, is_training=False))
             case Pong():
                 self.pongs[message.sender] = message.is_training
-                self._avoided.pop(message.sender, None)
-            case _ if self.open and message.exchange == self.open.id:
+                self._silent.discard(message.sender)
+                if message.is_training:
+                    self._avoided.pop(message.sender, None)
+            case Refuse() | Abort() if self.open and message.exchange == self.open.id:
+                self._end(self.open, message)
+            case Accept() | Start() | Chunk() if self.open and message.exchange == self.open.id:
                 self._continue(self.open, message)
             case Abort():
                 self._aborted.append(message.exchange)
@@ -288,60 +378,122 @@ class Machine:
         about = (exchange.id, exchange.partner, exchange.reason) if exchange else ()
         self.log(Event(kind, self.name, self.stats.steps, self.clock(), *about))
 
-    def _request(self, partner: str, role: Role) -> Exchange:
+    def _initiate(self, now: float) -> Action:
+        if not (self._is_contact_due or self._donor):
+            return None
+        if now < max(self._backoff_until, self._reserved_until):
+            return None
+        candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
+        if self._donor and self._donor[0] in candidates:
+            return Receive(self.fetch(*self._donor))
+        if not (self._is_contact_due and candidates):
+            return None
+        self._is_contact_due, partner = False, self.rng.choice(candidates)
+        return self._take_snapshot(self._open(next(self._ids), partner, Role.SWAP, is_initiator=True))
+
+    def _open(self, id: str, partner: str, role: Role, is_initiator: bool) -> Exchange:
         assert self.open is None
-        self._requested_at = self.clock()
-        deadline = self._requested_at + self.timeout
-        self.open = Exchange(next(self._ids), partner, role, Phase.REQUESTED, deadline)
-        self.open.is_sent = role is Role.FETCH
-        self.post(partner, Request(self.name, self.open.id, self.signature, role is Role.FETCH))
+        now = self.clock()
+        self.open = Exchange(
+            id, partner, role, Phase.ACCEPTED, is_initiator, now, now + self.timeout, self.summary()
+        )
         return self.open
 
+    def _take_snapshot(self, exchange: Exchange) -> TakeSnapshot:
+        exchange.phase, exchange.snapshot_step = Phase.COPYING, self.stats.steps
+        exchange.own = self.summary()
+        self._extend(exchange)
+        self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
+        return TakeSnapshot(exchange)
+
     def _answer(self, request: Request) -> None:
-        self._avoided.pop(request.sender, None)
         is_compatible = request.signature.digest == self.signature.digest
-        if is_compatible and request.is_fetch and self.open and self.open.role is Role.SWAP:
+        is_usable = not (request.is_fetch and (self._donor or self.summary().is_untrained))
+        if not request.is_fetch:
+            self._avoided.pop(request.sender, None)
+        elif is_compatible and is_usable and self.open and self.open.role is Role.SWAP:
             self._withdraw(Reason.BUSY)  # a newcomer is idle until it is served, so it goes first
         if not is_compatible:
             self._note_incompatible(request.sender, request.signature)
             reason = Reason.INCOMPATIBLE
-        elif not self._is_training:
+        elif not self.is_training:
             reason = Reason.INACTIVE
+        elif not is_usable:
+            reason = Reason.STALE
         elif self.open:
+            self._has_refused_fetch |= request.is_fetch
+            reason = Reason.AWAY if self.open.phase in (Phase.ACCEPTED, Phase.READY) else Reason.BUSY
+        elif self.clock() < self._reserved_until and not request.is_fetch:
             reason = Reason.BUSY
         else:
-            role, deadline = Role.SERVE if request.is_fetch else Role.SWAP, self.clock() + self.timeout
-            self.open = Exchange(request.exchange, request.sender, role, Phase.ACCEPTED, deadline)
+            role = Role.SERVE if request.is_fetch else Role.SWAP
+            exchange = self._open(request.exchange, request.sender, role, is_initiator=False)
+            exchange.other, self._reserved_until = request.summary, -math.inf
             self.post(request.sender, Accept(self.name, request.exchange))
             return
         self.post(request.sender, Refuse(self.name, request.exchange, reason, self.signature))
 
-    def _continue(self, exchange: Exchange, message: Accept | Refuse | Chunk | Abort) -> None:
-        if isinstance(message, Refuse | Abort):
-            if isinstance(message, Refuse) and message.reason is Reason.INCOMPATIBLE:
-                self._note_incompatible(message.sender, message.signature)
-            if isinstance(message, Refuse) and message.reason is Reason.BUSY:
-                longest = min(_BACKOFF_ROUND_TRIPS * (self.clock() - self._requested_at), self.timeout)
-                self._backoff_until = self.clock() + self.rng.uniform(0, longest)
-            if message.reason is Reason.NON_FINITE:
-                self._warn(message.sender, message.reason, "has non-finite parameters and is ignored")
-            is_refusal = isinstance(message, Refuse) or message.reason in (Reason.BUSY, Reason.INACTIVE)
-            self._close(exchange, "refusal" if is_refusal else "failure", message.reason)
-            return
-        if exchange.phase in (Phase.RECEIVED, Phase.READY):  # an Accept that its chunks overtook
-            return
-        if exchange.phase is Phase.REQUESTED:  # a chunk that overtook the Accept implies it
-            exchange.phase = Phase.TRANSFERRING if exchange.role is Role.FETCH else Phase.ACCEPTED
+    def _continue(self, exchange: Exchange, message: Accept | Start | Chunk) -> None:
         if isinstance(message, Chunk):
             exchange.chunks[message.index] = message.data
             exchange.is_received = len(exchange.chunks) == message.count
             self.stats.bytes_received += message.num_bytes
-        self._progress(exchange)
+            self._advance(exchange)
+        elif exchange.phase is Phase.REQUESTED:  # otherwise it is an Accept that Start overtook
+            took = self.clock() - exchange.opened_at  # to copy the parameters, and for a round trip
+            exchange.is_accepted = True
+            self._accept_seconds[exchange.partner] = max(_ACCEPT_SECONDS, 3 * took)
+            self._be_patient(exchange, max(_START_SECONDS, 2 * took))
+            self._extend(exchange)
+            if isinstance(message, Start):
+                self._screen(exchange, message.summary)
 
-    def _progress(self, exchange: Exchange) -> None:
+    def _screen(self, exchange: Exchange, other: Summary) -> None:
+        """Starts the transfer if the replicas may be mixed or copied. The partner decides alike."""
+        own, role, exchange.other = exchange.own, exchange.role, other
+        gives = role is Role.SERVE or (role is Role.SWAP and other.is_stale(own))
+        takes = role is Role.FETCH or (role is Role.SWAP and own.is_stale(other))
+        if role is not Role.FETCH and own.has_diverged(other, is_copy=gives):
+            self._warn(self.name, Reason.DIVERGED, "has diverged: its parameters are too large to mix")
+            self._close(exchange, "failure", Reason.DIVERGED)
+        elif role is not Role.SERVE and other.has_diverged(own, is_copy=takes):
+            text = f"has diverged and is ignored: it has values of up to {max(other.magnitudes):.0e}"
+            self._warn(exchange.partner, Reason.DIVERGED, text)
+            self._close(exchange, "failure", Reason.DIVERGED)
+        elif role is Role.SWAP and (gives or takes):
+            if takes:
+                self._donor = exchange.partner, own.magnitudes
+                state = "untrained" if own.is_untrained else f"{other.step - own.step} steps behind"
+                self._warn(self.name, Reason.STALE, f"is {state}, and copies {exchange.partner}")
+            self._close(exchange, "refusal", Reason.STALE)
+        else:
+            exchange.phase, self._donor = Phase.TRANSFERRING, None
+            self._advance(exchange)
+
+    def _end(self, exchange: Exchange, message: Refuse | Abort) -> None:
+        reason = message.reason
+        if isinstance(message, Refuse) and reason is Reason.INCOMPATIBLE:
+            self._note_incompatible(message.sender, message.signature)
+        if isinstance(message, Refuse) and reason is Reason.BUSY:
+            longest = min(_BACKOFF_ROUND_TRIPS * (self.clock() - exchange.opened_at), self.timeout)
+            self._backoff_until = self.clock() + self.rng.uniform(0, longest)
+        if exchange.is_initiator and reason in (Reason.AWAY, Reason.INACTIVE):
+            self._avoid(message.sender)
+            self._is_contact_due = True
+        if reason is Reason.NON_FINITE:
+            self._warn(message.sender, reason, "has non-finite parameters and is ignored")
+        is_refusal = isinstance(message, Refuse) or reason in (
+            Reason.BUSY,
+            Reason.AWAY,
+            Reason.INACTIVE,
+        )
+        self._close(exchange, "refusal" if is_refusal else "failure", reason)
+
+    def _advance(self, exchange: Exchange) -> None:
         self._extend(exchange)
         if exchange.phase is Phase.TRANSFERRING and exchange.is_sent:
             if exchange.role is Role.SERVE:
+                self.progress.count_transfer()
                 self._close(exchange)
             elif exchange.is_received:
                 exchange.phase, exchange.deadline = Phase.RECEIVED, math.inf  # the rest is local
@@ -349,9 +501,20 @@ class Machine:
     def _extend(self, exchange: Exchange) -> None:
         exchange.deadline = self.clock() + self.timeout
 
+    def _be_patient(self, exchange: Exchange, seconds: float) -> None:
+        if exchange.role is Role.SWAP:  # a peer that needs a replica has nothing better to do
+            exchange.patience = self.stats.steps + _PATIENCE_STEPS, self.clock() + seconds
+
+    def _give_up_waiting(self, exchange: Exchange) -> None:
+        if not exchange.is_accepted:  # its process is frozen, or the link is slow
+            waited = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
+            self._accept_seconds[exchange.partner] = 2 * waited
+        self._withdraw(Reason.AWAY)
+        self._avoid(exchange.partner)
+
     def _withdraw(self, reason: Reason) -> None:
         """Cancels the open exchange if this side has sent nothing, so that neither can apply it."""
-        if self.open and self.open.phase in (Phase.REQUESTED, Phase.ACCEPTED):
+        if self.open and self.open.phase in BEFORE_TRANSFER:
             self.post(self.open.partner, Abort(self.name, self.open.id, reason))
             self._close(self.open, "refusal", reason)
 
@@ -360,15 +523,40 @@ class Machine:
     ) -> None:
         self.open = None
         exchange.phase, exchange.reason = Phase.CLOSED, reason
-        exchange.chunks, exchange.correction = {}, None
+        exchange.chunks, exchange.result = {}, None
+        if exchange.role is Role.FETCH and reason not in (Reason.BUSY, Reason.AWAY):
+            self._donor = None
+        if self._has_refused_fetch:
+            now, self._has_refused_fetch = self.clock(), False
+            self._reserved_until = now + min(now - exchange.opened_at, _RESERVED_SECONDS)
         self.stats.refusals += kind == "refusal"
         self.stats.failures += kind == "failure"
         if kind:
             self.record(kind, exchange)
 
-    def _answer_pings(self) -> None:
-        while self._pinged_by:
-            self.post(self._pinged_by.pop(), Pong(self.name, self._is_training))
+    def _avoid(self, other: str) -> None:
+        """Contacts a peer no more until it reaches a step boundary."""
+        self._avoided[other] = self.clock() + self.timeout
+        self._silent.add(other)
+        self.post(other, Ping(self.name))
+
+    def _report_silent(self, other: str) -> None:
+        self._silent.discard(other)
+        self._warn(other, Reason.TIMEOUT, "does not answer and is avoided until it does")
+
+    def _check_rate(self) -> None:
+        if any(self.pongs.get(other, True) for other in self.others):
+            self._implied_exchanges += 2 * self.p  # it contacts others, and is contacted
+        if self._implied_exchanges < _LOW_RATE_EXCHANGES:
+            return
+        stats, before = self.stats, self._stats_before
+        if (made := stats.exchanges - before.exchanges) < _LOW_RATE_SHARE * _LOW_RATE_EXCHANGES:
+            text = (
+                f"made {made} exchanges in {stats.steps - before.steps} steps, where p={self.p:g} "
+                f"implies {_LOW_RATE_EXCHANGES}: its peers are slow or paused, or transfers take many steps"
+            )
+            self._warn(self.name, Reason.BUSY, text)
+        self._implied_exchanges, self._stats_before = 0.0, dataclasses.replace(stats)
 
     def _note_incompatible(self, other: str, signature: Signature) -> None:
         self._incompatible.add(other)

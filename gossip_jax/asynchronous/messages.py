@@ -1,9 +1,10 @@
 """The messages that peers send each other.
 
     initiator                 responder
-        | ------ Request -------> |
-        | <----- Accept --------- |     or Refuse, before any parameters are sent
-        | <===== Chunks ========> |     each side from its next step boundary
+        | ------ Request -------> |     with a summary of the initiator's snapshot
+        | <----- Accept --------- |     or Refuse, at once
+        | <----- Start ---------- |     at the responder's next step boundary, with its summary
+        | <===== Chunks ========> |     if the two summaries allow it
 
 Either side may send Abort, which promises that it has not applied the exchange and never will. Messages
 may be lost, delayed or reordered.
@@ -13,14 +14,19 @@ import enum
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_jax.asynchronous.screening import Summary
+
 
 class Reason(enum.StrEnum):
     """Why an exchange was refused or failed."""
 
     BUSY = "busy"  # the peer has another open exchange
+    AWAY = "away"  # the peer's training loop has not reached a step boundary
     INACTIVE = "inactive"  # the peer has not started training, or is leaving
     INCOMPATIBLE = "incompatible"  # the peer has another model or other settings
+    STALE = "stale"  # one replica is untrained or far behind, and copies the other instead
     NON_FINITE = "non-finite"
+    DIVERGED = "diverged"  # one replica is far larger than the other
     TIMEOUT = "timeout"
     UNREACHABLE = "unreachable"
     ERROR = "error"  # a local error, such as running out of memory
@@ -42,6 +48,7 @@ class Request:
     exchange: str
     signature: Signature
     is_fetch: bool
+    summary: Summary
 
 
 @dataclass(frozen=True)
@@ -50,6 +57,15 @@ class Accept:
 
     sender: str
     exchange: str
+
+
+@dataclass(frozen=True)
+class Start:
+    """Tells the initiator that the responder has taken its snapshot."""
+
+    sender: str
+    exchange: str
+    summary: Summary
 
 
 @dataclass(frozen=True)
@@ -85,7 +101,7 @@ class Abort:
 
 @dataclass(frozen=True)
 class Ping:
-    """Asks whether a peer is training: sent before a fetch, and to a peer that timed out."""
+    """Asks whether a peer is training: sent before a fetch, and to a peer that is avoided."""
 
     sender: str
 
@@ -98,4 +114,15 @@ class Pong:
     is_training: bool
 
 
-Message = Request | Accept | Refuse | Chunk | Abort | Ping | Pong
+@dataclass(frozen=True)
+class Collect:
+    """Asks for a replica for the group's mean: the current one, or with `is_final` the last."""
+
+    sender: str
+    exchange: str
+    signature: Signature
+    is_final: bool
+    summary: Summary
+
+
+Message = Request | Accept | Start | Refuse | Chunk | Abort | Ping | Pong | Collect

@@ -5,28 +5,36 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
+from gossip_jax.asynchronous.averaging import Averager, Replica
+from gossip_jax.asynchronous.dispatch import DispatchLimit
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.layout import Layout, NonFiniteError, Snapshot
+from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
 from gossip_jax.asynchronous.machine import (
+    BEFORE_TRANSFER,
+    Action,
     Apply,
     Exchange,
     Machine,
     Phase,
+    Receive,
+    Replace,
     Role,
     Stats,
     TakeSnapshot,
     logger,
 )
-from gossip_jax.asynchronous.messages import Chunk, Reason
+from gossip_jax.asynchronous.messages import Reason
 
 Params = TypeVar("Params")
 
 _TICK_SECONDS = 0.25  # the resolution of timeouts
 _RETRY_SECONDS = 0.02  # between requests to a busy donor
+# Running ahead of the device delays an exchange by a step, which counts if they are more frequent.
+_RUN_AHEAD_STEPS_PER_EXCHANGE = 8
 
 
 class Peer:
@@ -50,6 +58,8 @@ class Peer:
         seed: int | None,
         timeout: float,
         log: Callable[[Event], object] | None,
+        step: int = 0,
+        max_lag: float | None = None,
     ):
         """Starts to answer messages. `Group.join` describes and validates the arguments."""
         self.name = endpoint.name
@@ -58,6 +68,8 @@ class Peer:
         self._changed = threading.Condition()  # guards the machine
         self._is_closed = False
         self._is_compiled = False
+        self._dispatch = DispatchLimit()
+        self._negative: set[str] = set()  # the leaves that were reported
         epoch = time.time() - time.monotonic()
         self._machine = Machine(
             self.name,
@@ -69,7 +81,10 @@ class Peer:
             post=endpoint.post,
             log=self._record,
             id_prefix=uuid.uuid4().hex[:8],
+            first_step=step,
+            max_lag=max_lag,
         )
+        self._averager = Averager(endpoint, layout, self._machine.signature, timeout)
         self._receiver = threading.Thread(target=self._receive, name=f"peer {self.name}", daemon=True)
         self._receiver.start()
 
@@ -80,6 +95,15 @@ class Peer:
             return dataclasses.replace(self._machine.stats)
 
     @property
+    def step(self) -> int:
+        """The steps behind this replica, for a learning-rate schedule that the whole group shares.
+
+        Each call of `exchange` adds one. A fetch sets it to the donor's, and an exchange raises it to
+        the partner's. `stats.steps` counts this worker's own steps.
+        """
+        return self._machine.progress.step
+
+    @property
     def others(self) -> list[str]:
         """The names of the group's other members, as last known."""
         return sorted(self._endpoint.members() - {self.name})
@@ -88,7 +112,11 @@ class Peer:
         """Marks a step boundary. Never waits for another peer.
 
         Applies a correction that has arrived, takes a snapshot if one was agreed, and with probability
-        p contacts a random peer. Most calls do none of these and return `params` itself.
+        p contacts a random peer. Most calls do none of these and return `params` itself. A worker
+        that has fallen far behind gets a copy of a live replica instead; see `max_lag` of `join`.
+
+        So that no snapshot waits behind queued steps, it waits until the device has finished the
+        previous step; or the latest, if this peer exchanges more often than every eighth step.
 
         Raises:
           ValueError: `params` differs in structure, shapes or dtypes from the pytree given to `join`.
@@ -96,40 +124,67 @@ class Peer:
         """
         self._check_open()
         if not self._is_compiled:  # again, if the step has placed the parameters otherwise
-            self._layout.compile(params)
+            self._layout.compile(params, self._alpha)
             self._is_compiled = True
+        stats = self._machine.stats
+        self._dispatch.wait(params, stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1))
         with self._changed:
             self._machine.set_members(self._endpoint.members())
             action = self._machine.step()
-        return self._perform(action, params)
+        params = self._perform(action, params)
+        self._averager.serve(lambda: self._replica(params))
+        return params
 
     def fetch(self, default: Params) -> Params:
         """Returns a copy of the replica of a peer that is training, or `default` if there is none.
 
         A worker that joins late calls this first, so that it does not pull trained replicas towards its
-        initial parameters. It blocks until a peer answers, which takes that peer up to two steps. The
+        initial parameters. It blocks until a peer answers, which takes that peer up to three steps. The
         copy is exact whatever the wire dtype, and is placed on the devices like `default`. Leaves that
-        are not exchanged come from `default`. `stats.fetches` tells whether a replica was found.
+        are not exchanged come from `default`. `stats.fetches` tells whether a replica was found, and
+        `step` becomes the donor's. If the peers do not answer within the timeout, this returns
+        `default`, and a later `exchange` returns the copy.
         """
         self._check_open()
         self._layout.select(default)
         default = self._settle(default)
+        magnitudes = self._layout.snapshot(default).magnitudes()
         with self._changed:
-            exchange = self._await_replica()
-            if exchange is None:
-                return default
-            chunks = exchange.chunks
-            self._machine.fetched(exchange)
-        return self._layout.assemble(chunks, default)
+            exchange = self._await_replica(magnitudes)
+        if exchange is not None:
+            self._assemble(exchange, self._layout.placements(default))
+        with self._changed:
+            action = self._machine.due()
+        return self._perform(action, default)
 
-    def leave(self, params: Params) -> Params:
+    def mean(self, params: Params) -> Params:
+        """Returns the mean of the group's current replicas, for evaluation or a checkpoint.
+
+        Each other member sends an exact copy at its next step boundary and continues. No replica
+        changes. A member that has diverged, has not started or is silent for the timeout is left out,
+        with a warning. Leaves that are not exchanged come from `params`. For the mean at the end of
+        training, use `leave(params, mean=True)`.
+        """
+        self._check_open()
+        leaves = self._averager.mean(self._replica(params), self._layout.placements(params))
+        return params if leaves is None else self._layout.replace(params, leaves)
+
+    def leave(self, params: Params, *, mean: bool = False) -> Params:
         """Settles the open exchange, leaves the group and returns the final parameters.
 
-        Waits only if this peer has already taken its snapshot, and then until the exchange completes or
-        times out.
+        Waits only if a transfer has started, and then until the exchange completes or times out.
+
+        Args:
+          params: this worker's replica.
+          mean: wait until all members have made this call, and return the mean of their final replicas.
+            Members are left out as by `Peer.mean`, and if they leave without this argument.
         """
+        if self._is_closed and not mean:
+            return params
         try:
-            return params if self._is_closed else self._settle(params)
+            self._averager.is_final = mean
+            params = self._settle(params)
+            return self.mean(params) if mean else params
         finally:
             self.close()
 
@@ -144,6 +199,7 @@ class Peer:
                 self._machine.fail(self._machine.open, Reason.INACTIVE)
             self._machine.record("leave")
             self._changed.notify_all()
+        self._averager.close()
         self._endpoint.close()
         self._receiver.join(self._timeout)
 
@@ -157,15 +213,34 @@ class Peer:
         if self._is_closed:
             raise RuntimeError(f"peer {self.name} has left its group; call join again")
 
-    def _perform(self, action: TakeSnapshot | Apply | None, params: Params) -> Params:
-        if isinstance(action, Apply):
-            return self._layout.add(params, action.correction)
-        if isinstance(action, TakeSnapshot):
-            snapshot = self._layout.snapshot(params, is_exact=action.exchange.role is Role.SERVE)
-            threading.Thread(
-                target=self._transfer, args=(action.exchange, snapshot), daemon=True
-            ).start()
+    def _perform(self, action: Action, params: Params) -> Params:
+        match action:
+            case Apply(correction):
+                return self._correct(params, correction)
+            case Replace(leaves):
+                self._layout.select(params)
+                return self._layout.replace(params, leaves)
+            case TakeSnapshot(exchange):
+                snapshot = self._layout.snapshot(params, is_exact=exchange.role is Role.SERVE)
+                self._start(self._transfer, exchange, snapshot)
+            case Receive(exchange):
+                self._start(self._assemble, exchange, self._layout.placements(params))
         return params
+
+    def _correct(self, params: Params, correction: Correction) -> Params:
+        corrected = self._layout.add(params, correction, self._alpha)
+        for path in {*self._layout.turned_negative(params, corrected, correction)} - self._negative:
+            self._negative.add(path)
+            logger.warning(
+                "peer %s: an exchange made params%s negative. If it is a variance, name it 'var' or "
+                "leave it out with join(mask=...)",
+                self.name,
+                path,
+            )
+        return corrected
+
+    def _replica(self, params: Params) -> Replica:
+        return Replica(self._layout.snapshot(params, is_exact=True), self._machine.summary())
 
     def _settle(self, params: Params) -> Params:
         """Refuses new exchanges, and waits for the open one to end."""
@@ -176,9 +251,9 @@ class Peer:
             action = machine.due()
         return self._perform(action, params)
 
-    def _await_replica(self) -> Exchange | None:
+    def _await_replica(self, magnitudes: Sequence[float]) -> Exchange | None:
         """Asks the training peers in turn, the quickest first, until a replica has arrived."""
-        machine, failed = self._machine, set[str]()
+        machine, failed = self._machine, dict[str, Reason | None]()
         machine.set_members(self._endpoint.members())
         machine.ping_all()
         asked, deadline = machine.others, time.monotonic() + self._timeout
@@ -187,17 +262,22 @@ class Peer:
             if not donors and machine.pongs.keys() >= asked & machine.others:
                 break
             for donor in donors:
-                exchange = machine.fetch(donor)
+                exchange = machine.fetch(donor, magnitudes)
                 while exchange.phase not in (Phase.RECEIVED, Phase.CLOSED):
                     self._changed.wait()
                 if exchange.phase is Phase.RECEIVED:
                     return exchange
-                if exchange.reason is not Reason.BUSY:
-                    failed.add(donor)
+                if exchange.reason not in (Reason.BUSY, Reason.AWAY):
+                    failed[donor] = exchange.reason
                     deadline = time.monotonic() + self._timeout
             self._changed.wait(_RETRY_SECONDS)
-        if any(machine.pongs.get(name, True) for name in asked & machine.others):
-            logger.warning("peer %s: no peer sent its replica; starting from the default", self.name)
+        training = {name for name in asked & machine.others if machine.pongs.get(name, True)}
+        useless = (Reason.INCOMPATIBLE, Reason.NON_FINITE, Reason.DIVERGED)
+        machine.miss({name for name in training if failed.get(name) not in useless})
+        if training:
+            logger.warning(
+                "peer %s: no peer sent its replica; using the default until one does", self.name
+            )
         return None
 
     def _receive(self) -> None:
@@ -206,6 +286,9 @@ class Peer:
 
     def _handle_messages(self) -> None:
         messages = self._endpoint.receive(min(_TICK_SECONDS, self._timeout))
+        messages = [
+            one for one in messages if not self._averager.receive(one, self._machine.is_training)
+        ]
         with self._changed:
             for message in messages:
                 self._machine.receive(message)
@@ -213,32 +296,47 @@ class Peer:
             self._machine.tick()
             self._changed.notify_all()
 
+    def _start(self, work: Callable[[Exchange, Any], None], exchange: Exchange, argument: Any) -> None:
+        """Runs the rest of an exchange in a thread, and fails the exchange if that raises."""
+
+        def run() -> None:
+            try:
+                work(exchange, argument)
+            except NonFiniteError:
+                self._notify(self._machine.fail, exchange, Reason.NON_FINITE)
+            except (ConnectionError, TimeoutError):
+                self._notify(self._machine.fail, exchange, Reason.UNREACHABLE)
+            except Exception:  # training continues without this exchange
+                logger.exception("peer %s: the exchange with %s failed", self.name, exchange.partner)
+                self._notify(self._machine.fail, exchange, Reason.ERROR)
+
+        threading.Thread(target=run, daemon=True).start()
+
     def _transfer(self, exchange: Exchange, snapshot: Snapshot) -> None:
         """Runs one exchange from the snapshot to the correction."""
-        try:
-            self._send(exchange, snapshot)
-            with self._changed:
-                self._changed.wait_for(lambda: exchange.phase is not Phase.TRANSFERRING)
-                if exchange.phase is not Phase.RECEIVED:
-                    return
-                chunks = exchange.chunks
-            corrections = snapshot.corrections(chunks, self._alpha)
-            self._notify(self._machine.combined, exchange, corrections)
-        except NonFiniteError:
-            self._notify(self._machine.fail, exchange, Reason.NON_FINITE)
-        except (ConnectionError, TimeoutError):
-            self._notify(self._machine.fail, exchange, Reason.UNREACHABLE)
-        except Exception:  # training continues without this exchange
-            logger.exception("peer %s: the exchange with %s failed", self.name, exchange.partner)
-            self._notify(self._machine.fail, exchange, Reason.ERROR)
+        self._notify(self._machine.copied, exchange, snapshot.magnitudes())
+        with self._changed:
+            self._changed.wait_for(lambda: exchange.phase not in BEFORE_TRANSFER)
+        self._send(exchange, snapshot)
+        if chunks := self._await_chunks(exchange):
+            self._notify(self._machine.combined, exchange, snapshot.correction(chunks, self._alpha))
+
+    def _assemble(self, exchange: Exchange, placements: list[Placement]) -> None:
+        if chunks := self._await_chunks(exchange):
+            leaves = self._layout.assemble(self._layout.values(chunks), placements)
+            self._notify(self._machine.combined, exchange, leaves)
+
+    def _await_chunks(self, exchange: Exchange) -> dict[int, Any]:
+        """Returns the partner's snapshot, or nothing if the exchange was closed."""
+        with self._changed:
+            self._changed.wait_for(lambda: exchange.phase in (Phase.RECEIVED, Phase.CLOSED))
+            return exchange.chunks
 
     def _send(self, exchange: Exchange, snapshot: Snapshot) -> None:
         for index in range(snapshot.num_chunks):
-            data = snapshot.chunk(index)
             if exchange.phase is Phase.CLOSED:
                 return
-            size = sum(piece.nbytes for piece in data)
-            chunk = Chunk(self.name, exchange.id, index, snapshot.num_chunks, data, size)
+            chunk = snapshot.message(self.name, exchange.id, index)
             self._endpoint.send(exchange.partner, chunk, self._timeout)
             self._notify(self._machine.sent, exchange, chunk)
 

@@ -69,13 +69,14 @@ def replay(
                     yield event
                 chunks = sent.pop((event.exchange, event.partner))
                 if event.kind == "fetch":
-                    params = layout.assemble(chunks, params)
+                    leaves = layout.assemble(layout.values(chunks), layout.placements(params))
+                    params = layout.replace(params, leaves)
                 elif own is None:
                     raise ValueError(
                         f"replay: the log of {name} lacks its snapshot for {event.exchange}"
                     )
                 else:
-                    params, own = layout.add(params, own.corrections(chunks, alpha)), None
+                    params, own = layout.add(params, own.correction(chunks, alpha), alpha), None
             yield None
         replicas[name] = params
 

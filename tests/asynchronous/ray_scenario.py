@@ -31,7 +31,13 @@ class Worker:
 
     def start(self, p, timeout):
         self.peer = self.group.join(
-            self.params, p, alpha=0.25, name=self.name, timeout=timeout, log=self.events.append
+            self.params,
+            p,
+            alpha=0.25,
+            name=self.name,
+            timeout=timeout,
+            log=self.events.append,
+            max_lag=np.inf,
         )
         if self.fetches:
             self.params = self.peer.fetch(self.params)
@@ -43,10 +49,16 @@ class Worker:
         while not self.stop.wait(0.02):
             self.params = self.peer.exchange(self.params)
 
-    def leave(self):
+    def mean(self):
+        return np.asarray(self.peer.mean(self.params)["w"])
+
+    def leave(self, mean=False):
         self.stop.set()
         self.thread.join()
-        return np.asarray(self.peer.leave(self.params)["w"]), self.events
+        return np.asarray(self.peer.leave(self.params, mean=mean)["w"]), self.events
+
+    def sees(self, name):
+        return self.peer.stats.steps and name in self.peer.others
 
     def count(self, kind, since=0):
         return sum(event.kind == kind for event in self.events[since:])
@@ -77,6 +89,16 @@ def main():
     print("exchanged and replayed")
 
     ray.get(there.start.remote(0, 120))  # the names are free again
+    here.start(0, 120)
+    wait_for(lambda: here.sees("actor") and ray.get(there.sees.remote("driver")))
+    np.testing.assert_allclose(ray.get(there.mean.remote()), 4, rtol=1e-6)
+    theirs = there.leave.remote(mean=True)
+    mine, _ = here.leave(mean=True)
+    np.testing.assert_allclose(mine, 4, rtol=1e-6)
+    np.testing.assert_array_equal(ray.get(theirs)[0], mine)
+    print("took the mean")
+
+    ray.get(there.start.remote(0, 120))
     os.kill(pid, signal.SIGSTOP)
     since = len(here.events)
     here.start(1, timeout=3)

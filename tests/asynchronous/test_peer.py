@@ -11,6 +11,7 @@ from pathlib import Path
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
@@ -126,6 +127,46 @@ def test_a_non_finite_replica_affects_no_peer(bad, caplog):
     assert "peer-1 has non-finite parameters" in caplog.text
 
 
+@pytest.mark.parametrize("wire_dtype", [None, "float16"])
+def test_an_array_that_has_blown_up_affects_no_peer(wire_dtype, caplog):
+    healthy = model(0) | {"w": jnp.full((8, 5), -1e30)}  # a large constant hides nothing
+    (after, _), peers = exchange_once(
+        healthy, healthy | {"b": jnp.full(3, -1e12)}, wire_dtype=wire_dtype
+    )
+    assert_equal(after, healthy)
+    assert [(p.stats.failures, p.stats.bytes_sent) for p in peers] == [(1, 0)] * 2
+    assert "peer-1 has diverged" in caplog.text
+
+
+def test_variances_stay_positive_and_another_array_that_turns_negative_is_named(caplog):
+    def replica(value):
+        full = jnp.full(4, value)
+        return {
+            "batch_stats": {"var": full},
+            "adam": optax.ScaleByAdamState(0, (), [full]),
+            "other": full,
+        }
+
+    group, events = LocalGroup(), []
+    with (
+        group.join(replica(9.0), p=1, log=events.append) as first,
+        group.join(replica(1.0), p=0) as second,
+    ):
+        second.exchange(replica(1.0))
+        params = [replica(9.0), replica(1.0)]
+        while not first.stats.exchanges:  # the value falls from 9 to 1 while the snapshots travel
+            last = [e.kind for e in events if e.kind in ("snapshot", "refusal")][-1:]
+            params = [
+                first.exchange(replica(1.0 if last == ["snapshot"] else 9.0)),
+                second.exchange(params[1]),
+            ]
+            time.sleep(0.001)
+    assert_equal(params[0], replica(1.0) | {"other": np.full(4, -3, np.float32)})
+    assert [record.args[1] for record in caplog.records if "negative" in record.message] == [
+        "['other']"
+    ]
+
+
 @pytest.mark.parametrize(
     ("other", "options"),
     [
@@ -159,6 +200,44 @@ def test_a_newcomer_fetches_an_exact_and_finite_replica():
     assert newcomer.stats.fetches == 1
 
 
+def test_a_newcomer_whose_fetch_times_out_copies_the_replica_and_its_step_later():
+    group = LocalGroup()
+    with group.join(model(0), p=0, step=50) as trained, group.join(model(1), p=0, timeout=0.3) as new:
+        trained.exchange(model(0))  # and then evaluates
+        assert_equal(new.fetch(model(1)), model(1))
+        new._machine.timeout = 120
+        replicas = step_until(lambda: new.stats.fetches, [trained, new], [model(0), model(1)])
+    assert_equal(replicas, [model(0), model(0)])
+    assert 50 < new.step <= trained.step == 50 + trained.stats.steps
+
+
+def test_a_stale_replica_is_replaced_exactly_and_the_log_replays():
+    group, events = LocalGroup(), []
+    join = functools.partial(group.join, p=0.25, wire_dtype="bfloat16", log=events.append)
+    with join(model(0), name="0", step=10**6) as ahead, join(model(1), name="1") as stale:
+        replicas = step_until(lambda: stale.stats.exchanges, [ahead, stale], [model(0), model(1)])
+    assert_equal(replicas, [model(0), model(0)])
+    assert stale.stats.fetches >= 1
+    init, step = lambda name: model(int(name)), lambda name, index, params: params
+    assert_equal(asynchronous.replay(events, init, step, wire_dtype="bfloat16")["1"], model(0))
+
+
+@pytest.mark.parametrize("donate", [(), 0])
+def test_a_loop_runs_at_most_one_step_ahead_of_its_device(donate):
+    @functools.partial(jax.jit, donate_argnums=donate)
+    def step(params):
+        w = jax.lax.fori_loop(0, 8, lambda _, x: jnp.tanh(x @ x), params["w"])
+        return params | {"w": w}, w[0, 0]
+
+    params, losses = {"frozen": jnp.zeros(2), "w": jnp.ones((128, 128))}, []
+    with LocalGroup().join(params) as peer:
+        for _ in range(30):
+            params, loss = step(params)
+            losses.append(loss)
+            params = peer.exchange(params)
+            assert all(loss.is_ready() for loss in losses[:-2])  # one more, since outputs end singly
+
+
 def test_exchange_does_not_wait_for_a_peer_that_stopped_stepping():
     group, events = LocalGroup(), []
     peer = group.join(model(0), p=1, timeout=0.05, log=events.append)
@@ -183,7 +262,7 @@ def test_a_run_on_threads_replays_from_its_log(tmp_path):
         if worker == 3:
             assert may_join.wait(120)
         params, deadline = model(worker), time.monotonic() + 120
-        with group.join(params, p=0.3, name=str(worker), log=log, **options) as peer:
+        with group.join(params, p=0.3, name=str(worker), log=log, max_lag=np.inf, **options) as peer:
             params = peer.fetch(params) if worker == 3 else params
             while not may_stop.is_set() and time.monotonic() < deadline:
                 params = peer.exchange(step(params, float(worker + peer.stats.steps % 3)))
@@ -233,6 +312,9 @@ def test_run_raises_the_error_of_a_worker():
         ({"wire_dtype": "int8"}, "wire_dtype must"),
         ({"mask": {"v": True}}, "mask must"),
         ({"mask": False}, "no floating-point array"),
+        ({"step": 1.5}, "step must"),
+        ({"step": -1}, "step must"),
+        ({"max_lag": -1}, "max_lag must"),
         ({"log": "events.jsonl"}, "log must"),
         ({"name": "taken"}, "already has"),
     ],

@@ -1,0 +1,216 @@
+"""The mean replica of a group. It is collected beside the exchanges, and changes no replica.
+
+The asker collects the other replicas one after the other, so that it holds only one besides their sum.
+It repeats its request while it waits; a member that is alive but cannot serve it yet answers Accept.
+"""
+
+import dataclasses
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+from jax import Array
+
+from gossip_jax.asynchronous.endpoint import Endpoint
+from gossip_jax.asynchronous.layout import Layout, NonFiniteError, Piece, Placement, Snapshot
+from gossip_jax.asynchronous.machine import DEPARTURE_GRACE, logger
+from gossip_jax.asynchronous.messages import Abort, Accept, Chunk, Collect, Message, Reason, Signature
+from gossip_jax.asynchronous.screening import Summary
+
+_ID_PREFIX = "mean-"
+_REPEAT_SECONDS = 0.25
+_ABSENT = (Reason.INACTIVE, Reason.INCOMPATIBLE, Reason.TIMEOUT)  # such a member asks for no replica
+_Chunks = dict[int, tuple[np.ndarray, ...]]
+_Values = list[tuple[Piece, np.ndarray]]
+
+
+class Replica(NamedTuple):
+    """An exact snapshot, and its summary without the magnitudes."""
+
+    snapshot: Snapshot
+    summary: Summary
+
+    def measured(self) -> Summary:
+        """Returns the whole summary; blocks until the snapshot is ready."""
+        return dataclasses.replace(self.summary, magnitudes=self.snapshot.magnitudes())
+
+
+@dataclasses.dataclass
+class _Answer:
+    """What has come back from a member."""
+
+    member: str
+    request: Collect
+    heard_at: float = 0.0
+    chunks: _Chunks = dataclasses.field(default_factory=dict)
+    is_complete: bool = False
+    reason: Reason | None = None
+
+    def includes(self, message: Accept | Chunk | Abort) -> bool:
+        return (message.sender, message.exchange) == (self.member, self.request.exchange)
+
+
+class Averager:
+    """Collects the replicas of the other members for one peer, and sends its replica to them."""
+
+    def __init__(self, endpoint: Endpoint, layout: Layout, signature: Signature, timeout: float):
+        self.is_final = False  # the peer has made its last step, and waits for the others' last
+        self._endpoint, self._layout = endpoint, layout
+        self._signature, self._timeout = signature, timeout
+        self._changed = threading.Condition()
+        self._requests: dict[str, Collect] = {}  # that wait for a step boundary, by sender
+        self._started: dict[str, str] = {}  # the ID of the last request that was taken up, by sender
+        self._finished: set[str] = set()  # the members whose final request has been served
+        self._own: Replica | None = None  # while this peer takes a mean itself
+        self._answer: _Answer | None = None
+
+    def receive(self, message: Message, is_training: bool) -> bool:
+        """Handles a message if it concerns a mean, and returns whether it did."""
+        if not isinstance(message, Collect | Accept | Chunk | Abort):
+            return False
+        with self._changed:
+            if isinstance(message, Collect):
+                self._admit(message, is_training)
+            elif (answer := self._answer) and answer.includes(message):
+                answer.heard_at = time.monotonic()
+                if isinstance(message, Chunk):
+                    answer.chunks[message.index] = message.data
+                    answer.is_complete = len(answer.chunks) == message.count
+                elif isinstance(message, Abort):
+                    answer.reason = message.reason
+                self._changed.notify_all()
+        return message.exchange.startswith(_ID_PREFIX)
+
+    def serve(self, take: Callable[[], Replica]) -> None:
+        """Answers the requests that wait for a step boundary; `take` returns the replica."""
+        with self._changed:
+            requests, self._requests, replica = self._requests.values(), {}, None
+            for request in requests:
+                if request.is_final and not (self.is_final and self._own):
+                    self._reply(request)
+                else:
+                    replica = replica or take()
+                    self._started[request.sender] = request.exchange
+                    threading.Thread(target=self._send, args=(request, replica), daemon=True).start()
+
+    def mean(self, own: Replica, placements: list[Placement]) -> list[Array] | None:
+        """Returns the mean of the usable replicas, or None if there is none."""
+        id = _ID_PREFIX + uuid.uuid4().hex
+        request = Collect(self._endpoint.name, id, self._signature, self.is_final, own.measured())
+        with self._changed:
+            self._own = own
+            self.serve(lambda: own)
+        try:
+            total, reasons = self._sum(request, own)
+            for member, reason in reasons.items():
+                if self.is_final and member != request.sender and reason not in _ABSENT:
+                    self._wait_until_served(member, request)
+        finally:
+            self._own = self._answer = None
+        count = sum(reason is None for reason in reasons.values())
+        values = ((piece, value / count) for piece, value in total)
+        return self._layout.assemble(values, placements) if count else None
+
+    def close(self) -> None:
+        """Refuses the requests that wait."""
+        with self._changed:
+            for request in self._requests.values():
+                self._reply(request, Reason.INACTIVE)
+
+    def _sum(self, request: Collect, own: Replica) -> tuple[_Values, dict[str, Reason | None]]:
+        """Returns the sum of the replicas, and for each member why it was left out, or None."""
+        total: _Values = []
+        name, remaining, reasons = request.sender, {request.sender}, dict[str, Reason | None]()
+        while remaining := (remaining | self._endpoint.members()) - reasons.keys():
+            member = min(remaining)  # in the same order everywhere, so that all round alike
+            chunks = _own_chunks(own) if member == name else self._collect(member, request)
+            if isinstance(chunks, Reason):
+                logger.warning("peer %s: %s is left out of the mean (%s)", name, member, chunks)
+                reasons[member] = chunks
+                continue
+            reasons[member] = None
+            for index, (piece, value) in enumerate(self._layout.values(chunks)):
+                if index == len(total):
+                    total.append(
+                        (piece, value.astype(np.float64 if value.itemsize > 4 else np.float32))
+                    )
+                else:
+                    total[index][1][:] += value
+        return total, reasons
+
+    def _collect(self, member: str, request: Collect) -> _Chunks | Reason:
+        if member not in self._endpoint.members():
+            return Reason.INACTIVE
+        answer = _Answer(member, request)
+        self._poll(answer, lambda: answer.is_complete)
+        return answer.chunks if answer.is_complete else answer.reason or Reason.TIMEOUT
+
+    def _wait_until_served(self, member: str, request: Collect) -> None:
+        def is_done() -> bool:
+            return member in self._finished or member not in self._endpoint.members()
+
+        self._poll(_Answer(member, request), is_done)
+
+    def _poll(self, answer: _Answer, is_done: Callable[[], bool]) -> None:
+        """Repeats a request until `is_done`, an abort, or a timeout without any answer."""
+        interval, patience = min(_REPEAT_SECONDS, self._timeout / 4), self._timeout
+        with self._changed:
+            self._answer, answer.heard_at = answer, time.monotonic()
+            while not (is_done() or answer.reason) and time.monotonic() < answer.heard_at + patience:
+                self._endpoint.post(answer.member, answer.request)
+                self._changed.wait_for(lambda: is_done() or answer.reason, interval)
+                if answer.member not in self._endpoint.members():
+                    patience = DEPARTURE_GRACE * self._timeout
+
+    def _admit(self, request: Collect, is_training: bool) -> None:
+        if request.signature.digest != self._signature.digest:
+            self._reply(request, Reason.INCOMPATIBLE)
+        elif self._started.get(request.sender) == request.exchange:
+            if request.is_final:
+                self._reply(request)
+        elif not (request.is_final or is_training or self.is_final or self._own):
+            self._reply(request, Reason.INACTIVE)
+        else:
+            self._requests[request.sender] = request
+            if own := self._own:
+                self.serve(lambda: own)
+            elif self.is_final:  # it is settling its last exchange
+                self._reply(request)
+
+    def _reply(self, request: Collect, reason: Reason | None = None) -> None:
+        about = self._endpoint.name, request.exchange
+        self._endpoint.post(request.sender, Abort(*about, reason) if reason else Accept(*about))
+
+    def _send(self, request: Collect, replica: Replica) -> None:
+        try:
+            if replica.summary.is_untrained:
+                self._reply(request, Reason.STALE)
+            elif replica.measured().has_diverged(request.summary, is_copy=False):
+                self._reply(request, Reason.DIVERGED)
+            else:
+                for index in range(replica.snapshot.num_chunks):
+                    chunk = replica.snapshot.message(self._endpoint.name, request.exchange, index)
+                    self._endpoint.send(request.sender, chunk, self._timeout)
+        except NonFiniteError:
+            self._reply(request, Reason.NON_FINITE)
+        except (ConnectionError, TimeoutError):
+            self._reply(request, Reason.UNREACHABLE)
+        except Exception:  # the asker continues without this replica
+            logger.exception("peer %s: cannot send to %s", self._endpoint.name, request.sender)
+            self._reply(request, Reason.ERROR)
+        with self._changed:
+            if request.is_final:
+                self._finished.add(request.sender)
+            self._changed.notify_all()
+
+
+def _own_chunks(own: Replica) -> _Chunks | Reason:
+    if own.summary.is_untrained:
+        return Reason.STALE
+    try:
+        return {index: own.snapshot.chunk(index) for index in range(own.snapshot.num_chunks)}
+    except NonFiniteError:
+        return Reason.NON_FINITE

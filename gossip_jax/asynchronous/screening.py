@@ -1,0 +1,97 @@
+"""Whether two replicas may be mixed. Both peers decide alike, before any parameters are sent."""
+
+import collections
+import dataclasses
+import math
+import statistics
+from collections.abc import Sequence
+
+# An array has diverged if its largest entry exceeds that of the other replica by this factor. A copy
+# allows the square, because an untrained replica says little about the scale of a trained one.
+_DIVERGENCE = 1e4
+_SCALE_OF_ZEROS = 100.0
+_MAX_LAG = 200  # steps
+_HISTORY = 5  # steps or exchanges; their median is not changed by two pauses
+# The lag that slowness explains is allowed so many times, because news takes several exchanges to
+# spread through a group.
+_SLOWNESS_MARGIN = 8
+
+
+@dataclasses.dataclass(frozen=True)
+class Summary:
+    """What a peer tells about its snapshot.
+
+    Attributes:
+      step: its `Peer.step`.
+      step_seconds: the usual duration of its steps.
+      is_timed: whether it has made enough steps for that duration to be reliable.
+      gap: its usual number of steps between two exchanges, or the current one if that is larger.
+      max_lag: as given to `Group.join`.
+      timeout: as given to `Group.join`.
+      is_untrained: whether it still lacks the replica that it tried to fetch.
+      magnitudes: the largest absolute value of each array.
+    """
+
+    step: int
+    step_seconds: float
+    is_timed: bool
+    gap: int
+    max_lag: float | None
+    timeout: float
+    is_untrained: bool
+    magnitudes: Sequence[float] = ()
+
+    def is_stale(self, other: "Summary") -> bool:
+        """Whether this replica must be replaced by the other: it lags more than its speed explains."""
+        if self.is_untrained != other.is_untrained:
+            return self.is_untrained
+        lag = other.step - self.step
+        if self.max_lag is None:
+            is_far = lag > _MAX_LAG or lag * other.step_seconds > self.timeout
+        else:
+            is_far = lag > self.max_lag
+        slowdown = self.step_seconds / max(other.step_seconds, 1e-9) if self.is_timed else 1
+        return is_far and lag > self.gap * (2 + _SLOWNESS_MARGIN * max(slowdown - 1, 0))
+
+    def has_diverged(self, other: "Summary", is_copy: bool) -> bool:
+        """Whether an array is far larger than the other's. Non-finite ones are found in transfer."""
+        factor = _DIVERGENCE**2 if is_copy else _DIVERGENCE
+        return any(
+            factor * (max(theirs, 1) if theirs else _SCALE_OF_ZEROS) < own < math.inf
+            for own, theirs in zip(self.magnitudes, other.magnitudes, strict=True)
+        )
+
+
+class Progress:
+    """Follows how far a replica has been trained, and how fast."""
+
+    def __init__(self, step: int, max_lag: float | None, timeout: float, now: float):
+        """Starts at the time `now`, with the arguments of `Group.join`."""
+        self.step, self._max_lag, self._timeout = step, max_lag, timeout
+        self._last_step_at, self._gap = now, 0
+        self._durations = collections.deque[float](maxlen=_HISTORY)
+        self._gaps = collections.deque[int]([2], maxlen=_HISTORY)
+
+    def count_step(self, now: float) -> None:
+        """Notes a step boundary."""
+        self.step += 1
+        self._gap += 1
+        self._durations.append(now - self._last_step_at)
+        self._last_step_at = now
+
+    def count_transfer(self) -> None:
+        """Notes that the replica was mixed, replaced or passed on."""
+        self._gaps.append(self._gap)
+        self._gap = 0
+
+    def summary(self, is_untrained: bool) -> Summary:
+        """Returns the summary of a snapshot taken now, without its magnitudes."""
+        return Summary(
+            self.step,
+            statistics.median_low(self._durations or [0.0]),
+            len(self._durations) == _HISTORY,
+            max(self._gap, statistics.median_low(self._gaps)),
+            self._max_lag,
+            self._timeout,
+            is_untrained,
+        )
