@@ -1,27 +1,26 @@
-"""The state machine of a peer. It has no threads, touches no arrays and never blocks.
-
-A peer has at most one open exchange, which goes through these phases:
-
-    initiator:  step boundary --> COPYING --snapshot ready--> REQUESTED --Start--> TRANSFERRING
-    responder:  Request --> ACCEPTED --step boundary--> COPYING --snapshot ready--> TRANSFERRING
-    both:       --all sent and received--> RECEIVED --computed--> READY --step boundary--> CLOSED
-
-Only the initiator ever waits for its partner's loop. It has sent no parameters by then, so it can
-withdraw. A refusal, an abort or a timeout closes the exchange without changing the replica. A fetch is
-an exchange in one direction: from the donor to a newcomer or a stale peer.
-"""
+"""The state machine of a peer. It has no threads, touches no arrays and never blocks."""
 
 import collections
 import dataclasses
-import enum
 import itertools
 import logging
 import math
 import random
 from collections.abc import Callable, Sequence, Set
-from typing import Any, NamedTuple
+from typing import Any
 
 from gossip_jax.asynchronous.events import Event, Kind
+from gossip_jax.asynchronous.exchange import (
+    BEFORE_TRANSFER,
+    Action,
+    Apply,
+    Exchange,
+    Phase,
+    Receive,
+    Replace,
+    Role,
+    TakeSnapshot,
+)
 from gossip_jax.asynchronous.messages import (
     Abort,
     Accept,
@@ -36,6 +35,7 @@ from gossip_jax.asynchronous.messages import (
     Start,
 )
 from gossip_jax.asynchronous.screening import Progress, Summary
+from gossip_jax.asynchronous.stats import RateCheck, Stats
 
 logger = logging.getLogger("gossip_jax.asynchronous")
 
@@ -50,100 +50,6 @@ _BACKOFF_ROUND_TRIPS = 4
 # and for Start. Both times grow with the delays that it observes.
 _PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
 _RESERVED_SECONDS = 0.5  # the longest that a donor stays free for a fetch that it had to refuse
-# A peer warns if it makes fewer than this share of so many exchanges that p implies.
-_LOW_RATE_SHARE, _LOW_RATE_EXCHANGES = 1 / 8, 64
-
-
-@dataclasses.dataclass
-class Stats:
-    """The counters of one peer.
-
-    Attributes:
-      steps: calls of `Peer.exchange`.
-      exchanges: corrections applied.
-      fetches: replicas copied from a peer, by `Peer.fetch` or after a stall.
-      refusals: requests that the other peer refused, and exchanges withdrawn before the transfer.
-      failures: exchanges that timed out, lost their partner or met a diverged replica.
-      one_sided_failures: failures in which the partner may have applied its half, which shifts the sum
-        of the replicas. An upper bound; `one_sided_exchanges` finds the actual cases in the event log.
-      bytes_sent: bytes of parameters sent in exchanges and fetches.
-      bytes_received: bytes of parameters received in them.
-      total_staleness: local steps between snapshot and correction, summed over the exchanges.
-      max_staleness: the most in one exchange.
-    """
-
-    steps: int = 0
-    exchanges: int = 0
-    fetches: int = 0
-    refusals: int = 0
-    failures: int = 0
-    one_sided_failures: int = 0
-    bytes_sent: int = 0
-    bytes_received: int = 0
-    total_staleness: int = 0
-    max_staleness: int = 0
-
-    @property
-    def mean_staleness(self) -> float:
-        """The mean number of local steps between a snapshot and its correction."""
-        return self.total_staleness / max(self.exchanges, 1)
-
-
-Phase = enum.Enum(
-    "Phase", ["ACCEPTED", "COPYING", "REQUESTED", "TRANSFERRING", "RECEIVED", "READY", "CLOSED"]
-)
-Role = enum.Enum("Role", ["SWAP", "FETCH", "SERVE"])
-BEFORE_TRANSFER = (Phase.ACCEPTED, Phase.COPYING, Phase.REQUESTED)
-
-
-@dataclasses.dataclass(eq=False)
-class Exchange:
-    """One side of an exchange. The machine stores `chunks` and `result` without reading them."""
-
-    id: str
-    partner: str
-    role: Role
-    phase: Phase
-    is_initiator: bool
-    opened_at: float
-    deadline: float
-    own: Summary
-    other: Summary | None = None
-    snapshot_step: int = 0
-    patience: tuple[int, float] = (0, math.inf)  # the step and the time after which to withdraw
-    is_accepted: bool = False
-    is_sent: bool = False
-    is_received: bool = False
-    chunks: dict[int, Any] = dataclasses.field(default_factory=dict)
-    result: Any = None
-    reason: Reason | None = None
-
-
-class TakeSnapshot(NamedTuple):
-    """Tells the caller to copy its parameters now, and to call `Machine.copied` when that is done."""
-
-    exchange: Exchange
-
-
-class Receive(NamedTuple):
-    """Tells the caller that a replica was asked for, which it must assemble on arrival."""
-
-    exchange: Exchange
-
-
-class Apply(NamedTuple):
-    """Tells the caller to add a correction to its parameters now."""
-
-    correction: Any
-
-
-class Replace(NamedTuple):
-    """Tells the caller to replace its parameters with a fetched replica now."""
-
-    replica: Any
-
-
-Action = TakeSnapshot | Receive | Apply | Replace | None
 
 
 @dataclasses.dataclass(eq=False)
@@ -196,7 +102,7 @@ class Machine:
         self._ids = (f"{self.id_prefix}-{number}" for number in itertools.count())
         self._next_step_event = self._backoff_until = self._reserved_until = -math.inf
         self._has_refused_fetch = False
-        self._implied_exchanges, self._stats_before = 0.0, Stats()
+        self._rate = RateCheck()
         self._joined_at = self.clock()
         self.record("join")
 
@@ -219,7 +125,9 @@ class Machine:
         while self._pinged_by:
             self._pinged_by.remove(other := min(self._pinged_by))
             self.post(other, Pong(self.name, is_training=True))
-        self._check_rate()
+        has_partners = any(self.pongs.get(other, True) for other in self.others)
+        if has_partners and (low_rate := self._rate.count_step(self.stats, self.p)):
+            self._warn(self.name, Reason.BUSY, low_rate)
         self._is_contact_due |= self.rng.random() < self.p
         if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
             step, time = exchange.patience
@@ -543,20 +451,6 @@ class Machine:
     def _report_silent(self, other: str) -> None:
         self._silent.discard(other)
         self._warn(other, Reason.TIMEOUT, "does not answer and is avoided until it does")
-
-    def _check_rate(self) -> None:
-        if any(self.pongs.get(other, True) for other in self.others):
-            self._implied_exchanges += 2 * self.p  # it contacts others, and is contacted
-        if self._implied_exchanges < _LOW_RATE_EXCHANGES:
-            return
-        stats, before = self.stats, self._stats_before
-        if (made := stats.exchanges - before.exchanges) < _LOW_RATE_SHARE * _LOW_RATE_EXCHANGES:
-            text = (
-                f"made {made} exchanges in {stats.steps - before.steps} steps, where p={self.p:g} "
-                f"implies {_LOW_RATE_EXCHANGES}: its peers are slow or paused, or transfers take many steps"
-            )
-            self._warn(self.name, Reason.BUSY, text)
-        self._implied_exchanges, self._stats_before = 0.0, dataclasses.replace(stats)
 
     def _note_incompatible(self, other: str, signature: Signature) -> None:
         self._incompatible.add(other)

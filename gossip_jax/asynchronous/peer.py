@@ -12,22 +12,21 @@ from gossip_jax.asynchronous.averaging import Averager, Replica
 from gossip_jax.asynchronous.dispatch import DispatchLimit
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
-from gossip_jax.asynchronous.machine import (
+from gossip_jax.asynchronous.exchange import (
     BEFORE_TRANSFER,
     Action,
     Apply,
     Exchange,
-    Machine,
     Phase,
     Receive,
     Replace,
     Role,
-    Stats,
     TakeSnapshot,
-    logger,
 )
+from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
+from gossip_jax.asynchronous.machine import Machine, logger
 from gossip_jax.asynchronous.messages import Reason
+from gossip_jax.asynchronous.stats import Stats
 
 Params = TypeVar("Params")
 
@@ -239,7 +238,7 @@ class Peer:
             )
         return corrected
 
-    def _replica(self, params: Params) -> Replica:
+    def _replica(self, params: object) -> Replica:
         return Replica(self._layout.snapshot(params, is_exact=True), self._machine.summary())
 
     def _settle(self, params: Params) -> Params:

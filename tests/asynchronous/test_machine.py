@@ -8,7 +8,8 @@ import random
 import pytest
 
 from gossip_jax.asynchronous import one_sided_exchanges
-from gossip_jax.asynchronous.machine import Apply, Machine, Phase, Replace, Role, TakeSnapshot
+from gossip_jax.asynchronous.exchange import Apply, Phase, Replace, Role, TakeSnapshot
+from gossip_jax.asynchronous.machine import Machine
 from gossip_jax.asynchronous.messages import Chunk, Reason, Request, Signature
 
 ALPHA, TIMEOUT, CHUNKS, OPTIMUM = 0.5, 40.0, 3, 100.0
@@ -113,7 +114,9 @@ class World:
                 if worker.is_leaving:
                     self.perform(worker, worker.machine.due)
                     # `Endpoint.send` returns on delivery, so no chunk outlives its sender.
-                    chunks = [one for _, _, one in self.in_flight if isinstance(one, Chunk)]
+                    chunks = [
+                        m for at, _, m in self.in_flight if at > self.now and isinstance(m, Chunk)
+                    ]
                     if worker.machine.open is None and all(one.sender != name for one in chunks):
                         self.departed[name] = self.workers.pop(name)
                 elif name not in hung and self.rng.random() < worker.speed:

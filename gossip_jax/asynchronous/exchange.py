@@ -1,0 +1,76 @@
+"""One side of an exchange, and what it asks the training loop to do.
+
+A peer has at most one open exchange, which goes through these phases:
+
+    initiator:  step boundary --> COPYING --snapshot ready--> REQUESTED --Start--> TRANSFERRING
+    responder:  Request --> ACCEPTED --step boundary--> COPYING --snapshot ready--> TRANSFERRING
+    both:       --all sent and received--> RECEIVED --computed--> READY --step boundary--> CLOSED
+
+Only the initiator ever waits for its partner's loop. It has sent no parameters by then, so it can
+withdraw. A refusal, an abort or a timeout closes the exchange without changing the replica. A fetch is
+an exchange in one direction: from the donor to a newcomer or a stale peer.
+"""
+
+import dataclasses
+import enum
+import math
+from typing import Any, NamedTuple
+
+from gossip_jax.asynchronous.messages import Reason
+from gossip_jax.asynchronous.screening import Summary
+
+Phase = enum.Enum(
+    "Phase", ["ACCEPTED", "COPYING", "REQUESTED", "TRANSFERRING", "RECEIVED", "READY", "CLOSED"]
+)
+Role = enum.Enum("Role", ["SWAP", "FETCH", "SERVE"])
+BEFORE_TRANSFER = (Phase.ACCEPTED, Phase.COPYING, Phase.REQUESTED)
+
+
+@dataclasses.dataclass(eq=False)
+class Exchange:
+    """One side of an exchange. The machine stores `chunks` and `result` without reading them."""
+
+    id: str
+    partner: str
+    role: Role
+    phase: Phase
+    is_initiator: bool
+    opened_at: float
+    deadline: float
+    own: Summary
+    other: Summary | None = None
+    snapshot_step: int = 0
+    patience: tuple[int, float] = (0, math.inf)  # the step and the time after which to withdraw
+    is_accepted: bool = False
+    is_sent: bool = False
+    is_received: bool = False
+    chunks: dict[int, Any] = dataclasses.field(default_factory=dict)
+    result: Any = None
+    reason: Reason | None = None
+
+
+class TakeSnapshot(NamedTuple):
+    """Tells the caller to copy its parameters now, and to call `Machine.copied` when that is done."""
+
+    exchange: Exchange
+
+
+class Receive(NamedTuple):
+    """Tells the caller that a replica was asked for, which it must assemble on arrival."""
+
+    exchange: Exchange
+
+
+class Apply(NamedTuple):
+    """Tells the caller to add a correction to its parameters now."""
+
+    correction: Any
+
+
+class Replace(NamedTuple):
+    """Tells the caller to replace its parameters with a fetched replica now."""
+
+    replica: Any
+
+
+Action = TakeSnapshot | Receive | Apply | Replace | None
