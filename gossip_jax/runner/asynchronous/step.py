@@ -89,7 +89,8 @@ def _make_step(config: Config, learner: Callable[[Any], Learner], updates_per_ep
 
     def step(state: WorkerState, frozen: Any, batch: Any, worker: Any, own: Any, shared: Any) -> Any:
         key = keys.run_key(config.training.seed)
-        loss = accumulated(learner(frozen).loss, config.training.accumulate)
+        task = learner(frozen)
+        loss = accumulated(task.loss, config.training.accumulate, task.count)
         update = training.train_update(
             loss, make_optimizer(config, config.traced, updates_per_epoch, key)
         )
