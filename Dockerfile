@@ -9,11 +9,15 @@
 #
 # Without a GPU, and a few gigabytes smaller:
 #
-#   docker build --build-arg EXTRAS=experiments --tag gossip_jax:cpu .
+#   docker build --build-arg EXTRAS=experiments,finetune,k8s,ray --tag gossip_jax:cpu .
 FROM python:3.13-slim
 
 # cuda12 includes the CUDA libraries.
-ARG EXTRAS=cuda12,experiments
+ARG EXTRAS=cuda12,experiments,finetune,k8s,ray,tensorboard,wandb
+
+# KubeRay's probes may call wget.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install --yes --no-install-recommends wget && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /work
 COPY pyproject.toml README.md LICENSE ./

@@ -15,6 +15,7 @@ import jax
 
 from gossip_jax.asynchronous import LocalGroup, RayGroup
 from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
+from gossip_jax.runner.asynchronous import resources
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
@@ -23,6 +24,7 @@ from gossip_jax.runner.util import cache, extras, xla
 from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
+_PENDING_SECONDS = 60.0  # between two reminders of workers that have not started
 
 
 class Pool(Protocol):
@@ -45,9 +47,10 @@ def connect(config: Config) -> None:
     """Connects this process to the cluster of `--ray`. Call it before JAX creates devices.
 
     Raises:
-      ValueError: Ray is not installed, or the address is malformed.
+      ValueError: Ray is not installed, or the address or the workers' resources are malformed.
       ConnectionError: no cluster answers.
     """
+    resources.parse(config.asynchrony.worker_resources)
     extras.require("ray", "ray", "--ray")
     connect_to_ray(config.asynchrony.ray, logging_level=logging.ERROR)
     if "JAX_PLATFORMS" not in os.environ:
@@ -86,45 +89,51 @@ class ThreadPool:
 
 
 class RayPool:
-    """An actor for each worker, with one CPU and, if the cluster has any, one GPU or TPU chip.
+    """An actor for each worker, with the resources of --worker-resources.
 
     Ray places the actors, keeps them pending while resources are missing, and restarts those that die.
     """
 
     def __init__(self, setup: Setup, say: Callable[[str], object]):
         ray = self._ray = import_ray()
-        available = ray.cluster_resources()
-        kind = next((kind for kind in ("GPU", "TPU") if kind in available), "CPU")
-        if available.get(kind, 0) < len(setup.workers):
+        stated = resources.parse(setup.config.asynchrony.worker_resources)
+        needed = self._needed = resources.with_defaults(stated, ray.cluster_resources())
+        self._say, self._pending = say, set(setup.workers)
+        say(f"each worker takes {resources.describe(needed, needed)} (--worker-resources)")
+        nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
+        room = resources.capacity(needed, nodes, ray.available_resources())
+        if room < len(setup.workers):
             say(
-                f"warning: the cluster has {available.get(kind, 0):.0f} {kind}s for "
-                f"{len(setup.workers)} workers; the others start when more nodes join"
+                f"warning: only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}"
             )
         actor = ray.remote(Worker).options(
-            num_cpus=1,
-            num_gpus=int(kind == "GPU"),
-            resources={"TPU": 1} if kind == "TPU" else {},
+            num_cpus=needed["CPU"],
+            num_gpus=needed.get("GPU", 0),
+            memory=needed.get("memory") or None,
+            resources={name: n for name, n in needed.items() if name not in ("CPU", "GPU", "memory")},
             max_restarts=-1,
             scheduling_strategy="SPREAD",
             enable_task_events=False,
         )
-        load = functools.partial(_load, setup.config, {} if setup.is_streamed else setup.about)
+        load = functools.partial(_load, setup.config, {} if setup.is_streamed else setup.about, needed)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [actor.remote(index, load, group, _epoch_ends(setup)) for index in setup.workers]
         self._address, self._head_answered = setup.config.asynchrony.ray, time.monotonic()
         self._closed = threading.Event()
-        threading.Thread(target=self._watch_head, daemon=True).start()
+        threading.Thread(target=self._watch, daemon=True).start()
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
         """See `Pool`."""
         if self._closed.is_set():  # after ray.shutdown(), a call would start a new cluster
             raise ConnectionError("the run has ended")
         try:
-            return self._ray.get(getattr(self._actors[worker], method).remote(*arguments))
+            result = self._ray.get(getattr(self._actors[worker], method).remote(*arguments))
         except self._ray.exceptions.RayError as error:
             if getattr(error, "_actor_init_failed", False):  # Ray does not restart such an actor
                 raise OSError(f"worker {worker} cannot start: {str(error).splitlines()[-1]}") from error
             raise ConnectionError(str(error)) from error
+        self._pending.discard(worker)
+        return result
 
     def check(self) -> None:
         """See `Pool`."""
@@ -147,11 +156,23 @@ class RayPool:
     def _is_head_lost(self) -> bool:
         return time.monotonic() - self._head_answered > _HEAD_SECONDS
 
-    def _watch_head(self) -> None:
+    def _waiting(self) -> str:
+        free, names = self._ray.available_resources(), self._needed
+        return (
+            f"A pending worker waits for a node with {resources.describe(self._needed, names)} free; "
+            f"all nodes together have {resources.describe(free, names)} free. See `ray status`"
+        )
+
+    def _watch(self) -> None:
+        """Notes when the head node answers, and reminds of the workers that have not started."""
+        reminded = time.monotonic()
         while not self._closed.wait(1):
             with contextlib.suppress(self._ray.exceptions.RayError, OSError):
                 self._ray.util.list_named_actors()
-                self._head_answered = time.monotonic()
+                now = self._head_answered = time.monotonic()
+                if now > reminded + _PENDING_SECONDS and (pending := sorted(self._pending)):
+                    reminded = now
+                    self._say(f"not started: worker {', '.join(map(str, pending))}. {self._waiting()}")
 
 
 def _exit_without_ray() -> None:
@@ -162,8 +183,13 @@ def _exit_without_ray() -> None:
         os._exit(2)
 
 
-def _load(config: Config, about: dict[str, Any]) -> LocalTraining:
+def _load(config: Config, about: dict[str, Any], needed: resources.Resources) -> LocalTraining:
     """Sets up an actor's process like that of the command, and loads the task."""
+    accelerators = [needed[name] for name in resources.ACCELERATORS if name in needed]
+    if accelerators and not any(accelerators):  # Ray would leave the node's accelerators visible
+        jax.config.update("jax_platforms", "cpu")
+    if 0 < needed.get("GPU", 0) < 1:  # the first worker would take three quarters of the memory
+        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
     xla.configure()
     if config.output.cache:
         cache.use()

@@ -1,0 +1,52 @@
+"""The Ray resources of a worker. No cluster is needed."""
+
+import pytest
+
+from gossip_jax.runner.asynchronous import resources
+
+
+@pytest.mark.parametrize(
+    ("entries", "cluster", "needed"),
+    [
+        ((), {"CPU": 2}, {"CPU": 1}),
+        (("GPU=1",), {}, {"CPU": 1, "GPU": 1}),  # a group of GPU nodes that is scaled to zero
+        (("CPU=4",), {"GPU": 8, "TPU": 4}, {"CPU": 4, "GPU": 1}),
+        (("GPU=0", "memory=8e9"), {"GPU": 8}, {"CPU": 1, "GPU": 0, "memory": 8e9}),
+        (
+            ("accelerator_type:L4=0.001",),
+            {"TPU": 4},
+            {"CPU": 1, "TPU": 1, "accelerator_type:L4": 0.001},
+        ),
+    ],
+)
+def test_stated_resources_override_those_that_the_cluster_suggests(entries, cluster, needed):
+    assert resources.with_defaults(resources.parse(entries), cluster) == needed
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        "GPU",
+        "=1",
+        "GPU=one",
+        "GPU=-1",
+        "GPU=nan",
+        "gpu=1",
+        "GPUs=1",
+        "GPU=1.5",
+        "GPU=1,CPU=2",
+        "A=1 A=2",
+    ],
+)
+def test_resources_that_could_never_be_met_are_refused(entries):
+    with pytest.raises(ValueError, match="--worker-resources must be"):
+        resources.parse(entries.split())
+
+
+def test_a_worker_must_fit_on_one_node_and_in_what_is_free():
+    nodes = [{"CPU": 3, "GPU": 1}, {"CPU": 3}]
+    free = {"CPU": 6, "GPU": 1}
+    assert resources.capacity({"CPU": 2}, nodes, free) == 2
+    assert resources.capacity({"CPU": 4}, nodes, free) == 0
+    assert resources.capacity({"CPU": 0, "GPU": 0.1}, nodes, free) == 10
+    assert resources.capacity({"CPU": 1}, nodes, {"CPU": 1}) == 1
