@@ -19,6 +19,7 @@ COMMANDS = {
     "report": "Write a report with tables and plots of finished runs.",
     "watch": "Show the progress of runs.",
     "export": "Write the trained model of a run as safetensors.",
+    "doctor": "Check this machine's devices, or the link between machines.",
 }
 
 
@@ -27,8 +28,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     arguments = sys.argv[1:] if arguments is None else list(arguments)
     command = _parser().parse_args(arguments[:1] or ["--help"]).command
     start_up()
+    flags = arguments[1:]
     try:
-        importlib.import_module(f"{__name__}.{command}").main(arguments[1:])
+        if command in ("train", "finetune"):
+            flags = importlib.import_module(f"{__name__}._auto_workers").resolve(flags)
+        importlib.import_module(f"{__name__}.{command}").main(flags)
     except BrokenPipeError:  # as after `--help | head`; the output of a run survives that by itself
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise SystemExit(128 + signal.SIGPIPE) from None
@@ -42,6 +46,7 @@ def start_up() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     importlib.import_module("gossip_jax.runner.util.xla").configure()
+    importlib.import_module("gossip_jax.runner.util.plugins").hold_errors()
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -1,6 +1,7 @@
 """Helpers of all commands: the console, devices, and errors without a traceback."""
 
 import contextlib
+import functools
 import io
 import os
 import signal
@@ -13,10 +14,14 @@ from typing import Any, NoReturn
 import jax
 from rich.console import Console
 
-from gossip_jax.runner.util import xla
+from gossip_jax.runner.util import plugins, xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
+
+
+class DoesNotFitError(ValueError):
+    """A run needs more memory than there is. The message names the remedy, and is always reported."""
 
 
 def make_console(quiet: bool = False) -> Console:
@@ -82,12 +87,24 @@ def make_cpu_devices(number: int) -> None:
 
 
 def require_devices() -> None:
-    """Raises ValueError if JAX finds no device of the platform that the environment asks for."""
+    """Warns if JAX fell back to the CPU although an accelerator plugin is installed.
+
+    Raises:
+      ValueError: JAX finds no device of the platform that the environment asks for.
+    """
     try:
         jax.devices()
     except (RuntimeError, AssertionError) as error:  # it asserts that there are GPUs
         named = os.environ.get("JAX_PLATFORMS", "")
-        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {brief(error)}") from error
+        cause = plugins.failure() or brief(error)
+        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {cause}") from error
+    _warn_of_fallback()
+
+
+@functools.cache  # once in a process
+def _warn_of_fallback() -> None:
+    if text := plugins.fallback():
+        announce(f"warning: {text}")
 
 
 @contextlib.contextmanager
@@ -103,6 +120,8 @@ def reported(*mistakes: type[Exception], kept: Path | None = None) -> Iterator[N
         yield
     except Stopped as stopped:
         _fail(str(stopped), stopped.exit_code)
+    except DoesNotFitError as error:
+        _fail(str(error))
     except KeyboardInterrupt:
         _fail("interrupted" + (f"; what was measured so far is in {kept}" if kept else ""), code=130)
     except Exception as error:

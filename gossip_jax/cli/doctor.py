@@ -1,0 +1,205 @@
+"""`gossip-jax doctor`: checks this machine's devices, or the link between several machines."""
+
+import dataclasses
+import os
+import platform
+import sys
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import jax
+import numpy as np
+import tyro
+from rich.filesize import decimal
+
+from gossip_jax.runner.doctor import agreement, timing, watchdog
+from gossip_jax.runner.elastic import collectives, discovery
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.runtime import supervise
+from gossip_jax.runner.storage import provenance
+from gossip_jax.runner.trainer import layout
+from gossip_jax.runner.util import memory, numerics, plugins
+from gossip_jax.runner.util.cli import (
+    announce,
+    make_console,
+    make_cpu_devices,
+    reported,
+    require_devices,
+)
+from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.runtime_errors import is_runtime_failure
+
+_CPU_DEVICES = 4  # on a single machine, unless the environment gives a number
+_VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")  # that are shown
+
+
+@dataclasses.dataclass(frozen=True)
+class Options(ProcessOptions):
+    """Check that the protocols work on this machine's devices, and time a step and an exchange.
+
+    With --coordinator, run it on every machine, as you would a training run: it then checks and times
+    the link between them. It exits with 0 only if all checks pass. Put its output into a bug report.
+    """
+
+    parameters: int = 10_000_000
+    """With --coordinator: the number of trained parameters for which to suggest --p and --period."""
+
+    step_seconds: float = 1.0
+    """With --coordinator: the computing time of a step for which to suggest --p and --period."""
+
+    progress_timeout: float = 180.0
+    """Seconds that one check may take before it counts as hung."""
+
+    join_timeout: float = ProcessOptions.join_timeout
+    """Seconds to wait for the other processes."""
+
+    peer_timeout: float = ProcessOptions.peer_timeout
+    """Seconds without a heartbeat after which a process counts as lost."""
+
+    min_processes: tyro.conf.Suppress[int | None] = None
+    on_lost: tyro.conf.Suppress[Any] = "stop"
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Runs the command. It exits with 1 if a check fails, 2 on bad input, and 3 if a peer failed."""
+    make_console()
+    given = tyro.cli(Options, prog="gossip-jax doctor", args=arguments)
+    with reported(ValueError, OSError):
+        processes = _checked(given)
+        _show_software()
+        processes = discovery.resolve(processes)
+    if processes.is_distributed:
+        make_cpu_devices(1)
+        settings = {"command": "doctor", "versions": provenance.versions(), **numerics.here()}
+        supervise(lambda group, _: _examine(given, group, _barrier_before(group)), processes, settings)
+        return
+    with reported():
+        try:
+            code = watchdog.watch(lambda begin: _examine_alone(given, begin), given.progress_timeout)
+        except ChildProcessError as error:
+            _fail(str(error))
+    raise SystemExit(code)
+
+
+def _checked(options: Options) -> ProcessOptions:
+    if not 1 <= options.parameters <= 10**15:
+        raise ValueError(f"doctor: --parameters must be 1 to 1e15; got {options.parameters}")
+    if not 1e-6 <= options.step_seconds <= 1e6:
+        raise ValueError(f"doctor: --step-seconds must be 1e-6 to 1e6; got {options.step_seconds}")
+    try:
+        return options.checked()
+    except ValueError as error:
+        raise ValueError(f"doctor: {str(error).removeprefix('train: ')}") from None
+
+
+def _barrier_before(group: ProcessGroup) -> watchdog.OnStage:
+    return lambda stage: group.barrier(f"the start of {stage}")
+
+
+def _examine_alone(options: Options, begin: watchdog.OnStage) -> None:
+    try:
+        with reported(ValueError):
+            begin("the search for devices")
+            make_cpu_devices(_CPU_DEVICES)
+            require_devices()
+            _examine(options, SINGLE_PROCESS, begin)
+    except Exception as error:
+        if not is_runtime_failure(error):
+            raise
+        _fail(f"JAX's runtime failed: {brief(error)}")
+
+
+def _examine(options: Options, group: ProcessGroup, begin: watchdog.OnStage) -> None:
+    """Runs all checks. Every process prints the results; the first one reports a failure."""
+    devices = group.sort_devices(jax.devices())
+    _show_devices(devices)
+    faults = []
+    if any(group.all_gather(plugins.fallback() is not None, "the check of the plugins")):
+        faults.append("an accelerator plugin is installed, but JAX runs on the CPU")
+    for protocol in agreement.PROTOCOLS:
+        begin(f"the check of {protocol}")
+        found = group.all_gather(agreement.compare(protocol, devices), f"the result of {protocol}")
+        one_device, in_numpy = np.max(found, axis=0)
+        is_right = one_device <= agreement.TOLERANCE and in_numpy <= agreement.TOLERANCE
+        announce(
+            f"{protocol}: {'ok' if is_right else 'MISMATCH'}; differs from one device by "
+            f"{one_device:.1e}, from NumPy by {in_numpy:.1e}"
+        )
+        if not is_right:
+            faults.append(f"{protocol} gives wrong results")
+    begin("the timing")
+    _show_timing(options, group, devices)
+    begin("the summary")
+    if not faults:
+        announce("all checks passed")
+    elif group.is_first:
+        _fail("; ".join(faults))
+
+
+def _show_software() -> None:
+    versions = ", ".join(f"{name} {version}" for name, version in provenance.versions().items())
+    announce(f"versions: {versions}")
+    announce(f"commit: {provenance.commit() or 'unknown'}")
+    announce(f"plugins: {', '.join(plugins.installed()) or 'none'}")
+    announce(
+        f"machine: {platform.platform()}; {provenance.processor() or platform.machine()}, "
+        f"{os.cpu_count()} cores, {decimal(memory.host_limit())}"
+    )
+    shown = [f"{name}={os.environ[name]}" for name in sorted(os.environ) if name.startswith(_VARIABLES)]
+    announce(f"environment: {'; '.join(shown) or 'nothing for JAX'}")
+
+
+def _show_devices(devices: Sequence[Any]) -> None:
+    announce(f"devices: {layout.name_devices(devices)}")
+    if jax.default_backend() == "cpu":
+        return
+    own = jax.local_devices()
+    announce(f"runtime: {' '.join(own[0].client.platform_version.split())}")
+    for device in own:
+        limit = (device.memory_stats() or {}).get("bytes_limit")
+        capability = getattr(device, "compute_capability", None)
+        facts = [
+            limit and f"{decimal(limit)} usable",
+            capability and f"compute capability {capability}",
+        ]
+        announce(f"  {device}: {', '.join([device.device_kind, *filter(None, facts)])}")
+
+
+def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) -> None:
+    """Times the exchange between this machine's devices, or between one device of each process."""
+    num_processes = jax.process_count()
+    if num_processes > 1:
+        devices = group.sort_devices(collectives.first_devices())
+    measured = timing.measure(devices, group)
+    announce(
+        f"a step with a replica of {decimal(measured.num_bytes)}: {_duration(measured.silent)} if it "
+        f"is silent, {_duration(measured.exchange)} with an exchange"
+    )
+    if num_processes == 1:
+        return
+    announce(
+        f"link: {measured.bytes_per_second * 8e-6:,.2f} Mbit/s each way, and "
+        f"{_duration(measured.latency)} of latency in an exchange"
+    )
+    exchange, p, period = timing.suggest(
+        measured, num_processes, options.parameters, options.step_seconds
+    )
+    announce(
+        f"with --parameters {options.parameters} in float32, an exchange takes {_duration(exchange)}. "
+        f"With --step-seconds {options.step_seconds:g} and a worker on each machine, communication "
+        f"adds about {timing.OVERHEAD:.0%} or less at:\n"
+        f"  --protocol elastic_gossip --p {p:.2g}\n"
+        f"  --protocol diloco --period {period}"
+    )
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:,.1f} s" if seconds >= 1 else f"{seconds * 1e3:.2f} ms"
+
+
+def _fail(message: str) -> NoReturn:
+    print(f"error: {message}", file=sys.stderr, flush=True)
+    failure = SystemExit(1)
+    failure.__context__ = RuntimeError(message)  # what the supervisor tells the other processes
+    raise failure

@@ -1,0 +1,93 @@
+"""Times Elastic Gossip's steps, and derives how often a run can afford to communicate."""
+
+import math
+import statistics
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+import optax
+from jax import Array
+
+import gossip_jax as gj
+from gossip_jax.runner.elastic.group import ProcessGroup
+
+OVERHEAD = 0.1
+"""The time that the suggested settings spend on communication, relative to computation."""
+
+_SMALLEST, _LARGEST = 1 << 8, 1 << 22  # float32 parameters
+_MAX_GROWTH = 128  # from one size to the next
+_LONG_ENOUGH = 0.5  # seconds of a transfer
+_REPEATS = 3
+
+
+class Timing(NamedTuple):
+    """The median seconds of a step, in the slowest process."""
+
+    num_bytes: int  # of the replica
+    silent: float
+    exchange: float  # of a step in which the workers exchange their replicas in pairs
+    latency: float  # what an exchange adds to a step, if the replica is tiny
+
+    @property
+    def transfer(self) -> float:
+        """The part of an exchange that grows with the replica. Noise cannot make it vanish."""
+        return max(self.exchange - self.silent - self.latency, self.exchange / 10)
+
+    @property
+    def bytes_per_second(self) -> float:
+        """The rate in each direction."""
+        return self.num_bytes / self.transfer
+
+
+class Suggestion(NamedTuple):
+    """The most frequent communication that stays within `OVERHEAD`."""
+
+    exchange: float  # seconds
+    p: float  # of Elastic Gossip
+    period: int  # of DiLoCo
+
+
+def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
+    """Times ever larger replicas, until the rate shows. So a slow link takes no longer than a fast."""
+    placement, size = gj.place(max(len(devices), 2), devices=devices), _SMALLEST
+    silent, exchange = _time_steps(placement, size, group)
+    timing = Timing(4 * size, silent, exchange, latency=max(exchange - silent, 0))
+    while size == _SMALLEST or (size < _LARGEST and timing.transfer < _LONG_ENOUGH):
+        growth = min(max(3 * _LONG_ENOUGH / timing.transfer, 2), _MAX_GROWTH)
+        size = min(int(size * growth), _LARGEST)
+        timing = Timing(4 * size, *_time_steps(placement, size, group), timing.latency)
+    return timing
+
+
+def suggest(timing: Timing, num_workers: int, parameters: int, step_seconds: float) -> Suggestion:
+    """Returns settings for a run with these float32 parameters, and this computing time of a step."""
+    exchange = timing.latency + 4 * parameters / timing.bytes_per_second
+    steps = exchange / (OVERHEAD * step_seconds)  # that pay for one exchange
+    # A worker selects a peer with probability p, and is selected as often. An all-reduce sends
+    # 2 (W - 1) / W replicas.
+    period = math.ceil(steps * 2 * (num_workers - 1) / num_workers)
+    return Suggestion(exchange, min(1 / (2 * steps), 1.0), max(period, 1))
+
+
+def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tuple[float, float]:
+    """Returns the seconds of a silent step and of an exchange; the same in all processes."""
+    every_other_step = gj.pairing(placement.num_workers, p=1.0, period=2)
+    optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5), every_other_step)
+
+    def step(params: Array, state: optax.OptState) -> tuple[Array, optax.OptState]:
+        return gj.apply_gradients(optimizer, params, state, params)
+
+    replica = np.random.default_rng(0).random(size, np.float32)  # a link may compress zeros
+    params = placement.scatter(np.broadcast_to(replica, (placement.num_workers, size)))
+    carry = params, placement.map(optimizer.init)(params)
+    mapped, seconds = placement.map(step, donate_argnums=(0, 1)), []
+    for _ in range(2 * (1 + _REPEATS)):  # the first two steps compile and connect
+        began = time.perf_counter()
+        carry = jax.block_until_ready(mapped(*carry))
+        seconds.append(time.perf_counter() - began)
+    own = [statistics.median(seconds[first::2]) for first in (2, 3)]
+    silent, exchange = np.max(group.all_gather(own, "the end of a measurement"), axis=0).tolist()
+    return silent, exchange

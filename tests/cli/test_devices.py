@@ -1,0 +1,182 @@
+"""The start of a run: its devices, `--workers auto`, a plugin that fails, and the memory check."""
+
+import json
+import re
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import jax
+import pytest
+import tyro
+
+import gossip_jax as gj
+from gossip_jax import cli
+from gossip_jax.cli import _auto_workers, finetune, train
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic import discovery
+from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.trainer import capacity, fsdp, layout
+from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.cli import reported
+from tests.support.commands import ENVIRONMENT, PATIENCE, ROOT
+
+
+@pytest.mark.parametrize(
+    ("place", "says"),
+    [
+        (lambda: gj.place(8), "8 workers, 1 on each device"),
+        (lambda: gj.place(16), "16 workers, 2 on each device"),
+        (lambda: gj.place(3, "vmap"), "3 workers on one device"),
+        (lambda: fsdp.place(2, 4), "2 workers, each sharded over 4 devices"),
+    ],
+)
+def test_a_line_says_how_the_workers_lie_on_the_devices(place, says):
+    assert layout.describe(place()) == f"devices: 8 x cpu; {says}"
+
+
+def test_idle_accelerators_are_named(monkeypatch):
+    placement = gj.place(2, devices=jax.devices()[:2])
+    gpus = [SimpleNamespace(platform="gpu", device_kind="L4", process_index=i // 4) for i in range(8)]
+    monkeypatch.setattr(jax, "devices", lambda: gpus)
+    assert layout.describe(placement) == (
+        "devices: 8 x L4 in 2 processes; 2 workers, 1 on each device; 6 idle, which --workers auto "
+        "would use"
+    )
+
+
+def with_devices(monkeypatch, answer: str) -> None:
+    monkeypatch.setattr(_auto_workers, "_COUNT_DEVICES", f"print({answer!r})")
+
+
+SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"
+
+
+@pytest.mark.parametrize(
+    ("flags", "devices", "workers"),
+    [
+        ("--workers auto", "gpu 8", 8),
+        ("--workers=auto --devices_per_worker 2", "gpu 8", 4),
+        ("--workers auto", "cpu 1", 2),
+        (f"--workers auto {SEVERAL}", "cpu 1", 3),
+        (f"--workers auto {SEVERAL}", "gpu 8", 6),
+        ("--workers auto --workers 5", "gpu 8", 5),
+        ("--backend auto", "gpu 8", 4),
+    ],
+)
+def test_auto_is_a_worker_for_each_device(flags, devices, workers, monkeypatch):
+    with_devices(monkeypatch, devices)
+    monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", "2,3")  # only several processes read it
+    options = tyro.cli(train.Options, args=_auto_workers.resolve(flags.split()))
+    assert options.run.training.workers == workers
+
+
+def test_auto_counts_the_processes_of_a_cluster(monkeypatch):
+    with_devices(monkeypatch, "tpu 4")
+    detected = ProcessOptions("node0:7000", 4, 1, on_lost="stop")
+    monkeypatch.setattr(discovery, "resolve", lambda _: detected)
+    arguments = _auto_workers.resolve(["--workers", "auto", "--coordinator", "auto", "a/model"])
+    options = tyro.cli(finetune.Options, args=arguments, config=(tyro.conf.OmitArgPrefixes,))
+    assert (options.model, options.training.workers, options.processes) == ("a/model", 16, detected)
+
+
+@pytest.mark.parametrize(
+    ("flags", "says"),
+    [("--ray auto", "give a number"), ("--devices-per-worker x", "--devices-per-worker")],
+)
+def test_auto_with_bad_input_ends_in_a_message(flags, says, called):
+    code, _, message = called(cli.main, "train", "--workers", "auto", *flags.split())
+    assert code == 2
+    assert says in message
+
+
+@pytest.mark.slow
+def test_auto_is_stored_as_a_number_and_a_resumed_run_keeps_it(
+    train_cli, called, monkeypatch, tmp_path
+):
+    flags = ["train", "--workers", "auto", "--width", "8"]
+    assert called(cli.main, *flags, "--epochs", "1", "--out", "run")[0] == 0
+    assert re.search(
+        r'"workers": 8\b', json.dumps(json.loads((tmp_path / "run/config.json").read_text()))
+    )
+    with_devices(monkeypatch, "cpu 2")
+    assert called(cli.main, *flags, "--epochs", "2", "--resume", "run")[0] == 0
+
+
+START = """
+from gossip_jax import cli
+from gossip_jax.runner.util.cli import reported, require_devices
+cli.start_up()
+with reported(ValueError):
+    require_devices(), require_devices()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("platforms", "code", "says"),
+    [
+        ("", 0, r"warning: JAX runs on the CPU: .* broken is installed, .*\(no driver\).*\n"),
+        ("cpu", 0, ""),
+        ("broken", 2, "error: JAX finds no device of JAX_PLATFORMS=broken: no driver\n"),
+    ],
+)
+def test_a_plugin_that_fails_gives_one_line(platforms, code, says, tmp_path):
+    (tmp_path / "jax_plugins").mkdir()
+    (tmp_path / "jax_plugins/broken.py").write_text("def initialize(): raise SystemError('no driver')")
+    own = {"JAX_PLATFORMS": platforms, "PYTHONPATH": f"{ROOT}:{tmp_path}", "TPU_SKIP_MDS_QUERY": "1"}
+    done = subprocess.run(
+        [sys.executable, "-c", START],
+        env=ENVIRONMENT | own,
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE,
+    )
+    assert done.returncode == code
+    assert re.fullmatch(says, done.stdout + done.stderr)
+
+
+def check_memory(config: Config, held: int, temporary: int, placement: gj.Placement) -> None:
+    """Checks a program with these bytes on each device, and 100 bytes of parameters."""
+    analysis = SimpleNamespace(
+        argument_size_in_bytes=held,
+        temp_size_in_bytes=temporary,
+        output_size_in_bytes=held,
+        alias_size_in_bytes=held,
+    )
+    state = SimpleNamespace(params=jax.ShapeDtypeStruct((len(placement.devices), 25), "float32"))
+    epoch = SimpleNamespace(memory_analysis=lambda: analysis)
+    with reported():
+        capacity.require_epoch_fits(epoch, state, placement, config.checked())
+
+
+@pytest.mark.parametrize(
+    ("platform", "settings", "held", "temporary", "says"),
+    [
+        ("gpu", {}, 1000, 9000, None),
+        ("cpu", {}, 1000, 4000, None),
+        ("cpu", {}, 1000, 9000, "needs 20.0 kB, .* 10.0 kB are available; use --accumulate 3,"),
+        ("gpu", {}, 1000, 40_000, "on a device; use --accumulate 6,"),
+        ("gpu", {"accumulate": 2}, 1000, 16_000, "use --accumulate 4,"),
+        ("gpu", {"accumulate": 12}, 1000, 10_000, "set XLA_PYTHON_CLIENT_MEM_FRACTION=0.95"),
+        ("gpu", {}, 15_000, 1000, "--accumulate 12 is not enough: .* --devices-per-worker 2"),
+        ("cpu", {}, 15_000, 100, "; use a smaller model or fewer --workers"),
+    ],
+)
+def test_the_memory_check_names_the_flag_that_helps(
+    platform, settings, held, temporary, says, monkeypatch, capsys
+):
+    monkeypatch.setattr(memory, "host_limit", lambda: 10_000)
+    for name in ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"):
+        monkeypatch.delenv(name, raising=False)
+    device = SimpleNamespace(
+        platform=platform, process_index=0, memory_stats=lambda: {"bytes_limit": 10_000}
+    )
+    placement = gj.Placement(2, "pmap", "workers", (device, device))
+    config = Config(workers=2, batch_size=24, **settings)
+    if says is None:
+        check_memory(config, held, temporary, placement)
+        return
+    with pytest.raises(SystemExit, match="2"):
+        check_memory(config, held, temporary, placement)
+    assert re.match(f"error: out of memory: .*{says}", capsys.readouterr().err)

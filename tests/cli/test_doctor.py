@@ -1,0 +1,125 @@
+"""`gossip-jax doctor`: it passes on sound devices, finds a wrong exchange, and never hangs."""
+
+import ctypes
+import os
+import signal
+
+import jax
+import pytest
+
+from gossip_jax.cli import doctor
+from gossip_jax.runner.doctor import agreement, timing
+from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.elastic.exit_codes import PEER_LOST
+from gossip_jax.runner.elastic.group import SINGLE_PROCESS
+from tests.support.commands import PATIENCE
+from tests.support.forked import forking
+
+
+@pytest.fixture
+def fork(tmp_path):
+    with forking(tmp_path) as fork:
+        yield fork
+
+
+def run(devices: int, fault: str, *flags: str) -> None:
+    os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES=str(devices))
+    jax.config.update("jax_num_cpu_devices", devices)
+    timing._LARGEST = 1 << 10
+    if fault == "wrong":
+        agreement.PROTOCOLS = ["elastic_gossip"]
+        doctor._show_timing = lambda *_: None
+        jax.lax.ppermute = jax.lax.psum = lambda x, *_, **__: x  # over gloo, a pair swaps by a sum
+    if fault == "hang":  # in native code, and with the GIL
+        doctor.require_devices = lambda: ctypes.PyDLL(None).pause()
+    if fault == "crash":
+        agreement.compare = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+    doctor.main(["--progress-timeout", str(PATIENCE), *flags])
+
+
+def run_pair(fork, fault: str) -> list:
+    flags = f"--coordinator localhost:{free_port()} --num-processes 2 --peer-timeout {PATIENCE}".split()
+    return [fork(run, 1, fault, *flags, "--process-id", str(process)) for process in range(2)]
+
+
+@pytest.mark.slow
+def test_it_passes_on_eight_devices_and_shows_no_secret(fork, monkeypatch):
+    monkeypatch.setenv("GOSSIP_JAX_SECRET", "not for a bug report")
+    process = fork(run, 8, "")
+    assert process.wait() == 0, process.output
+    for text in (f"jax {jax.__version__}", "8 x cpu", "diloco: ok", "is silent", "all checks passed"):
+        assert text in process.output
+    assert "not for a bug report" not in process.output
+
+
+@pytest.mark.slow
+def test_two_processes_measure_their_link_and_suggest_the_same(fork):
+    processes = run_pair(fork, "")
+    assert [process.wait() for process in processes] == [0, 0], processes[0].output
+    pattern = r"(?s)link: .* Mbit/s.*--p [\d.e-]+\n.*--period \d+\nall checks passed"
+    assert processes[0].expect(pattern)[0] == processes[1].expect(pattern)[0]
+
+
+@pytest.mark.slow
+def test_a_wrong_exchange_fails_on_every_machine(fork):
+    processes = [fork(run, 2, "wrong"), *run_pair(fork, "wrong")]
+    assert [process.wait() for process in processes] == [1, 1, PEER_LOST]
+    for process in processes:
+        process.expect("(?s)elastic_gossip: MISMATCH.*error: .*elastic_gossip gives wrong results")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "flags", "says"),
+    [
+        ("hang", ["--progress-timeout", "1"], "did not end within 1 s"),
+        ("crash", [], "SIGKILL ended the process during the check of elastic_gossip"),
+    ],
+)
+def test_a_hang_or_a_crash_ends_in_a_message(fault, flags, says, fork):
+    process = fork(run, 2, fault, *flags)
+    assert process.wait() == 1
+    process.expect(f"error: .*{says}")
+    assert "Traceback" not in process.output
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize("devices", [1, 3])
+@pytest.mark.parametrize("protocol", agreement.PROTOCOLS)
+def test_any_number_of_devices_agrees_with_numpy(protocol, devices):
+    assert max(agreement.compare(protocol, jax.devices()[:devices])) <= agreement.TOLERANCE
+
+
+@pytest.mark.parametrize("protocol", ["all_reduce", "diloco"])
+def test_a_wrong_sum_is_found_even_if_one_device_makes_it_too(protocol, monkeypatch):
+    for name in ("psum", "pmean"):
+        monkeypatch.setattr(jax.lax, name, lambda x, *_, **__: x)
+    assert agreement.compare(protocol, jax.devices()[:2]).from_numpy > 1000 * agreement.TOLERANCE
+
+
+@pytest.mark.parametrize(("rate", "latency"), [(6e4, 0.0), (1.25e6, 0.2), (1.25e7, 0.6), (1e9, 1e-3)])
+def test_the_rate_of_any_link_is_found_in_little_time(rate, latency, monkeypatch):
+    exchanges = []
+
+    def time_steps(placement, size, group):
+        exchanges.append(0.01 + latency + 4 * size / rate)
+        return 0.01, exchanges[-1]
+
+    monkeypatch.setattr(timing, "_time_steps", time_steps)
+    found = timing.measure(jax.devices()[:2], SINGLE_PROCESS)
+    assert found.bytes_per_second == pytest.approx(rate, rel=0.05)
+    assert sum(exchanges) < 6
+
+
+def test_the_suggestion_spends_a_tenth_on_communication():
+    link = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.5, latency=0.5)
+    assert timing.suggest(link, 2, 10**6, step_seconds=2.5) == (4.5, pytest.approx(1 / 36), 18)
+    assert timing.suggest(link, 4, 10**6, step_seconds=2.5).period == 27
+    assert timing.suggest(link, 2, 10, step_seconds=1000)[1:] == (1, 1)
+
+
+@pytest.mark.parametrize("flags", ["--parameters 0", "--step-seconds nan", "--num-processes 2"])
+def test_bad_input_is_named(flags, called):
+    code, _, message = called(doctor.main, *flags.split())
+    assert code == 2
+    assert message.startswith(f"error: doctor: {flags.split()[0]} ")
