@@ -139,7 +139,7 @@ class TrainingConfig:
     """The workers, the length of the run, and evaluation."""
 
     workers: int = field(default=4, metadata=COMPILED)
-    """Number of workers, W."""
+    """Number of workers, W, or auto: one for each device, and at least two."""
 
     epochs: int = field(default=20, metadata=RESULT | MAY_CHANGE)
     """Passes over the training set."""

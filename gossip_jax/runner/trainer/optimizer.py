@@ -39,7 +39,8 @@ def learning_rate(config: Config, peak: Any, updates_per_epoch: int) -> optax.Sc
     """Returns `peak` if the learning rate is constant, else a function of the steps done."""
     settings, length = config.optimization, config.training
     if settings.schedule == OWN:
-        return config.task.schedule() or peak
+        own = config.task.schedule()  # None if the task's optimizer has its own learning rate
+        return (lambda step: own(jnp.asarray(step))) if own else peak
     factors: dict[int, float] = {}
     for factor, epochs in ((0.5, settings.halve_after), (0.1, settings.tenth_after)):
         for step in (epoch * updates_per_epoch for epoch in epochs):
@@ -75,4 +76,4 @@ def _by_round(config: Config, rate: Callable[[Any], Any]) -> optax.GradientTrans
     def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
         return at(extra["round"].step - 1).update(updates, state, params, **extra)
 
-    return optax.GradientTransformationExtraArgs(lambda params: at(jnp.int32(0)).init(params), update)
+    return optax.GradientTransformationExtraArgs(lambda params: at(0).init(params), update)

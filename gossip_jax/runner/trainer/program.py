@@ -19,7 +19,7 @@ from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import fsdp
+from gossip_jax.runner.trainer import capacity, fsdp
 from gossip_jax.runner.trainer.accumulation import accumulated
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.util import memory, xla
@@ -156,6 +156,7 @@ class Program:
         over_workers = self.placement.pmap if self.placement.supports_pmap else self.placement.map
         mapped: Any = over_workers(epoch, in_axes=(0, 0, None, None, None, None), donate_argnums=(0,))
         compiled = mapped.lower(*inputs).compile(compiler_options=compiler_options(self.placement))
+        capacity.require_epoch_fits(compiled, states, self.placement, self._config)
         self._epochs[signature] = compiled
         memory.trim()
         return compiled

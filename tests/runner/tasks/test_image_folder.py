@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from PIL import Image, features
+from PIL import Image
 
 from gossip_jax.runner.tasks.images import folder
 from gossip_jax.runner.util import cache
@@ -30,8 +30,6 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def read(suffix, *images, **options):
-    if suffix == "avif" and "avif" not in features.get_supported_modules():
-        pytest.skip("this Pillow has no AVIF")
     for index, image in enumerate(images):
         Path(f"photos/{index}").mkdir(parents=True, exist_ok=True)
         image = Image.fromarray(image) if isinstance(image, np.ndarray) else image
