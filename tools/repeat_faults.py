@@ -31,6 +31,7 @@ from experiments.links.namespaces import UNLIMITED, address, inside, network, se
 from gossip_jax import cli
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
+from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -108,7 +109,7 @@ def outcome(out: Path) -> tuple[Any, ...]:
     directory = RunDirectory(out)
     config = directory.read_config()
     setup = run.set_up(config, config.load())
-    progress = Journal(setup, directory.checkpoints).restore(config.training.epochs)
+    (progress,) = restore.latest([Journal(setup, directory.checkpoints)], print)
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
     return state, [line | {"seconds": 0} for line in metrics], result(out)
@@ -205,7 +206,7 @@ def late(times: int) -> Iterator[tuple[str, bool, str]]:
             else:
                 timeout = "90" if kind == 2 else "10"
                 started = start(out, 3, TRAIN, *epochs, "--peer-timeout", timeout)
-                while not (out / "checkpoints" / "1").exists() and started[1].poll() is None:
+                while not any(out.glob("checkpoints/1.worker-1")) and started[1].poll() is None:
                     time.sleep(0.01)
                 started[1].send_signal(signal.SIGSTOP)
                 time.sleep(35)
@@ -233,7 +234,7 @@ def distance_from_isolated(out: Path) -> float:
         step = setup.steps_after(progress.epoch) + 1
         isolated = {int(worker): since for worker, since in lost.items() if since <= step}
         progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
-    found = Journal(setup, directory.checkpoints).restore(config.training.epochs)
+    (found,) = restore.latest([Journal(setup, directory.checkpoints)], print)
     left = [worker for worker in range(config.training.workers) if str(worker) not in lost]
     both = (jax.tree.leaves(jax.device_get(one.state.params)) for one in (found, progress))
     return max(float(abs(a[left] - b[left]).max()) for a, b in zip(*both, strict=True))

@@ -9,7 +9,6 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +26,6 @@ from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.trainer import evaluation, loop, run
-from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.run import Setup
 from gossip_jax.runner.util import cache, memory, numerics, xla
@@ -111,12 +109,14 @@ def measure(job: Job, config: Config, setup: Setup) -> LinkRecord:
     interval = _interval_steps(job, config, setup)
     setup = setup._replace(config=endless, updates_per_epoch=interval, validation=few)
     measure = _Measure(job, config, setup)
-    loop.train([setup], [run.start(setup)], (measure,))
+    for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
+        if measure(progress):
+            break
     return measure.record()
 
 
 class _Measure:
-    """An observer that measures every interval of a run, and stops it when the job has enough."""
+    """Measures every interval of a run, and says when the job has enough."""
 
     def __init__(self, job: Job, config: Config, setup: Setup):
         self._job, self._config, self._setup = job, config, setup
@@ -126,9 +126,9 @@ class _Measure:
         self._reached: list[float] | None = None
         self._seconds, self._counted = 0.0, _counters()
 
-    def __call__(self, after: Sequence[Epoch]) -> bool:
+    def __call__(self, progress: run.Progress) -> bool:
         """Records the slowest worker's seconds, and each worker's bytes without and with framing."""
-        job, progress = self._job, after[0].progress
+        job = self._job
         counted = _counters()
         own = [progress.seconds - self._seconds, *(counted - self._counted).tolist()]
         every = np.array(self._setup.group.all_gather(own, "the measurement"))

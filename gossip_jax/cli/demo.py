@@ -77,8 +77,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for name, setup in setups.items():
                 directory = RunDirectory(out / name)
                 directory.make()
-                journal, progress = training.begin(setup.result(), directory, bar)
-                records[name] = training.train(journal, progress, directory, bar)
+                records[name] = training.train(training.begin(setup.result(), directory, bar), bar)
                 console.print(f"{len(records)}/{len(setups)} {name}: done", soft_wrap=True)
         finally:
             compiler.shutdown(cancel_futures=True)

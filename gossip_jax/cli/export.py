@@ -4,7 +4,7 @@ import dataclasses
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import jax
 import tyro
@@ -41,10 +41,14 @@ class Options:
     the task and calls its frozen function."""
     merge: bool = False
     """After gossip-jax finetune: merge the LoRA adapters into the weights and write a whole model."""
+    dtype: Literal["float32", "bfloat16", "float16", "auto"] | None = None
+    """After gossip-jax finetune: the type of the exported weights; auto is that of the pretrained
+    model. Default: float32."""
     task: str | None = None
     """The run's task as FILE.py:NAME or MODULE:NAME, if it was passed from Python or was renamed."""
     task_dir: Path | None = None
-    """The directory in which the run's --task is looked up, if the file has moved."""
+    """The directory in which the run's --task is looked up, if the file has moved; after
+    gossip-jax finetune, where the directory in which the run was started is now."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -63,15 +67,16 @@ def _export(options: Options, console: Console) -> None:
     model = TrainedModel(options.run, options.worker, options.best, options.task, options.task_dir)
     wants_file = options.out is not None and options.out.suffix == _SUFFIX
     if wants_file or model.task is None or model.task.export is None:
-        if options.merge:
-            raise ValueError("--merge needs a task that exports a folder, and a folder as --out")
+        if options.merge or options.dtype:
+            given = "--merge" if options.merge else "--dtype"
+            raise ValueError(f"{given} needs a task that exports a folder, and a folder as --out")
         out = options.out or options.run / f"model{_SUFFIX}"
         tensors = export.write_file(model, out, options.frozen).values()
         values = sum(tensor.size for tensor in tensors)
         content = f" ({values:,} values, {filesize.decimal(out.stat().st_size)})"
     else:
         out, content = options.out or options.run / "model", ""
-        export.write_folder(model, out, options.merge)
+        export.write_folder(model, out, options.merge, options.dtype)
     scores = model.test_scores
     for warning in model.warnings:
         console.print(f"warning: {warning}", soft_wrap=True)

@@ -3,27 +3,37 @@
 import contextlib
 import dataclasses
 import inspect
+import multiprocessing
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
+import jax
 import tyro
 
 from gossip_jax.cli import _help
 from gossip_jax.runner import resume, training
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, portable
 from gossip_jax.runner.config.config import GROUPS
-from gossip_jax.runner.elastic import discovery
+from gossip_jax.runner.elastic import continuation, discovery
 from gossip_jax.runner.elastic.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.runtime import supervise
+from gossip_jax.runner.elastic.snapshots import SnapshotStore
+from gossip_jax.runner.recovery import snapshots
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.custom import describe_in_child
 from gossip_jax.runner.tasks.loading import Source, UserCodeError
 from gossip_jax.runner.util import memory, numerics
-from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
+from gossip_jax.runner.util.cli import (
+    announce,
+    make_console,
+    make_cpu_devices,
+    reported,
+    require_devices,
+)
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.stopwatch import Stopwatch, seconds_of_process
 
@@ -71,6 +81,9 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
     """Trains. With several processes, that happens in a child process, and the result is None."""
     memory.freeze_gc()
     memory.return_large_blocks()
+    is_scheduled = (
+        processes.process_id is None
+    )  # the scheduler numbers the processes, and restarts them
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
         if processes.is_distributed:
@@ -85,12 +98,37 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         training.connect(config)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
         out = str(training.directory_of(config))
-    return supervise(
-        lambda group, out: _train(config, Path(out), group),
-        processes,
-        _shared_settings(config, processes),
-        out,
-    )
+
+    def directory(proposal: str) -> Path:
+        """Each machine may name its own; the default name is that of the first process."""
+        return config.output.resume or config.output.out or Path(proposal)
+
+    def train(group: ProcessGroup, proposal: str) -> Record:
+        is_launched = not group.spans_hosts and (processes.coordinator or "").startswith("localhost:")
+        flags = "" if is_scheduled or is_launched else continuation.flags(processes, group.hosts)
+        return _train(config, directory(proposal), group, flags)
+
+    def rescue(store: SnapshotStore, proposal: str, survivors: Mapping[int, str]) -> str:
+        _save_in_child(store, directory(proposal))
+        flags = continuation.flags(processes, survivors, has_coordinator=False)
+        return resume.hint(directory(proposal), config, flags)
+
+    return supervise(train, processes, _shared_settings(config, processes), out, rescue)
+
+
+def _save_in_child(store: SnapshotStore, out: Path) -> None:
+    """Saves a supervisor's snapshots in a forked process, since orbax creates a JAX backend."""
+
+    def save() -> None:
+        jax.config.update("jax_platforms", "cpu")
+        try:
+            announce(f"saved this machine's workers at epoch {snapshots.save(store, out)} in {out}")
+        except OSError as error:
+            announce(f"warning: {error}")
+
+    child = multiprocessing.get_context("fork").Process(target=save)
+    child.start()
+    child.join()
 
 
 def _with_task_info(config: Config) -> Config:
@@ -103,33 +141,34 @@ def _with_task_info(config: Config) -> Config:
 
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:
     """Returns everything on which the processes of a run must agree."""
-    settings = config.settings() | numerics.here()
-    del settings["text_file"]  # a path on each machine; its content is compared after loading
+    settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     return settings | {
         "backend": config.training.backend,
         "devices_per_worker": config.training.devices_per_worker,
         "versions": versions(),
         "on_lost": processes.on_lost,
         "min_processes": processes.min_processes,
-        # These two decide where processes wait for each other.
+        # These decide where processes wait for each other.
+        "evaluate_mean": config.training.evaluate_mean,
+        "checkpoints": config.output.checkpoints,
         "checkpoint_every": config.output.checkpoint_every,
         "profile": config.output.profile is not None,
     }
 
 
-def _train(config: Config, out: Path, group: ProcessGroup) -> Record:
-    """Trains into a directory. Of several processes, the first writes the files and prints."""
+def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> Record:
+    """Trains into a directory. `flags` are those of the processes, for the command that resumes."""
     console = make_console(quiet=not group.is_first)
     watch = Stopwatch("reading", seconds_of_process())
     with contextlib.ExitStack() as held:
         with reported(ValueError, OSError):
             require_devices()
             started = training.prepare(config, out, console, held, watch.enter, group)
-            hint = resume.hint(out, config)
+            hint = resume.hint(out, config, flags)
             interrupts = held.enter_context(Interrupts(console, hint))
             group.set_interruptible(hint)
         with reported(OSError, DisagreementError, UserCodeError, kept=out):
-            record = training.train(*started, console, interrupts, watch.enter)
+            record = training.train(started, console, interrupts, watch.enter, flags)
     training.show_result(config, record, out, console)
     console.print(f"took {watch}", soft_wrap=True)
     return record

@@ -65,12 +65,12 @@ def train(
     training.connect(config)
     out = training.directory_of(config)
     with contextlib.ExitStack() as held:
-        started = training.prepare(config, out, console, held)
+        run = training.prepare(config, out, console, held)
         interrupts = None
         if threading.current_thread() is threading.main_thread():
             interrupts = held.enter_context(Interrupts(console, resume.hint(out, config)))
         try:
-            record = training.train(*started, console, interrupts)
+            record = training.train(run, console, interrupts)
         except Interrupted as interrupted:
             raise KeyboardInterrupt(str(interrupted)) from None
     training.show_result(config, record, out, console)

@@ -4,7 +4,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import Config, names_of, names_that_may_change
+from gossip_jax.runner.config import Config, moved_task_args, names_of, names_that_may_change, portable
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.cli import flag
 
@@ -36,8 +36,11 @@ def checked(stored: Config, config: Config) -> Config:
     if len(changed) == 1:  # it replaces the other
         config = config.replace(**dict.fromkeys(intervals - changed))
     may_change = names_that_may_change()
-    for name in sorted({*names_of("result"), "out"} - {*may_change}):
-        if config[name] != stored[name]:
+    moved = moved_task_args(task, config.data.task_args, stored.data.task_dir, config.data.task_dir)
+    config = config.replace(task_args=moved)
+    before, now = (portable(one.select([*names_of("result"), "out"])) for one in (stored, config))
+    for name in sorted(before.keys() - may_change):
+        if now[name] != before[name]:
             raise ValueError(
                 f"{flag(name)} is {config[name]}, but {stored[name]} in the run in {path}, and "
                 f"--resume cannot change it: leave it out. It can change "
@@ -68,8 +71,8 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
         raise ValueError(f"the run in {path} has finished; {remedy}")
 
 
-def hint(out: Path, config: Config, **changed: Any) -> str:
-    """Returns the command that resumes a run, with `changed` and the settings not yet stored in it."""
+def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
+    """Returns the command that resumes a run, with `flags`, `changed` and any unstored settings."""
     if config.data.task_object is not None:
         settings = "".join(f", {name}={value!r}" for name, value in changed.items())
         return f"resume with: train(task, Config(resume={str(out)!r}{settings}))"
@@ -82,4 +85,4 @@ def hint(out: Path, config: Config, **changed: Any) -> str:
         now = changed.get(name, config[name])
         if name in shown and now != stored[name]:
             command += [flag(name), shlex.quote(str(now))]
-    return f"resume with: {' '.join(command)}"
+    return f"resume with: {' '.join(filter(None, [*command, flags]))}"

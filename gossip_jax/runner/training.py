@@ -1,44 +1,39 @@
-"""One run from settings to result: connects the trainer to its directory, recovery and the terminal."""
+"""One run from settings to result, on the terminal: what the command and `runner.train` share."""
 
 import contextlib
 import json
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import jax
 import numpy as np
 from rich.console import Console
+from rich.filesize import decimal
 
 from gossip_jax.runner import resume
-from gossip_jax.runner.asynchronous import driver, pool
+from gossip_jax.runner._run import OnPhase, Run
+from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.validation import check_ranges
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.recovery.lost_process import restore_snapshot, save_snapshot
-from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
-from gossip_jax.runner.storage import journal as journals
+from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.run_directory import RunDirectory, require_free
-from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
-from gossip_jax.runner.trainer import advice, estimates, evaluation, loop, run
-from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer import advice, estimates, evaluation
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.progress import EpochProgress, format_rate, result_grid
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.trainer.run import Epoch, Setup, set_up
 from gossip_jax.runner.util import cache, strict_json
 from gossip_jax.runner.util.cli import flag, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory
-from gossip_jax.runner.util.interrupts import Interrupts
-
-OnPhase = Callable[[str], object]
-"""Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
+from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 
 
 def configure(given: Config, console: Console) -> Config:
@@ -63,6 +58,7 @@ def make_devices(config: Config) -> None:
     check_ranges(config)
     settings = config.training
     if config.asynchrony.ray is not None:
+        jax.config.update("jax_platforms", "cpu")  # this machine's accelerators are for the workers
         return
     if settings.backend in ("pmap", "shard_map") or settings.devices_per_worker > 1:
         make_cpu_devices(settings.workers * settings.devices_per_worker)
@@ -89,8 +85,10 @@ def prepare(
     held: contextlib.ExitStack,
     on_phase: OnPhase = lambda phase: None,
     group: ProcessGroup = SINGLE_PROCESS,
-) -> tuple[Journal, Progress, RunDirectory]:
+) -> Run:
     """Loads the data, locks the run directory for as long as `held`, and starts or restores the run.
+
+    Of the processes that share a directory, the first writes its files, and only its console prints.
 
     Raises:
       ValueError: the settings do not fit the data, the devices or the directory.
@@ -99,25 +97,27 @@ def prepare(
     # If all processes that trained are lost, those that joined since resume from their checkpoint.
     has_files = group.has_trained and RunDirectory(out).has_config
     is_new = config.output.resume is None and group.recovery is None and not has_files
-    if is_new and group.is_first:
+    if is_new:
         require_free(out)
     if config.output.profile is not None:  # before the run has files
         make_directory(config.output.profile, "--profile")
     console.print(f"reading {config.task.name}", soft_wrap=True)
     dataset = config.load()
     on_phase("compiling")
-    setup = run.set_up(config, dataset, group=group)
+    setup = set_up(config, dataset, group=group)
     del dataset  # the workers hold their shards now
     require_same_data(setup)
+    directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
+    if directory.writes and not group.is_first:
+        console.quiet = False
     for warning in advice.warnings(setup):
         console.print(f"warning: {warning}", soft_wrap=True)
     # The previous first process may be about to exit, or hang for good.
-    if group.is_first and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):
+    if directory.writes and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):
         console.print(f"warning: a process that was lost still holds {out}", soft_wrap=True)
-    directory = RunDirectory(out, writes=group.is_first)
     if is_new:
         directory.make()
-    return *begin(setup, directory, console), directory
+    return begin(setup, directory, console)
 
 
 def write_profile(setup: Setup, console: Console) -> None:
@@ -142,85 +142,43 @@ def require_same_data(setup: Setup) -> None:
         )
 
 
-def begin(setup: Setup, directory: RunDirectory, console: Console) -> tuple[Journal, Progress]:
-    """Restores a run from its processes' snapshots or its last checkpoint, or starts it.
-
-    Raises:
-      ValueError: a checkpoint has other settings, is from a longer run, or is missing.
-      OSError: a file cannot be read or written.
-    """
-    is_new, epochs = not directory.has_config, setup.config.training.epochs
-    journal = Journal(setup, directory.checkpoints, keeps_best=True)
-    if setup.group.recovery is not None:
-        progress = restore_snapshot(journal)
-        if progress.epoch:  # a replay cannot go back past the loss of a process
-            journal.start_save(progress)
-    else:
-        (progress,) = journals.restore_latest(
-            [journal], lambda text: console.print(text, soft_wrap=True)
-        )
-    if len({*setup.group.all_gather(progress.epoch, "the first epoch")}) > 1:
-        raise ValueError(
-            f"the processes see different checkpoints in {directory.path}: it must be the same "
-            f"directory, on a file system that they share"
-        )
-    if progress.epoch > epochs:
-        raise ValueError(
-            f"the run in {directory.path} has reached epoch {progress.epoch}: --epochs must be that or "
-            f"more; got {epochs}"
-        )
-    # Before any file exists, which a restarted trainer would take for another run's.
-    save_snapshot(journal, progress)
-    if is_new:
-        directory.rewrite(journal)
-        if setup.label_counts is not None and setup.config.data.shards != "iid":
-            directory.draw_shards(setup.label_counts)
-    else:
-        directory.require_checkpoints()
-        if not progress.epoch and setup.group.recovery is None:
-            console.print("there is no checkpoint to resume from: the run begins again at epoch 0")
-    return journal, progress
+def begin(setup: Setup, directory: RunDirectory, console: Console) -> Run:
+    """`Run.open`, printing to a console."""
+    return Run.open(setup, directory, lambda text: console.print(text, soft_wrap=True))
 
 
 def train(
-    journal: Journal,
-    progress: Progress,
-    directory: RunDirectory,
+    run: Run,
     console: Console,
     interrupts: Interrupts | None = None,
     on_phase: OnPhase = lambda phase: None,
+    flags: str = "",
 ) -> Record:
-    """Trains to the end, showing progress and writing the run's files.
+    """Trains to the end, showing progress. `flags` end each command that is suggested for resuming.
 
     Raises:
       Interrupted: a signal arrived; the run has been saved.
       Diverged: a worker became NaN or infinite, and --on-nan is stop.
       OSError: a file cannot be written.
     """
-    setup, config = journal.setup, journal.setup.config
-    hint = resume.hint(directory.path, config)
+    assert run.directory is not None
+    setup, config, out = run.setup, run.setup.config, run.directory.path
+    hint = resume.hint(out, config, flags)
     write_profile(setup, console)
-    is_estimate_due = setup.is_streamed
-    saver = Saver([journal], interrupts=interrupts, on_saved=lambda: directory.rewrite(journal))
+    is_estimate_due = setup.is_streamed or setup.group.spans_hosts or config.asynchrony.ray is not None
 
     def say(text: str) -> None:
         console.print(text, soft_wrap=True)
 
-    def append_metrics(after: Sequence[Epoch]) -> None:
-        if setup.group.recovery is not None and not journal.checkpoints.is_writing:
-            journal.checkpoints.finish()  # the one that `begin` started
-            directory.rewrite(journal)
-        if after[0].metrics is not None:
-            directory.append_metrics(after[0].metrics)
-
-    def snapshot(after: Sequence[Epoch]) -> None:
-        save_snapshot(journal, after[0].progress)
-
     with (
-        logs.make_log(config.output.log, journal, progress, directory.path, say) as log,
-        saver,
-        EpochProgress(console, config.spec.name, setup, progress.epoch) as shown,
+        logs.make_log(config.output.log, run.journals[0], run.progress[0], out, say) as log,
+        run,
+        EpochProgress(console, config.spec.name, setup, run.epoch) as shown,
     ):
+
+        def on_epoch(after: Sequence[Epoch]) -> None:
+            log(after)
+            shown.update(after)
 
         def show(phase: str) -> None:
             nonlocal is_estimate_due
@@ -230,40 +188,22 @@ def train(
             on_phase(phase)
             shown.enter(phase)
 
-        observers = (
-            append_metrics,
-            log,
-            saver,
-            snapshot,
-            shown.update,
-            lambda _: saver.stop_if_interrupted(hint),
-        )
         try:
-            if config.asynchrony.asynchronous:
-                progress = driver.train(journal, progress, directory.path, observers, say, show)
-            else:
-                (progress,) = loop.train(
-                    [setup], [progress], observers, NanRecovery([journal], say), show
-                )
-            show("scoring")
-            record = journal.record(progress)
+            run.advance(on_epoch, show, interrupts)
+            if run.signal:
+                raise Interrupted(run.signal, hint)
+            (record,) = run.finish(show)
             log.end(record.result)
-            show("saving")
-            saver.finish()
-            setup.group.barrier("the last checkpoint")
         except Diverged as diverged:
             can_isolate = config.spec.tolerates_dropout and config.faults.on_nan == "stop"
             can_isolate &= not config.asynchrony.asynchronous
-            remedy = resume.hint(
-                directory.path, config, on_nan="isolate" if can_isolate else "continue"
-            )
+            remedy = resume.hint(out, config, flags, on_nan="isolate" if can_isolate else "continue")
             raise Diverged(f"{diverged}; {remedy}") from None
         except OSError as error:
             raise OSError(f"{error}; {hint}") from error
+    (progress,) = run.progress
     for worker, step in progress.isolated.items():
         say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
-    directory.rewrite(journal)
-    directory.write_result(record)
     if (text := evaluation.sample(setup, progress)) is not None:
         say(f"the mean replica writes:\n{as_text(text)}")
     setup.group.barrier("the result")  # until then, a signal ends no process
@@ -276,6 +216,13 @@ def show_result(config: Config, record: Record, out: Path, console: Console) -> 
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
     _show_improvement(config.task.metric, result.scores, console)
+    if other := result.other_bytes_sent_per_worker:
+        sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
+        protocol, beside, total = (decimal(round(size)) for size in sizes)
+        console.print(
+            f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all",
+            soft_wrap=True,
+        )
     if not math.isfinite(result.consensus_distance):
         console.print("training diverged: a replica holds NaN or infinity")
     console.print(

@@ -14,7 +14,8 @@ from safetensors.numpy import load_file
 
 from gossip_jax import runner
 from gossip_jax.cli import export
-from gossip_jax.runner.storage.journal import Journal, restore_latest
+from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.trainer import run as trainer
@@ -193,7 +194,7 @@ def test_changed_frozen_parameters_are_reported(run, tasks, exported):
         with mock.patch.object(
             setup.program, "frozen", {"body": setup.program.frozen["body"] + change}
         ):
-            restore_latest([Journal(setup, RunDirectory(run).checkpoints)], (said := []).append)
+            restore.latest([Journal(setup, RunDirectory(run).checkpoints)], (said := []).append)
         assert ("frozen parameters differ" in "".join(said)) == is_reported
 
 

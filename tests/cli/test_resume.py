@@ -18,13 +18,13 @@ from rich.console import Console
 from gossip_jax.runner import training
 from gossip_jax.runner.config import Config, names_of
 from gossip_jax.runner.config.config import FIELDS
-from gossip_jax.runner.storage import journal
+from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer.run import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
 from tests.support.commands import stop_module
 
@@ -55,9 +55,7 @@ def last_state(directory: Path) -> list[bytes]:
     """The bytes of every leaf of the last checkpoint."""
     config = RunDirectory(directory).read_config()
     setup = run.set_up(config, load("digits"))
-    (progress,) = journal.restore_latest(
-        [Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail
-    )
+    (progress,) = restore.latest([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
     assert progress.epoch == config.training.epochs
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
 
@@ -86,13 +84,14 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     console = Console(file=shown, width=300)
     directory = RunDirectory(out)
     setup = run.set_up(config, dataset)
-    course, progress = training.begin(setup, directory, console)
+    course = training.begin(setup, directory, console)
     if keep_all:
-        save = course.checkpoints.start_save
-        course.checkpoints.start_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
+        checkpoints = course.journals[0].checkpoints
+        save = checkpoints.start_save
+        checkpoints.start_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=range(epoch)
         )
-    training.train(course, progress, directory, console)
+    training.train(course, console)
     return shown.getvalue()
 
 
@@ -320,14 +319,14 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 
     directory, console = RunDirectory(tmp_path), Console(file=io.StringIO())
     short = run.set_up(Config(width=8, epochs=1, backend="vmap"), digits)
-    course, progress = training.begin(short, directory, console)
-    training.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
+    course = training.begin(short, directory, console)
+    training.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert directory.has_result
     directory = RunDirectory(tmp_path)
     longer = run.set_up(Config(width=8, epochs=3, backend="vmap"), digits)
-    course, progress = training.begin(longer, directory, console)
+    course = training.begin(longer, directory, console)
     with pytest.raises(Interrupted, match=r"resume with: gossip-jax train --resume \S+ --epochs 3$"):
-        training.train(course, progress, directory, console, Received())  # pyright: ignore[reportArgumentType]
+        training.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert not directory.has_result
     assert Checkpoints(tmp_path / "checkpoints").epochs()[-1] == 2
 

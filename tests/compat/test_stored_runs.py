@@ -11,10 +11,10 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage import checkpoint_files
-from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import program, run
 from tests.compat.conftest import ARCHIVES
+from tests.support.stored import state_at
 
 
 def names(version):
@@ -56,7 +56,7 @@ def test_a_stored_state_loads(version, name, stored):
     directory = RunDirectory(stored(version, name))
     config = directory.read_config()
     setup = run.set_up(config, config.load())
-    progress = Journal(setup, directory.checkpoints).restore(1)
+    progress = state_at(setup, directory.checkpoints, 1)
     like = jax.eval_shape(setup.program.init, setup.key, setup.traced)
     assert jax.tree.structure(progress.state) == jax.tree.structure(like)
     arrays = directory.checkpoints.open(1).arrays(".params")

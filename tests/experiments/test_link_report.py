@@ -22,7 +22,6 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.traffic import Traffic
 from gossip_jax.training import draw_rounds
 from tests.support.fabricated import write_choices, write_run
@@ -328,7 +327,7 @@ def test_a_measurement_uses_the_slowest_worker_and_skips_the_first_part(monkeypa
     for epoch in (1, 2, 3):
         sent = Traffic(epoch, np.full(2, 90.0 * epoch))
         progress: Any = SimpleNamespace(epoch=epoch, seconds=3.0 * epoch, state=None, traffic=sent)
-        ends.append(measure([Epoch(progress, None)]))
+        ends.append(measure(progress))
     assert ends == [False, False, True], "after ten seconds without the first part"
     found = measure.record()
     assert (found.updates, found.seconds, found.exchanges) == (10, 12.0, 2)

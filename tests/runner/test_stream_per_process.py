@@ -2,8 +2,10 @@
 
 import pytest
 
+from gossip_jax import runner
 from gossip_jax.cli import train
 from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from tests.support.forked import forking
 
 TASK = """
@@ -16,14 +18,14 @@ class Constant(float):
 
 def data(text_file):
     text = text_file.read_text()
-    return Dataset(Constant(text), np.zeros(len(text), np.float32), about={"sha256": text})
+    return Dataset(Constant(text), np.full(len(text), float(text), np.float32), about={"sha256": text})
 
 task = Task(data=data, init=lambda key: np.float32(0), loss=lambda x, batch: ((x - batch) ** 2).mean())
 """
 
 
 @pytest.mark.slow
-def test_a_run_resumes_only_if_every_process_has_its_own_file_again(tmp_path):
+def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
     (tmp_path / "task.py").write_text(TASK)
     out = str(tmp_path / "run")
 
@@ -40,6 +42,14 @@ def test_a_run_resumes_only_if_every_process_has_its_own_file_again(tmp_path):
         new = ["--task", f"{tmp_path}/task.py:task", "--workers", "2", "--protocol", "all_reduce"]
         codes, output = run(["1", "20"], *new, "--steps", "2", "--out", out)
         assert codes == [0, 0], output
+        # Each scores on its own held-out examples: one 1, and two 20s.
+        x, result = (
+            runner.load_model(out)["params"],
+            RunDirectory(tmp_path / "run").read_result().result,
+        )
+        losses = [(x - 1) ** 2, (x - 20) ** 2]
+        assert result.scores["worker_loss"] == pytest.approx(losses)
+        assert result.scores["aggregate_loss"] == pytest.approx((losses[0] + 2 * losses[1]) / 3)
         codes, output = run(["1", "30"], "--resume", out, "--steps", "4")
         assert 0 not in codes
         assert "other data" in output

@@ -3,16 +3,15 @@
 An epoch ends when the steps of all workers add up to as many as a synchronous epoch has. Each worker
 then copies its state at its own next step boundary and continues: there is no barrier. The driver
 stacks these copies, so that evaluation, checkpoints and export treat them like the state of a
-synchronous run.
+synchronous run. Workers on Ray score themselves, and send their copy only if a checkpoint is due.
 """
 
 import dataclasses
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import Any
 
 import jax
 import numpy as np
@@ -22,12 +21,13 @@ from gossip_jax.runner.asynchronous.pool import Pool, RayPool, ThreadPool
 from gossip_jax.runner.asynchronous.timeline import EventLog
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status
 from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.leaves import host_copy, is_key
+from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.trainer import evaluation
-from gossip_jax.runner.trainer.loop import Epoch, Observer
-from gossip_jax.runner.trainer.run import Progress, Setup
-from gossip_jax.traffic import Traffic
+from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
+from gossip_jax.traffic import Traffic, num_bytes
 
 COUNTERS = "worker_counters"
 """The key, in a run's provenance, of each worker's steps, exchanges, failures, bytes and staleness."""
@@ -38,21 +38,21 @@ _MAX_FRUITLESS_STARTS = 3
 Say = Callable[[str], object]
 
 
-def train(
+def epochs(
     journal: Journal,
     progress: Progress,
     out: Path,
-    observers: Sequence[Observer],
+    is_saved: Callable[[int], bool],
     say: Say,
     enter: Callable[[str], object],
-) -> Progress:
-    """Trains to the last epoch, like `loop.train`. Also writes `events.jsonl` and `timeline.png`.
+) -> Generator[list[Epoch], None, None]:
+    """Trains epoch by epoch, like `loop.epochs`. Also writes `events.jsonl` and `timeline.png`.
 
     Args:
       journal: the run's journal. Its last provenance entry gets the workers' counters.
       progress: the state to start from.
       out: the run directory.
-      observers: called after each epoch. They end the training by raising.
+      is_saved: says whether an epoch gets a checkpoint.
       say: prints a line.
       enter: called with the name of each phase.
 
@@ -64,9 +64,10 @@ def train(
     counters = _stored_counters(journal)
     journal.provenance[-1][COUNTERS] = counters
     if progress.epoch == setup.config.training.epochs:  # stopped between its checkpoint and its result
-        return progress
+        return
     enter("compiling")
-    pool = RayPool(setup, say) if setup.config.asynchrony.ray else ThreadPool(setup)
+    is_on_ray = setup.config.asynchrony.ray is not None
+    pool = RayPool(setup, say) if is_on_ray else ThreadPool(setup)
     with _Driver(setup, pool, _checkpoints(setup, progress, counters), log, say) as driver:
         driver.release()
         seconds_before = progress.seconds
@@ -74,16 +75,22 @@ def train(
             enter("training")
             reports = driver.collect(epoch)
             enter("scoring")
-            after = _evaluate(setup, epoch, reports, seconds_before)
+            if is_on_ray and (is_saved(epoch) or _needs_mean(setup, epoch)):
+                reports = driver.with_states(epoch, reports)
+            after = _evaluate(setup, epoch, reports, seconds_before, progress.metrics)
             counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
-            enter("saving")
-            for observe in observers:
-                observe([after])
             progress = after.progress
+            yield [after]
     log.draw(out / "timeline.png")
     for name in ("steps", "exchanges", "failures"):
         say(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
-    return progress
+
+
+def _needs_mean(setup: Setup, epoch: int) -> bool:
+    settings = setup.config.training
+    return epoch == settings.epochs or (
+        settings.evaluate_mean == "always" and evaluation.is_due(setup, epoch)
+    )
 
 
 def _stored_counters(journal: Journal) -> list[dict[str, int]]:
@@ -93,34 +100,26 @@ def _stored_counters(journal: Journal) -> list[dict[str, int]]:
 
 def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
     """Splits a stacked state. A worker that was missing at the checkpoint gets another's replica."""
-    stacked = setup.program.placement.gather(progress.state)
-    states = [jax.tree.map(lambda leaf, i=i: host_copy(leaf[i]), stacked) for i in setup.workers]
+    own = jax.tree.map(host_copy, states.to_host(setup, progress.state))
     for worker in progress.isolated:
-        states[worker] = states[worker]._replace(params=states[progress.workers[0]].params)
-    return [Report(progress.epoch, state, own) for state, own in zip(states, counters, strict=True)]
+        own[worker] = own[worker]._replace(params=own[progress.workers[0]].params)
+    return [Report(progress.epoch, own[worker], counters[worker]) for worker in setup.workers]
 
 
-def _stack(*leaves: Any) -> Any:
-    return (
-        jax.numpy.stack(jax.device_put(leaves, jax.devices()[0]))
-        if is_key(leaves[0])
-        else np.stack(leaves)
-    )
-
-
-def _evaluate(setup: Setup, epoch: int, reports: list[Report], seconds_before: float) -> Epoch:
+def _evaluate(
+    setup: Setup, epoch: int, reports: list[Report], seconds_before: float, last: EpochMetrics | None
+) -> Epoch:
     """Stacks the workers' reports. One whose report is older counts as isolated for this epoch."""
-    present = [report for report in reports if report.epoch >= epoch]
-    if setup.config.faults.on_nan == "stop":
-        for worker, report in enumerate(reports):
-            if not all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(report.state.params)):
-                raise Diverged(
-                    f"worker {worker} diverged: its parameters are not finite in epoch {epoch}"
-                )
-    state = jax.tree.map(_stack, *(report.state for report in reports))
-    scatter = setup.program.placement.scatter  # the optimizer's state is only saved
+    present, state = [report for report in reports if report.epoch >= epoch], None
+    for worker, report in enumerate(reports):
+        if not report.is_finite and setup.config.faults.on_nan == "stop":
+            raise Diverged(f"worker {worker} diverged: its parameters are not finite in epoch {epoch}")
+    if all(report.state is not None for report in reports):
+        state = jax.tree.map(states.stack, *(report.state for report in reports))
+        scatter = setup.program.placement.scatter  # the optimizer's state is only saved
+        state = state._replace(params=scatter(state.params), model_state=scatter(state.model_state))
     progress = Progress(
-        state._replace(params=scatter(state.params), model_state=scatter(state.model_state)),
+        state,
         epoch,
         Traffic(
             sum(report.counters.get("exchanges", 0) for report in reports) // 2,
@@ -128,11 +127,21 @@ def _evaluate(setup: Setup, epoch: int, reports: list[Report], seconds_before: f
         ),
         seconds_before + float(np.median([report.seconds for report in present])),
         {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
+        last,
     )
     steps = sum(report.loss_count for report in present)
     loss = sum(report.loss_sum for report in present) / steps if steps else math.nan
-    losses = scatter(np.full(len(reports), loss, np.float32))
-    return Epoch(progress, evaluation.measure(setup, progress, losses))
+    return evaluation.measure(setup, progress, loss, _reported_scores(setup, reports))
+
+
+def _reported_scores(setup: Setup, reports: list[Report]) -> evaluation.Scores | None:
+    """Returns the scores of workers that have scored themselves; those of the others are NaN."""
+    if not any(report.validation for report in reports):
+        return None
+    found = [report.validation or ({}, 0.0) for report in reports]
+    names = [metric.name for metric in setup.config.task.metrics]
+    by_metric = {name: np.array([scores.get(name, np.nan) for scores, _ in found]) for name in names}
+    return evaluation.Scores(by_metric, np.array([count for _, count in found]))
 
 
 @dataclasses.dataclass
@@ -140,6 +149,8 @@ class _Link:
     """What the driver knows of one worker."""
 
     reports: list[Report]  # in order of their epochs; the first may be one that was evaluated
+    with_state: Report  # the latest one that came with its state
+    wanted: int = 0  # the epoch whose state it is asked for
     is_ready: bool = False
     must_fetch: bool = False
 
@@ -152,10 +163,12 @@ class _Driver:
     ):
         self._pool, self._log, self._say = pool, log, say
         self._timeout = setup.config.asynchrony.exchange_timeout
-        self._links = [_Link([report]) for report in start]
+        self._links = [_Link([report], report) for report in start]
         self._steps = [report.counters.get("steps", 0) for report in start]
         self._arrived: dict[int, float] = {}  # when the first report of each epoch arrived
         self._last_epoch, self._seconds = 0, 0.0  # for the orders
+        self._collected = 0
+        self._bill = setup.bill if setup.config.asynchrony.ray else None
         self._error: Exception | None = None
         self._changed, self._closed = threading.Condition(), threading.Event()
 
@@ -192,7 +205,7 @@ class _Driver:
             return has_all or any(waited[one] > patience[one] for one in patience)
 
         with self._changed:
-            self._last_epoch = epoch + _LEAD - 1
+            self._collected, self._last_epoch = epoch, epoch + _LEAD - 1
             self._wait_for(is_complete)
             reports = []
             for link in self._links:
@@ -200,6 +213,38 @@ class _Driver:
                 reports.append(link.reports[0])
             del self._arrived[epoch]
             return reports
+
+    def with_states(self, epoch: int, reports: list[Report]) -> list[Report]:
+        """Fetches the states of collected reports. A worker that sends none gets its previous one.
+
+        Raises:
+          OSError: no worker has sent its state.
+        """
+        with self._changed:
+            for link, report in zip(self._links, reports, strict=True):
+                link.wanted = report.epoch if report.state is None and report.epoch >= epoch else 0
+
+            def is_complete() -> bool:
+                return not any(link.wanted and link.is_ready for link in self._links)
+
+            self._wait_for(
+                lambda: is_complete() or any(one.with_state.epoch >= epoch for one in self._links)
+            )
+            deadline = time.monotonic() + 2 * self._timeout
+            self._wait_for(lambda: is_complete() or time.monotonic() > deadline)
+            found = []
+            for link, report in zip(self._links, reports, strict=True):
+                last, link.wanted = link.with_state if report.state is None else report, 0
+                found.append(report._replace(state=last.state, epoch=min(report.epoch, last.epoch)))
+        if all(report.epoch < epoch for report in found):
+            raise OSError(f"all workers died before they had sent their state of epoch {epoch}")
+        return found
+
+    def _count(self, report: Report) -> None:
+        """Counts the bytes of a state that has travelled."""
+        if self._bill is not None:
+            with self._changed:
+                self._bill.add(num_bytes(report.state))
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -218,6 +263,8 @@ class _Driver:
                     self._seconds,
                     link.must_fetch,
                     link.reports[-1].epoch,
+                    self._collected,
+                    link.wanted,
                 )
                 try:
                     if (status := self._pool.call(worker, "poll", order)) is not None:
@@ -230,7 +277,9 @@ class _Driver:
                         self._say(f"worker {worker} was restarted")
                     link.is_ready, link.must_fetch = False, self._last_epoch > 0
                     steps_at_start = self._steps[worker]
-                    self._pool.call(worker, "start", link.reports[-1], steps_at_start)
+                    start, link.wanted = link.reports[-1]._replace(state=link.with_state.state), 0
+                    self._pool.call(worker, "start", start, steps_at_start)
+                    self._count(start)
                 except ConnectionError:  # Ray is restarting it, or its node is cut off
                     link.is_ready = False
                     self._closed.wait(0.5)
@@ -252,7 +301,12 @@ class _Driver:
                     self._arrived.setdefault(epoch, time.monotonic())
                 self._seconds = max(self._seconds, report.seconds)
                 link.reports.append(report)
-            if status.reports:
+            for report in (status.wanted, *status.reports):
+                if report is not None and report.state is not None:
+                    self._count(report)
+                    link.with_state = report
+                    link.wanted = 0 if report.epoch == link.wanted else link.wanted
+            if status.reports or status.wanted:
                 self._changed.notify_all()
         if status.error is not None:
             raise status.error

@@ -14,6 +14,7 @@ from gossip_jax.keys import Purpose
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import run, streams
@@ -35,6 +36,8 @@ class LocalTraining(NamedTuple):
     """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, loss)"""
     frozen: Any
     stream: Stream
+    validate: Callable[[WorkerState, Any], tuple[dict[str, float], float]] | None = None
+    """(state, frozen) -> the validation scores and what they average over; None if the driver scores"""
 
     @classmethod
     def of_setup(cls, setup: Setup) -> "LocalTraining":
@@ -61,10 +64,13 @@ class LocalTraining(NamedTuple):
             raise ValueError(f"the driver has read {about}, but this machine has {dataset.about}")
         parts = run.partition(config, dataset, keys.run_key(config.training.seed))
         fixed = make_learner(config, dataset) if frozen is None else None
-        step = _make_step(
-            config, lambda frozen: fixed or make_learner(config, None, frozen), parts.updates_per_epoch
-        )
-        return cls(config, step, frozen, parts.stream or streams.ShardStream(parts.shards))
+
+        def learner(frozen: Any) -> Learner:
+            return fixed or make_learner(config, None, frozen)
+
+        step = _make_step(config, learner, parts.updates_per_epoch)
+        stream = parts.stream or streams.ShardStream(parts.shards)
+        return cls(config, step, frozen, stream, _make_validation(config, learner, parts.validation))
 
     def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
         """Yields a worker's batches after `steps_done` of its own steps, without end."""
@@ -79,6 +85,19 @@ class LocalTraining(NamedTuple):
             for chosen in order[skipped:]:
                 yield jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], examples)
             skipped = 0
+
+
+def _make_validation(
+    config: Config, learner: Callable[[Any], Learner], examples: Any
+) -> Callable[[WorkerState, Any], tuple[dict[str, float], float]]:
+    score = jax.jit(lambda frozen, *arguments: learner(frozen).score(*arguments))
+
+    def validate(state: WorkerState, frozen: Any) -> tuple[dict[str, float], float]:
+        found, size = score(frozen, state.params, state.model_state, examples), number_of(examples)
+        scores = {one.name: float(one.of(found[one.name], size)) for one in config.task.metrics}
+        return scores, float((learner(frozen).count or number_of)(examples))
+
+    return validate
 
 
 def _make_step(config: Config, learner: Callable[[Any], Learner], updates_per_epoch: int) -> Any:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import numpy as np
 
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.asynchronous.step import LocalTraining
@@ -26,14 +27,16 @@ _Step = Callable[[WorkerState], tuple[WorkerState, float]]
 
 
 class Report(NamedTuple):
-    """A worker's checkpoint, taken at its first step boundary after the end of an epoch."""
+    """A worker's state and scores, taken at its first step boundary after the end of an epoch."""
 
     epoch: int
-    state: WorkerState  # on the host
+    state: Any  # a WorkerState on the host; None if the worker keeps it until it is asked
     counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
     loss_sum: float = 0.0  # over the steps since its previous report
     loss_count: int = 0
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
+    is_finite: bool = True  # its parameters
+    validation: tuple[dict[str, float], float] | None = None  # of `LocalTraining.validate`
 
 
 class Order(NamedTuple):
@@ -44,6 +47,8 @@ class Order(NamedTuple):
     seconds: float  # the run's clock, for a worker that starts late
     must_fetch: bool  # whether the others started without this worker
     received: int  # the epoch of the last report that has arrived
+    collected: int = 0  # the states of earlier epochs will not be asked for
+    wanted: int = 0  # the epoch of a report whose state to send; 0 for none
 
 
 class Status(NamedTuple):
@@ -54,6 +59,7 @@ class Status(NamedTuple):
     reports: list[Report]
     events: list[Event]
     error: Exception | None
+    wanted: Report | None = None  # with its state
 
 
 class Worker:
@@ -83,6 +89,7 @@ class Worker:
         self._order = Order([], 0, 0.0, False, 0)  # wait
         self._steps, self._is_ready, self._is_stopped = 0, False, False
         self._reports: list[Report] = []
+        self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
         self._events = collections.deque[Event]()
         self._error: Exception | None = None
 
@@ -103,10 +110,12 @@ class Worker:
         with self._changed:
             self._order = order
             self._reports = [report for report in self._reports if report.epoch > order.received]
+            self._kept = {epoch: one for epoch, one in self._kept.items() if epoch >= order.collected}
+            wanted = self._kept.get(order.wanted)
             self._changed.notify_all()
-            self._changed.wait_for(lambda: self._reports or self._error, _POLL_SECONDS)
+            self._changed.wait_for(lambda: self._reports or self._error or wanted, _POLL_SECONDS)
             events = [self._events.popleft() for _ in range(len(self._events))]
-            return Status(self._is_ready, self._steps, list(self._reports), events, self._error)
+            return Status(self._is_ready, self._steps, list(self._reports), events, self._error, wanted)
 
     def stop(self) -> None:
         """Ends the loop after its current step."""
@@ -122,35 +131,46 @@ class Worker:
             epoch, counters = checkpoint[0].epoch, checkpoint[0].counters | {"steps": self._steps}
             # Popped, so that the thread's arguments do not keep the host copy.
             state, frozen = jax.device_put((checkpoint.pop().state, local.frozen), device)
-            step = self._compile(local._replace(frozen=frozen), state)
+            local = local._replace(frozen=frozen)
+            step = self._compile(local, state)
             with self._join(local.config, state.params) as peer:
                 self._is_ready = True
                 self._wait_for_permission(epoch)
                 if not self._is_stopped:
-                    self._train(step, peer, state, range(epoch, local.config.training.epochs), counters)
+                    self._train(local, step, peer, state, epoch, counters)
         except Exception as error:
             with self._changed:
                 self._error = _for_driver(error, self._index)
                 self._changed.notify_all()
 
     def _train(
-        self, step: _Step, peer: Peer, state: WorkerState, epochs: range, before: dict[str, int]
+        self,
+        local: LocalTraining,
+        step: _Step,
+        peer: Peer,
+        state: WorkerState,
+        epoch: int,
+        before: dict[str, int],
     ) -> None:
-        """Trains from the end of epoch `epochs.start` to that of `epochs.stop`."""
-        epoch, losses, clock = epochs.start, list[float](), time.monotonic() - self._order.seconds
+        """Trains from the end of `epoch` to that of the last."""
+        last, losses, clock = (
+            local.config.training.epochs,
+            list[float](),
+            time.monotonic() - self._order.seconds,
+        )
         if self._order.must_fetch:
             state = state._replace(params=peer.fetch(state.params))
         while True:
             reached = epoch
-            while reached < epochs.stop and self._total() >= self._epoch_ends(reached + 1):
+            while reached < last and self._total() >= self._epoch_ends(reached + 1):
                 reached += 1
-            if reached == epochs.stop:
+            if reached == last:
                 state = state._replace(params=peer.leave(state.params))
             if reached > epoch:
                 sums = _added(before, peer), sum(losses), len(losses), time.monotonic() - clock
-                self._send(Report(reached, _on_host(state), *sums))
+                clock += self._send(local, Report(reached, state, *sums), epoch)
                 epoch, losses = reached, []
-            if epoch == epochs.stop:
+            if epoch == last:
                 return
             clock += self._wait_for_permission(epoch)
             if self._is_stopped:
@@ -204,10 +224,21 @@ class Worker:
             self._changed.wait_for(lambda: self._is_stopped or epoch < self._order.last_epoch)
         return time.monotonic() - began
 
-    def _send(self, report: Report) -> None:
+    def _send(self, local: LocalTraining, report: Report, previous: int) -> float:
+        """Reports the epochs after `previous`, and returns the seconds that their validation took."""
+        began, settings, validation = time.monotonic(), local.config.training, None
+        is_last, every = report.epoch == settings.epochs, settings.validate_every
+        if local.validate and (is_last or report.epoch // every > previous // every):
+            validation = local.validate(report.state, local.frozen)
+        seconds, state = time.monotonic() - began, _on_host(report.state)
+        is_finite = all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state.params))
+        report = report._replace(state=state, is_finite=is_finite, validation=validation)
         with self._changed:
+            if local.validate and not is_last:
+                self._kept[report.epoch], report = report, report._replace(state=None)
             self._reports.append(report)
             self._changed.notify_all()
+        return seconds
 
 
 def _on_host(state: WorkerState) -> WorkerState:

@@ -14,6 +14,7 @@ from gossip_jax.runner.config.groups import (
     ProtocolName,
     TrainingConfig,
 )
+from gossip_jax.runner.config.places import moved_task_args, portable
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.stored import KINDS, completed, from_stored, to_stored, typed
 
@@ -35,8 +36,10 @@ __all__ = [
     "TrainingConfig",
     "completed",
     "from_stored",
+    "moved_task_args",
     "names_of",
     "names_that_may_change",
+    "portable",
     "to_stored",
     "typed",
 ]

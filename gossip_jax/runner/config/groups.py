@@ -160,6 +160,11 @@ class TrainingConfig:
     validate_every: int = field(default=1, metadata=RESULT)
     """Epochs between validations. The last epoch is always validated."""
 
+    evaluate_mean: Literal["auto", "always"] = field(default="auto", metadata=PLACE | MAY_CHANGE)
+    """When a validation across hosts includes the mean replica, which sends parameters: if the replicas
+    are equal or it costs at most a tenth of the protocol's bytes (auto), or always. The last validation
+    includes it, and so does every one on a single host."""
+
     aggregate_statistics: Literal["rank0", "mean"] = field(default="rank0", metadata=RESULT | ADDED)
     """Batch-norm statistics of the mean replica: those of worker 0, as in the thesis (rank0), or their
     mean over workers."""
@@ -305,6 +310,10 @@ class OutputConfig:
 
     checkpoint_seconds: float | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Seconds between checkpoints, instead of epochs. The last epoch is always saved."""
+
+    checkpoints: Literal["local", "gathered"] = field(default="local", metadata=PLACE | MAY_CHANGE)
+    """With several processes: each saves its own workers (local), or sends their state to process 0,
+    which saves all (gathered)."""
 
     log: LogName | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Also log metrics to OUT/tensorboard, or to Weights & Biases in OUT/wandb (offline unless

@@ -3,13 +3,16 @@
 Those of `jax.experimental.multihost_utils` fail if the processes have different numbers of devices.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+_AXIS = "processes"
+_MESSAGE_BYTES = 2**23  # bounds the memory of a transfer on the devices
 
 
 def first_devices() -> list[Any]:
@@ -19,26 +22,35 @@ def first_devices() -> list[Any]:
 
 def all_gather(local: np.ndarray, devices: Sequence[Any]) -> np.ndarray:
     """Stacks the processes' arrays, which must have equal shapes, in the order of `devices`."""
-    return _reduce(_identity, local, devices)
+    gather = jax.jit(lambda rows: rows, out_shardings=NamedSharding(_mesh(devices), PartitionSpec()))
+    return np.asarray(gather(_as_row(local, devices)).addressable_data(0))
 
 
-def all_reduce_max(local: np.ndarray, devices: Sequence[Any]) -> np.ndarray:
-    """Returns the elementwise maximum of the processes' arrays, which must have equal shapes."""
-    return _reduce(_maximum, local, devices)
+def send(
+    content: np.ndarray | None, size: int, devices: Sequence[Any], source: int, target: int
+) -> np.ndarray | None:
+    """Sends `size` bytes from the process of one device to that of another, which returns them."""
+    is_target = devices[target].process_index == jax.process_index()
+    received, spec = np.empty(size if is_target else 0, np.uint8), PartitionSpec(_AXIS)
+
+    def permute(row: Array) -> Array:
+        return jax.lax.ppermute(row, _AXIS, [(source, target)])
+
+    move = jax.jit(jax.shard_map(permute, mesh=_mesh(devices), in_specs=spec, out_specs=spec))
+    for start in range(0, size, _MESSAGE_BYTES):
+        stop = min(start + _MESSAGE_BYTES, size)
+        part = np.zeros(stop - start, np.uint8) if content is None else content[start:stop]
+        moved = np.asarray(move(_as_row(part, devices)).addressable_data(0))
+        if is_target:
+            received[start:stop] = moved[0]
+    return received if is_target else None
 
 
-def _identity(rows: Array) -> Array:
-    return rows
+def _mesh(devices: Sequence[Any]) -> Mesh:
+    return Mesh(np.array(devices), (_AXIS,), axis_types=(AxisType.Auto,))
 
 
-def _maximum(rows: Array) -> Array:
-    return rows.max(axis=0)
-
-
-def _reduce(
-    function: Callable[[Array], Array], local: np.ndarray, devices: Sequence[Any]
-) -> np.ndarray:
-    mesh = Mesh(np.array(devices), ("processes",), axis_types=(AxisType.Auto,))
-    by_process, replicated = (NamedSharding(mesh, PartitionSpec(*axes)) for axes in (["processes"], []))
-    rows = jax.make_array_from_callback((len(devices), *local.shape), by_process, lambda _: local[None])
-    return np.asarray(jax.jit(function, out_shardings=replicated)(rows).addressable_data(0))
+def _as_row(local: np.ndarray, devices: Sequence[Any]) -> Array:
+    """Returns the processes' arrays as the rows of one, each on its process's device."""
+    by_process = NamedSharding(_mesh(devices), PartitionSpec(_AXIS))
+    return jax.make_array_from_callback((len(devices), *local.shape), by_process, lambda _: local[None])

@@ -6,14 +6,14 @@ import hashlib
 import json
 import time
 import zlib
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from typing_extensions import override
 
-from gossip_jax.runner.elastic import collectives
+from gossip_jax.runner.elastic import collectives, packing
 from gossip_jax.runner.elastic.heartbeat import HeartbeatClient
 from gossip_jax.runner.elastic.messages import Start, Timeout
 from gossip_jax.runner.elastic.options import ProcessOptions
@@ -44,8 +44,9 @@ class ProcessGroup:
     completes messages such as "process 2 did not reach ...".
 
     Attributes:
-      is_first: whether this process writes the run's files and prints its progress. That is JAX's
-        process 0, which has the lowest ID everywhere but on TPU pods.
+      size: the number of present processes.
+      rank: the position of this one among them, in the order of their IDs.
+      hosts: the address of each, by its ID; empty without a coordinator.
       has_restarted: whether a process was lost, or has joined, since the command started.
       has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
       snapshots: where to put the state after each epoch; None if the run stops when a process is lost.
@@ -54,31 +55,46 @@ class ProcessGroup:
         lost.
     """
 
-    is_first: bool = True
+    size: int = 1
+    rank: int = 0
+    hosts: Mapping[int, str] = {}
     has_restarted: bool = False
     has_trained: bool = False
     snapshots: SnapshotStore | None = None
     recovery: Recovery | None = None
     lock_timeout: float | None = None
 
+    @property
+    def is_first(self) -> bool:
+        """Whether this process has the lowest ID."""
+        return self.rank == 0
+
+    @property
+    def spans_hosts(self) -> bool:
+        """Whether the processes are on several machines."""
+        return len({*self.hosts.values()}) > 1
+
     def all_gather(self, value: Any, name: str) -> list[Any]:
         """Returns a small JSON value of each process, in the order of their IDs."""
         return [value]
 
-    def all_reduce_max(self, number: int, name: str) -> int:
-        """Returns the largest of the processes' numbers."""
-        return max(self.all_gather(number, name))
+    def barrier(self, name: str, value: Any = None) -> list[Any]:
+        """Like `all_gather`, after work of any length: it waits up to --progress-timeout."""
+        return [value]
 
-    def broadcast(self, text: str, name: str) -> str:
-        """Returns the text of the process with the lowest ID among those with a snapshot, or of all."""
+    def broadcast(self, text: str, name: str, source: int = 0) -> str:
+        """Returns the text of the process of rank `source`."""
         return text
 
-    def broadcast_arrays(self, tree: Any, name: str) -> Any:
-        """Like `broadcast`, for a pytree of host arrays. Only their shapes may differ by process."""
-        return tree
+    def send(
+        self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
+    ) -> tuple[dict[str, np.ndarray] | None, int]:
+        """Sends the source's arrays to the target, over JAX's transport. This is a barrier.
 
-    def barrier(self, name: str) -> None:
-        """Waits for all processes, up to --progress-timeout."""
+        Returns:
+          The arrays in the target and None elsewhere, and in all processes their size in bytes.
+        """
+        raise ValueError(f"a single process cannot send from rank {source} to rank {target}")
 
     @contextlib.contextmanager
     def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
@@ -130,7 +146,8 @@ class DistributedGroup(ProcessGroup):
         self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
-        self._source = min({*start.processes} - {*start.joining}, default=start.processes[0])
+        self.size, self.rank = len(start.processes), start.processes.index(self._process)
+        self.hosts = {one: at.host for one, at in zip(start.processes, start.endpoints, strict=True)}
         self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
         if options.on_lost == "continue":
             self.snapshots = snapshots
@@ -143,41 +160,37 @@ class DistributedGroup(ProcessGroup):
         """Completes the group once JAX is initialised, with each `process_index`. This is a barrier."""
         indices = self.all_gather(jax.process_index(), "the start")
         self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
-        self.is_first = (
-            jax.process_index() == 0
-        )  # on any other process, orbax silently writes no arrays
 
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:
         return self._client.all_gather(name, value, self._barrier_timeout(), self._progress_timeout)
 
     @override
-    def broadcast(self, text: str, name: str) -> str:
+    def barrier(self, name: str, value: Any = None) -> list[Any]:
+        return self._client.all_gather(name, value, self._progress_timeout, self._progress_timeout)
+
+    @override
+    def broadcast(self, text: str, name: str, source: int = 0) -> str:
         packed = ""
-        if self._process == self._source:
+        if self.rank == source:
             packed = base64.b64encode(zlib.compress(text.encode(errors="surrogatepass"))).decode()
         chunks: list[str] = []
         while not chunks or len(chunks[-1]) == _CHUNK:
-            chunk = packed[len(chunks) * _CHUNK :][:_CHUNK]
-            chunks.append(self.all_gather(chunk, name)[self._start.processes.index(self._source)])
+            chunks.append(self.all_gather(packed[len(chunks) * _CHUNK :][:_CHUNK], name)[source])
         return zlib.decompress(base64.b64decode("".join(chunks))).decode(errors="surrogatepass")
 
     @override
-    def broadcast_arrays(self, tree: Any, name: str) -> Any:
-        leaves, structure = jax.tree.flatten(jax.tree.map(np.asarray, tree))
-        shapes = json.loads(self.broadcast(json.dumps([leaf.shape for leaf in leaves]), name))
-        devices = self.sort_devices(collectives.first_devices())
-
-        def broadcast(leaf: np.ndarray, shape: list[int]) -> np.ndarray:
-            sent = leaf if self._process == self._source else np.zeros(shape, leaf.dtype)
-            content = np.frombuffer(sent.tobytes(), np.uint8)  # as bytes, so that every dtype survives
-            return collectives.all_reduce_max(content, devices).view(leaf.dtype).reshape(shape)
-
-        return structure.unflatten(map(broadcast, leaves, shapes))
-
-    @override
-    def barrier(self, name: str) -> None:
-        self._client.all_gather(name, None, self._progress_timeout, self._progress_timeout)
+    def send(
+        self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
+    ) -> tuple[dict[str, np.ndarray] | None, int]:
+        name, given = f"a transfer to process {self._start.processes[target]}", arrays or {}
+        self.barrier(name)
+        layout = json.loads(self.broadcast(json.dumps(packing.layout(given)), name, source))
+        size, devices = packing.size(layout), self.sort_devices(collectives.first_devices())
+        content = packing.join(given) if self.rank == source else None
+        received = collectives.send(content, size, devices, source, target)
+        self.barrier(f"the end of {name}")
+        return None if received is None else packing.split(received, layout), size
 
     @override
     @contextlib.contextmanager

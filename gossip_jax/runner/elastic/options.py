@@ -38,6 +38,10 @@ class ProcessOptions:
     """Start with this many processes, once no other has connected for --peer-timeout seconds. The rest
     can join at any later epoch. Default: wait for all."""
 
+    without: tuple[int, ...] = ()
+    """Start without the processes of these IDs, such as lost ones; they can still join later. The first
+    of the others starts the coordinator, so --coordinator names its machine."""
+
     on_lost: Literal["continue", "stop"] = "continue"
     """What to do when a process is lost: continue without its workers, from the end of the last epoch,
     or stop. Protocols that need every worker always stop."""
@@ -78,8 +82,8 @@ class ProcessOptions:
             options = self._with_rank_from_environment()
             options._check_numbers()
             return options
-        for name in ("num_processes", "process_id", "min_processes"):
-            if getattr(self, name) is None:
+        for name in ("num_processes", "process_id", "min_processes", "without"):
+            if getattr(self, name) in (None, ()):
                 continue
             if self.coordinator is None:
                 raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
@@ -121,6 +125,11 @@ class ProcessOptions:
                 f"train: --process-id must be 0 to {count - 1}, since there are {count} processes; got "
                 f"{self.process_id}"
             )
+        if not {*self.without} <= {*range(count)} - {self.process_id}:
+            raise ValueError(
+                f"train: --without takes the IDs of other processes, from 0 to {count - 1}; got "
+                f"{' '.join(map(str, self.without))} in process {self.process_id}"
+            )
         if not 1 <= self.quorum <= count:
             raise ValueError(
                 f"train: --min-processes must be 1 to {count}, since there are {count} processes; got "
@@ -128,9 +137,14 @@ class ProcessOptions:
             )
 
     @property
+    def expected(self) -> list[int]:
+        """The processes that are waited for at the start."""
+        return [process for process in range(self.num_processes or 1) if process not in self.without]
+
+    @property
     def quorum(self) -> int:
         """The number of processes that is enough to start."""
-        return (self.num_processes or 1) if self.min_processes is None else self.min_processes
+        return len(self.expected) if self.min_processes is None else self.min_processes
 
     @property
     def is_distributed(self) -> bool:
@@ -141,15 +155,14 @@ class ProcessOptions:
         """Returns these options, with `on_lost="stop"` if the protocol needs every worker.
 
         Raises:
-          ValueError: --min-processes is given, although no process may be missing.
+          ValueError: --min-processes or --without is given, although no process may be missing.
         """
         if self.on_lost == "continue" and survives_process_loss:
             return self
-        if self.min_processes not in (None, self.num_processes):
+        if self.without or self.min_processes not in (None, self.num_processes):
+            given = "--without" if self.without else "--min-processes"
             culprit = name if self.on_lost == "continue" else "--on-lost stop"
-            raise ValueError(
-                f"train: --min-processes cannot be used with {culprit}, which needs every process"
-            )
+            raise ValueError(f"train: {given} cannot be used with {culprit}, which needs every process")
         if not self.is_distributed or self.on_lost == "stop":
             return self
         if not self.process_id:

@@ -25,7 +25,7 @@ class Rendezvous:
         """`snapshots` are the supervisor's; a forked coordinator must not keep them alive."""
         self.address = Address.parse(options.coordinator or "")
         self._options, self._secret, self._snapshots = options, secret, snapshots
-        self._may_serve = options.process_id == 0  # until it has found a standalone coordinator
+        self._may_serve = options.process_id == options.expected[0]  # until it finds a coordinator
         self._has_served = False
 
     def connect(self) -> Connection:

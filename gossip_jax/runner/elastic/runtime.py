@@ -15,7 +15,7 @@ from gossip_jax.runner.elastic.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.reachability import Reachability
 from gossip_jax.runner.elastic.secret import SECRET_VARIABLE, shared_secret
-from gossip_jax.runner.elastic.supervisor import Assignment, Supervisor
+from gossip_jax.runner.elastic.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.util.cli import announce, reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
@@ -29,6 +29,7 @@ def supervise(
     options: ProcessOptions,
     settings: Mapping[str, Any],
     proposal: str = "",
+    rescue: Rescue | None = None,
 ) -> Result | None:
     """Calls `train(group, proposal)`, and again in a new child process after every change of members.
 
@@ -41,6 +42,7 @@ def supervise(
       settings: what must be equal in all processes.
       proposal: a text that all processes must agree on, such as the run's directory. Every trainer, of
         every generation, gets the one that the first process proposed.
+      rescue: called in the supervisor if the coordinator's machine is lost.
 
     Returns:
       The result of `train` if it ran in this process; None in a supervisor.
@@ -55,7 +57,7 @@ def supervise(
         return _run_trainer(train, assignment, options)
 
     with reported(ValueError, OSError):
-        code = Supervisor(run_trainer, options, shared_secret(), settings, proposal).run()
+        code = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue).run()
     if code:
         raise SystemExit(code)
     return None

@@ -67,6 +67,11 @@ class Assignment(NamedTuple):
     snapshots: SnapshotStore
 
 
+Rescue = Callable[[SnapshotStore, str, Mapping[int, str]], str]
+"""Saves the snapshots after the coordinator is lost, and returns how to continue. It also gets the
+run's proposal, and the address of each process that was not on the coordinator's machine."""
+
+
 class _Trainer:
     """The child process, as its supervisor sees it."""
 
@@ -121,6 +126,7 @@ class Supervisor:
         secret: bytes,
         settings: Mapping[str, Any],
         proposal: str,
+        rescue: Rescue | None = None,
     ):
         """Creates a supervisor, without connecting it.
 
@@ -130,17 +136,18 @@ class Supervisor:
           secret: the shared secret.
           settings: what must be equal in all processes.
           proposal: all trainers get the first process's proposal, in `Start.proposal`.
+          rescue: called in this process, which must not use JAX's devices.
         """
         assert options.process_id is not None
         assert options.num_processes is not None
-        self._train, self._options = train, options
+        self._train, self._options, self._rescue = train, options, rescue
         self._snapshots, self._gpu_pool = SnapshotStore(), gpus.pool_to_divide()
         self._rendezvous = Rendezvous(options, secret, self._snapshots)
         self._hello = Hello(
             process=options.process_id,
             num_processes=options.num_processes,
             min_processes=options.quorum,
-            expected=list(range(options.num_processes)),
+            expected=options.expected,
             generation=0,
             name=f"process {options.process_id} (host {socket.gethostname()}, PID {os.getpid()})",
             settings=json.loads(json.dumps(dict(settings), default=str)),
@@ -158,6 +165,8 @@ class Supervisor:
         self._last_heard = self._last_heartbeat = 0.0
         self._reconnected_at: int | None = None  # the last snapshot when the coordinator was lost
         self._resume_hint = ""
+        self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
+        self._is_rescued = False  # no trainer has started since the snapshots were saved
         self._stop_request = StopRequest()
         self._handlers = {number: signal.getsignal(number) for number in stop_signals()}
 
@@ -225,6 +234,12 @@ class Supervisor:
         announce(f"{reason}; waiting for it")
         self._coordinator.close()
         self._kill_trainer()
+        if self._rescue and epoch > 0:
+            self._resume_hint = self._rescue(self._snapshots, self._hello.proposal, self._survivors)
+            self._is_rescued = True
+            announce(f"if it is gone for good, press Ctrl-C, and {self._resume_hint}")
+        if self._is_rescued and self._stop_request.signal:
+            raise SystemExit(128 + self._stop_request.signal)
         try:
             self._connect()
         except ValueError as error:
@@ -261,6 +276,9 @@ class Supervisor:
         process = self._hello.process
         if process == start.processes[0] and (text := _describe(start, self._hello.num_processes)):
             announce(text)
+        route, members = self._coordinator.route, zip(start.processes, start.endpoints, strict=True)
+        self._survivors = {one: at.host for one, at in members if not route or at.host != route.remote}
+        self._is_rescued = False
         # Later snapshots belong to a history that the run has abandoned.
         self._snapshots.discard_after(None if process in start.joining else start.epoch)
         self._hello = msgspec.structs.replace(  # for a restarted coordinator
@@ -394,7 +412,8 @@ class Supervisor:
         """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it."""
         trainer, is_first = self._trainer, self._stop_request.signal is None
         is_urgent = self._stop_request.add(number)
-        if not is_urgent and self._snapshots.epochs() and not (trainer and trainer.is_interruptible):
+        is_unsaved = self._snapshots.epochs() and not self._is_rescued
+        if not is_urgent and is_unsaved and not (trainer and trainer.is_interruptible):
             if is_first:
                 with contextlib.suppress(OSError):  # `print` is not reentrant
                     os.write(1, b"stopping once the run can be saved; Ctrl-C stops at once\n")

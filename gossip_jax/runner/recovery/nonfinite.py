@@ -1,9 +1,10 @@
 """`--on-nan`: recovery from workers whose state becomes NaN or infinite.
 
 The compiled epoch does no work for this; all states are checked once, after it. If one is non-finite,
-the run returns to its last checkpoint and replays the epoch, checking every step. Rounds are values, so
-the replay repeats the same computation. A worker is excluded from its first non-finite step on, and
-keeps the state that it had before that step, so that it affects nobody.
+the run returns to the epoch before, from its snapshot or by training again from its last checkpoint. It
+then replays the epoch, checking every step. Rounds are values, so the replay repeats the same
+computation. A worker is excluded from its first non-finite step on, and keeps the state that it had
+before that step, so that it affects nobody.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -13,12 +14,13 @@ import jax
 import numpy as np
 
 from gossip_jax.health import finite_workers
+from gossip_jax.runner.recovery import restore, snapshots
+from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
-from gossip_jax.runner.trainer import loop, run
-from gossip_jax.runner.trainer.loop import Epoch
-from gossip_jax.runner.trainer.replicas import copy_replica, donor_of
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.storage.states import donor_of
+from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
 from gossip_jax.runner.util.interrupts import Stopped
 
 Say = Callable[[str], object]
@@ -51,7 +53,7 @@ class Fault(NamedTuple):
 
 
 class NanRecovery:
-    """Applies --on-nan to runs that train together. It is the `recover` argument of `loop.train`."""
+    """Applies --on-nan to runs that train together. It is the `recover` argument of `loop.epochs`."""
 
     def __init__(self, journals: Sequence[Journal], say: Say):
         """Faults are recorded in the runs' `journals`, and reported through `say`."""
@@ -70,19 +72,41 @@ class NanRecovery:
         setup, epoch = journal.setup, after.progress.epoch
         diverged = _nonfinite_workers(setup, after.progress)
         if diverged and setup.config.faults.on_nan != "continue":
-            saved = _checkpoint_before(journal, epoch)
-            if epoch - 1 > saved:
-                self._say(
-                    f"a worker became NaN or infinite: replaying epochs {saved + 1} to {epoch} to find "
-                    f"the worker and the step"
-                )
-            return _Replay(journal, journal.replay_to(epoch - 1, saved), saved, self._say).run(diverged)
+            return _Replay(journal, *self._before(journal, epoch), self._say).run(diverged)
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(diverged) - known):
             # There is no replay to find the step, so the epoch's last one is recorded.
             journal.faults.append(Fault(worker, setup.steps_after(epoch), epoch, "continued")._asdict())
             self._say(f"worker {worker} is NaN or infinite since epoch {epoch}")
         return after
+
+    def _before(self, journal: Journal, epoch: int) -> tuple[Progress, bool]:
+        """Returns the run as it was before an epoch, and whether that state still has to be saved.
+
+        Raises:
+          Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
+        """
+        setup = journal.setup
+        if setup.group.snapshots:
+            own, notes = snapshots.read(journal, epoch - 1)
+            state = states.to_devices(setup, own)
+            return journal.progress(epoch - 1, notes)._replace(state=state), epoch > 1
+        saved = restore.before(journal, epoch)
+        starts = [start.get("from_epoch", 0) for start in journal.provenance]
+        last_change = max([*starts, *(fault["epoch"] for fault in journal.faults)])
+        if saved.epoch < last_change:
+            raise Diverged(
+                f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
+                f"needs its checkpoint of epoch {last_change}, which is damaged or missing",
+                setup.config.training.seed,
+            )
+        if saved.epoch == epoch - 1:
+            return saved, False
+        self._say(
+            f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
+            f"the worker and the step"
+        )
+        return loop.train_to(setup, saved, epoch - 1), True
 
 
 def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
@@ -92,40 +116,23 @@ def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
     return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]
 
 
-def _checkpoint_before(journal: Journal, epoch: int) -> int:
-    """Returns the epoch of the last earlier checkpoint that all processes see; 0 for the start.
-
-    Raises:
-      Diverged: the set of workers has changed since then, so a replay would differ.
-    """
-    group = journal.setup.group
-    journal.checkpoints.finish()
-    group.barrier(f"the checkpoints before epoch {epoch}")
-    newest = max((one for one in journal.checkpoints.epochs() if one < epoch), default=0)
-    saved = min(group.all_gather(newest, f"the checkpoint before epoch {epoch}"))
-    starts = [start.get("from_epoch", 0) for start in journal.provenance]
-    last_change = max([*starts, *(fault["epoch"] for fault in journal.faults)])
-    if saved < last_change:
-        raise Diverged(
-            f"a worker became NaN or infinite by epoch {epoch}; to find out which one, all processes "
-            f"must see the checkpoint of epoch {last_change}: put the run on a shared file system",
-            journal.setup.config.training.seed,
-        )
-    return saved
-
-
 class _Replay:
     """Repeats one epoch until no further worker diverges, excluding those that do."""
 
-    def __init__(self, journal: Journal, before: Progress, saved: int, say: Say):
-        """`before` is the run before the epoch, and `saved` the epoch of its last checkpoint."""
-        self._journal, self._setup, self._saved, self._say = journal, journal.setup, saved, say
+    def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, say: Say):
+        """`before` is the run before the epoch. If it `is_unsaved`, it is saved if the run stops."""
+        self._journal, self._setup, self._is_unsaved, self._say = (
+            journal,
+            journal.setup,
+            is_unsaved,
+            say,
+        )
         self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
         # Copied, because NumPy arrays may alias buffers that will be donated.
-        state = jax.tree.map(host_copy, self._setup.program.placement.gather(before.state))
-        self._before = before._replace(state=state)
+        self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
+        self._before = before._replace(state=None)
         self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
 
     def run(self, observed: Sequence[int]) -> Epoch:
@@ -147,8 +154,7 @@ class _Replay:
     def _train(self, silent: Collection[int] = (), at: int = 0) -> tuple[Epoch, dict[int, int]]:
         """Returns the epoch, and the first non-finite step of each worker that newly diverged in it."""
         setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
-        state = setup.program.placement.scatter(jax.tree.map(host_copy, self._before.state))
-        start = self._before._replace(state=state, isolated=isolated)
+        start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
         after, steps = loop.watched_epoch(setup, start, silent, at)
         found = zip(setup.workers, steps, strict=True)
         return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
@@ -190,21 +196,20 @@ class _Replay:
         self._say(f"warning: {text}; continuing from the replay")
 
     def _stop(self, reason: str) -> NoReturn:
-        if self._before.epoch > self._saved:
-            self._journal.start_save(self._before)
-            self._journal.checkpoints.finish()
+        if self._is_unsaved:
+            journal, state = self._journal, states.to_devices(self._setup, self._states)
+            journal.start_save(self._before._replace(state=state))
+            journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after epoch {self._before.epoch}"
         raise Diverged(message, self._setup.config.training.seed)
 
     def _restart(self, after: Epoch) -> Epoch:
-        setup, state = self._setup, after.progress.state
-        for worker in self._excluded:
-            donor, row = setup.rows([donor_of(worker, after.progress.workers), worker])
-            # If it was non-finite before this epoch, what it keeps for itself may be so too.
-            own = run.start(setup).state if worker in self._nonfinite_before else None
-            state = copy_replica(state, donor, row, setup.config.spec.kept_at_restart, own)
-        progress = after.progress._replace(state=state, isolated=self._before.isolated)
-        return after._replace(progress=progress)
+        setup, own = self._setup, states.to_host(self._setup, after.progress.state)
+        # If it was non-finite before this epoch, what it keeps for itself may be so too.
+        own = {worker: state for worker, state in own.items() if worker not in self._nonfinite_before}
+        own = states.restarted(setup, own, self._excluded, after.progress.workers)
+        progress = after.progress._replace(state=states.to_devices(setup, own), mean=None)
+        return after._replace(progress=progress._replace(isolated=self._before.isolated))
 
 
 def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:

@@ -77,7 +77,9 @@ def distance_over_steps(rows: Sequence[RowRuns]) -> Chart | None:
     """Plots the consensus distance of the rows whose replicas can differ."""
 
     def curve(runs: RowRuns) -> _Curve:
-        return _Curve(_steps(runs), _history(runs, "consensus_distance").mean(axis=0))
+        is_measured = ~np.any([[one.mean_age for one in run.metrics] for run in runs.records], axis=0)
+        distances = _history(runs, "consensus_distance").mean(axis=0)
+        return _Curve(_steps(runs)[is_measured], distances[is_measured])
 
     apart = [
         runs

@@ -4,6 +4,7 @@
 | --- | --- | --- |
 | 1 | 0.1.0 and 0.2.0 | no `format.json`; `migrations` converts its leaves |
 | 2 | 0.3.0 | protocol states keep the tree of the parameters |
+| 3 | 0.4.0 | several processes write parts (see `parts`); notes and metrics count all other bytes |
 
 Every future format must keep `format.json`, so that this version can refuse it.
 """
@@ -14,6 +15,7 @@ import logging
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,7 +29,7 @@ from gossip_jax.runner.util.files import checksum, files_below, sync, utf8_path
 if TYPE_CHECKING:
     import orbax.checkpoint as ocp
 
-FORMAT = 2
+FORMAT = 3
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"
@@ -43,6 +45,8 @@ def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
     _require_space(path.parent, content)
     with _checkpointer(path) as (checkpointer, target):
         checkpointer.save(target, args=ocp.args.PyTreeSave(content))
+    if jax.process_index():
+        read_notes(path)  # raises if orbax has skipped the arrays after all
     (path / _FORMAT_FILE).write_text(json.dumps({"format": FORMAT}), encoding="utf-8")
     (path / _CHECKSUMS_FILE).write_text(json.dumps(_checksums(path)), encoding="utf-8")
     sync(path)  # some file systems report a full disk only now
@@ -101,8 +105,7 @@ def _checkpointer(path: Path) -> Iterator[tuple["ocp.Checkpointer", Path]]:
 
     for name in ("absl", "asyncio"):  # they log tracebacks of errors that are also raised
         logging.getLogger(name).setLevel(logging.CRITICAL)
-    own = jax.process_index()
-    alone = ocp.options.MultiprocessingOptions(primary_host=own, active_processes={own})
+    alone = ocp.options.MultiprocessingOptions(primary_host=0, active_processes={0})
     arrays = ocp.type_handlers.NumpyHandler(deepcopy_host_arrays=False)  # they are copies already
     handler = ocp.PyTreeCheckpointHandler(
         multiprocessing_options=alone,
@@ -110,10 +113,27 @@ def _checkpointer(path: Path) -> Iterator[tuple["ocp.Checkpointer", Path]]:
         type_handler_registry=ocp.type_handlers.create_type_handler_registry((np.ndarray, arrays)),
     )
     with (
+        _as_process_0(),
         utf8_path(path.parent) as parent,
         ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer,
     ):
         yield checkpointer, parent / path.name
+
+
+@contextlib.contextmanager
+def _as_process_0() -> Iterator[None]:
+    """Lets orbax take this process for process 0. On any other, it silently writes no NumPy array."""
+    import orbax.checkpoint as ocp
+
+    if not jax.process_index():
+        yield
+        return
+    module: Any = sys.modules[ocp.multihost.process_index.__module__]
+    original, module.process_index = module.process_index, lambda: 0
+    try:
+        yield
+    finally:
+        module.process_index = original
 
 
 def _declared_format(path: Path) -> int:

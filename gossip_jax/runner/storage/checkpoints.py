@@ -1,5 +1,6 @@
 """The checkpoints of a run: atomic saves in a background thread, retention, and verified reads.
 
+A checkpoint is one folder, `EPOCH`, or a folder for each of its parts, such as `EPOCH.worker-3`.
 Every method that reads waits for a save in progress.
 """
 
@@ -7,9 +8,10 @@ import contextlib
 import dataclasses
 import importlib
 import os
+import re
 import shutil
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,10 @@ from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import brief, reason, sync
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
+_NAME = re.compile(r"(0|[1-9][0-9]*)(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?")
+
+WHOLE = ""
+"""The part that holds all workers, which is the only one of its checkpoint."""
 
 
 class DamagedCheckpointError(ValueError):
@@ -34,12 +40,17 @@ class DamagedCheckpointError(ValueError):
 
 @dataclasses.dataclass(frozen=True)
 class Checkpoint:
-    """A checkpoint whose checksums and format were verified; see `Checkpoints.open`."""
+    """A checkpoint, or a part, whose checksums and format were verified; see `Checkpoints.open`."""
 
     path: Path
     epoch: int
     format: int
     notes: dict[str, Any]
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it holds the stacked states of all workers, and is not a part."""
+        return self.path.name == str(self.epoch)
 
     def arrays(self, *prefixes: str) -> dict[str, np.ndarray]:
         """Returns the stored leaves whose names start with one of the prefixes, by name."""
@@ -66,14 +77,18 @@ class Checkpoint:
 class Checkpoints:
     """A directory with one checkpoint for each saved epoch. It is created by the first save.
 
+    Args:
+      path: the directory.
+      is_owner: False if another process that saves into it deletes the old checkpoints.
+
     Attributes:
       seconds: the time that the last save took in the background.
     """
 
-    def __init__(self, path: Path):
-        self.path = path.absolute()
+    def __init__(self, path: Path, is_owner: bool = True):
+        self.path, self.is_owner = path.absolute(), is_owner
         self.seconds = 0.0
-        self._damaged: set[int] = set()  # epochs whose checkpoints failed verification
+        self._damaged: set[str] = set()  # the names of folders that failed verification
         self._thread = ThreadPoolExecutor(1)
         self._writing: Future[None] | None = None
 
@@ -98,13 +113,18 @@ class Checkpoints:
             writing.result()
 
     def epochs(self) -> list[int]:
-        """Returns the epochs that have a checkpoint, in ascending order.
+        """Returns the epochs that have a checkpoint or a part of one, in ascending order.
 
         Raises:
           OSError: the directory cannot be read, or the save in progress failed.
         """
         self.finish()
-        return self._epochs()
+        return sorted({epoch for epoch, _ in self._folders().values()})
+
+    def parts(self, epoch: int) -> list[str]:
+        """Returns the parts of an epoch's checkpoint that are here. Raises like `epochs`."""
+        self.finish()
+        return sorted(part for saved, part in self._folders().values() if saved == epoch)
 
     def save(self, epoch: int, state: Any, notes: dict[str, Any], spared: Collection[int] = ()) -> None:
         """Writes a checkpoint atomically, then deletes all others but the previous one.
@@ -128,18 +148,36 @@ class Checkpoints:
     ) -> None:
         """Copies the state and saves it in the background; OSError if the previous save failed."""
         self.finish()
-        arrays, text = leaves.to_host(state), strict_json.dumps(notes).encode()
+        self.start_save_parts(epoch, {WHOLE: leaves.to_host(state)}, notes, spared)
+
+    def start_save_parts(
+        self,
+        epoch: int,
+        parts: Mapping[str, leaves.Arrays],
+        notes: dict[str, Any],
+        spared: Collection[int] | None = None,
+    ) -> None:
+        """Like `start_save`, for the arrays of some parts. Without `spared`, nothing is deleted."""
+        self.finish()
+        text, left = strict_json.dumps(notes).encode(), dict(parts)
 
         def write() -> None:
-            began = time.monotonic()
-            self._write(epoch, arrays, text)
-            self._prune(epoch, spared)
+            began, is_whole = time.monotonic(), WHOLE in left
+            prunes = self.is_owner and spared is not None
+            if prunes:  # other processes may be writing their parts of this epoch
+                self._remove_unfinished(but=None if is_whole else f"{epoch}.")
+            while left:
+                part, arrays = left.popitem()
+                self._write(_name(epoch, part), arrays, text)
+            self._set_damaged_aside()
+            if prunes:
+                self._prune(epoch, is_whole, spared or ())
             self.seconds = time.monotonic() - began
 
         self._writing = self._thread.submit(write)
 
-    def open(self, epoch: int) -> Checkpoint:
-        """Verifies a checkpoint and reads its notes.
+    def open(self, epoch: int, part: str = WHOLE) -> Checkpoint:
+        """Verifies a checkpoint, or a part of it, and reads its notes.
 
         Raises:
           DamagedCheckpointError: a file is damaged.
@@ -147,13 +185,13 @@ class Checkpoints:
           ValueError: the checkpoint has a newer format, or is not one of a run.
         """
         self.finish()
-        path = self.path / str(epoch)
+        path = self.path / _name(epoch, part)
         try:
             number = checkpoint_files.verify(path)
         except OSError as error:
             raise _unreadable(path, error) from error
         except ValueError as error:
-            self._damaged.add(epoch)
+            self._damaged.add(path.name)
             message = f"the checkpoint {path} is damaged: {brief(error)}"
             raise DamagedCheckpointError(message, epoch) from error
         if number > FORMAT:
@@ -168,34 +206,34 @@ class Checkpoints:
         """Deletes all checkpoints, except those that failed verification."""
         with contextlib.suppress(OSError):  # the failed save would be deleted anyway
             self.finish()
-        epochs = set(self.epochs())
-        for epoch in epochs & self._damaged:
-            self._set_aside(epoch, "damaged")
-        for epoch in epochs - self._damaged:
-            shutil.rmtree(self.path / str(epoch), ignore_errors=True)
+        self._set_damaged_aside()
+        for name in self._folders():
+            shutil.rmtree(self.path / name, ignore_errors=True)
         self._remove_unfinished()
         with contextlib.suppress(OSError):  # it holds other files
             self.path.rmdir()
 
-    def _epochs(self) -> list[int]:
+    def _folders(self) -> dict[str, tuple[int, str]]:
+        """Returns the epoch and the part in each folder, by its name."""
         try:
             with os.scandir(self.path) as entries:  # a link could lead outside the run
                 names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
         except OSError as error:
             if isinstance(error, FileNotFoundError) and not os.path.lexists(self.path):
-                return []
+                return {}
             raise OSError(
                 f"the checkpoints in {self.path} cannot be read: {reason(error)}; nothing was changed"
             ) from error
-        return sorted(int(name) for name in names if name.isdecimal() and name == str(int(name)))
+        matches = filter(None, map(_NAME.fullmatch, names))
+        return {match[0]: (int(match[1]), match[2] or WHOLE) for match in matches}
 
-    def _write(self, epoch: int, arrays: dict[str, np.ndarray], notes: bytes) -> None:
-        path, unfinished = self.path / str(epoch), self.path / f"{epoch}.unfinished"
+    def _write(self, name: str, arrays: leaves.Arrays, notes: bytes) -> None:
+        path, unfinished = self.path / name, self.path / f"{name}.unfinished"
         try:
-            self._remove_unfinished()
+            self._remove_unfinished(unfinished.name)
             self.path.mkdir(parents=True, exist_ok=True)
             checkpoint_files.write(unfinished, arrays, notes)
-            replaced = self._set_aside(epoch, "damaged" if epoch in self._damaged else "replaced")
+            replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
             try:
                 os.replace(unfinished, path)
                 sync(self.path, is_deep=False)
@@ -204,35 +242,41 @@ class Checkpoints:
                     replaced.rename(path)
                 raise
         except Exception as error:  # orbax and its backends raise many kinds
-            self._remove_unfinished()
+            self._remove_unfinished(unfinished.name)
             raise OSError(f"the checkpoint {path} cannot be written: {brief(error)}") from error
-        if replaced is not None and epoch not in self._damaged:
+        if replaced is not None and name not in self._damaged:
             self._delete(replaced)
-        self._damaged.discard(epoch)
+        self._damaged.discard(name)
 
-    def _prune(self, epoch: int, spared: Collection[int]) -> None:
+    def _prune(self, epoch: int, is_whole: bool, spared: Collection[int]) -> None:
         """Keeps the latest checkpoints up to `epoch`, and the spared ones.
 
         Orbax's `CheckpointManager` cannot do this: it would delete the previous checkpoint before the
         new one has its checksums, delete damaged ones, and keep those after `epoch`, which belong to an
         abandoned attempt.
         """
-        for damaged in sorted(self._damaged & set(self._epochs())):
-            self._set_aside(damaged, "damaged")
-        saved = self._epochs()
-        valid = [other for other in saved if other <= epoch]
+        folders = self._folders()
+        valid = sorted({other for other, _ in folders.values() if other <= epoch})
         kept = {*valid[-_KEEP_LATEST:], *spared} & set(valid)
-        for other in set(saved) - kept:
-            self._delete(self.path / str(other))
+        for name, (other, part) in folders.items():
+            if other not in kept or (other == epoch and is_whole != (part == WHOLE)):
+                self._delete(self.path / name)
 
-    def _set_aside(self, epoch: int, suffix: str) -> Path | None:
-        """Renames a checkpoint, if it exists, and returns its new path."""
-        path = self.path / str(epoch)
-        return self._rename(path, suffix) if path.is_dir() else None
+    def _set_damaged_aside(self) -> None:
+        for name in sorted(self._damaged):
+            self._set_aside(name, "damaged")
+        self._damaged.clear()
+
+    def _set_aside(self, name: str, suffix: str) -> Path | None:
+        """Renames a folder, if it exists, and returns its new path."""
+        path = self.path / name
+        with contextlib.suppress(FileNotFoundError):  # another process has just renamed it
+            return self._rename(path, suffix) if path.is_dir() else None
 
     def _delete(self, path: Path) -> None:
         """Deletes a checkpoint. If a reader prevents that, the next save removes the rest."""
-        shutil.rmtree(self._rename(path, "old.unfinished"), ignore_errors=True)
+        if renamed := self._set_aside(path.name, "old.unfinished"):
+            shutil.rmtree(renamed, ignore_errors=True)
 
     def _rename(self, path: Path, suffix: str) -> Path:
         number = 1
@@ -240,10 +284,15 @@ class Checkpoints:
             number += 1
         return path.rename(new)
 
-    def _remove_unfinished(self) -> None:
-        """Deletes the remains of interrupted saves and deletions."""
-        for path in self.path.glob("*.unfinished*"):
-            shutil.rmtree(path, ignore_errors=True)
+    def _remove_unfinished(self, prefix: str = "*.unfinished", but: str | None = None) -> None:
+        """Deletes the remains of interrupted saves and deletions. Names that start with `but` stay."""
+        for path in self.path.glob(f"{prefix}*"):
+            if but is None or not path.name.startswith(but):
+                shutil.rmtree(path, ignore_errors=True)
+
+
+def _name(epoch: int, part: str) -> str:
+    return f"{epoch}.{part}" if part else str(epoch)
 
 
 @contextlib.contextmanager

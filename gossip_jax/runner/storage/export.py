@@ -49,22 +49,28 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
     return tensors
 
 
-def write_folder(model: TrainedModel, path: Path, merge: bool = False) -> None:
+def write_folder(
+    model: TrainedModel, path: Path, merge: bool = False, dtype: str | None = None
+) -> None:
     """Has the task's `export` function write a folder, which appears only when it is complete.
 
     Raises:
-      ValueError: `path` is not new or empty, or the function fails or takes no `merge`.
+      ValueError: `path` is not new or empty, or the function fails or takes no `merge` or `dtype`.
       OSError: a file cannot be read or written.
     """
     task = model.task
     assert task is not None
     assert task.export is not None
-    if merge and not keywords.takes(task.export, "merge"):
-        raise ValueError("--merge has no meaning for this task: its export function takes no merge")
+    for name, value in (("merge", merge), ("dtype", dtype)):
+        if value and not keywords.takes(task.export, name):
+            raise ValueError(
+                f"--{name} has no meaning for this task: its export function takes no {name}"
+            )
     if exists(path) and (not path.is_dir() or any(path.iterdir())):
         raise ValueError(f"--out {path} exists; name a new or an empty folder")
     variables = model.variables(frozen=keywords.takes(task.export, "frozen"))
     offered = {"merge": merge, "state": variables.get("state", {}), "frozen": variables.get("frozen")}
+    offered |= {} if dtype is None else {"dtype": dtype}
     with _staged(path) as staged:
         staged.mkdir()
         with user_code("the task's export function"):
@@ -86,7 +92,7 @@ def metadata(model: TrainedModel) -> dict[str, str]:
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]
     values |= {f"test_{name}": score for name, score in model.test_scores.items()}
-    if model.validation is not None and model.worker is None:
+    if model.validation is not None and model.is_scored_mean and not model.validation.mean_age:
         values |= {
             name.removesuffix("_aggregate"): score
             for name, score in model.validation.scores.items()

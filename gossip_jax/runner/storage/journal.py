@@ -1,25 +1,23 @@
 """The journal of a run: its metrics, provenance and faults so far, saved with each checkpoint."""
 
-import contextlib
 import datetime
-from collections.abc import Callable, Sequence
+import secrets
+from collections.abc import Collection
+from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 
-from gossip_jax.runner.config import completed, names_that_may_change
-from gossip_jax.runner.storage import frozen, records
-from gossip_jax.runner.storage.checkpoints import Checkpoint, Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker
+from gossip_jax.runner.config import completed, names_that_may_change, portable
+from gossip_jax.runner.storage import frozen, parts, records
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
-from gossip_jax.runner.trainer import evaluation, loop, run
-from gossip_jax.runner.trainer.replicas import with_lost_workers
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util import numerics
-from gossip_jax.runner.util.files import brief
 from gossip_jax.traffic import Traffic
 
 # The --on-nan policy that was applied, by the first word of a fault's action.
@@ -27,7 +25,7 @@ _POLICY_OF = {"isolated": "isolate", "restarted": "restart", "continued": "conti
 
 
 class Journal:
-    """Saves and restores a run. It is empty until `restore` or `restore_snapshot` is called.
+    """The history of a run. It is empty until `start` or `resume` is called.
 
     Args:
       setup: the run.
@@ -46,23 +44,28 @@ class Journal:
         self.provenance: list[dict[str, Any]] = []
         self.faults: list[dict[str, Any]] = []
         self._keeps_best = keeps_best
+        self._last_saved: int | None = None
 
     def start_save(self, progress: Progress) -> None:
-        """Starts a background save. All processes must call it; the first writes the checkpoint.
+        """Starts a background save, once all processes have finished the last one. All must call it.
 
         Raises:
           OSError: the previous save failed. Earlier checkpoints are intact.
         """
-        state = self.setup.program.placement.gather(progress.state)
-        state = with_lost_workers(self.setup, state, progress.workers)
-        if not self.setup.group.is_first:
-            return
-        best = None
-        if self._keeps_best:
-            saved = {*self.checkpoints.epochs(), progress.epoch}
-            best = records.best_epoch(self.metrics, saved, self.setup.config.task.metric)
+        group, saved = self.setup.group, self.checkpoints.epochs()
+        group.barrier(f"the checkpoint of epoch {progress.epoch}")
+        best = self.best_epoch({*saved, progress.epoch})
         spared = [] if best is None else [best]
-        self.checkpoints.start_save(progress.epoch, state, self.notes(progress), spared)
+        if group.size > 1:  # until a save is confirmed, any earlier one may be the last that all have
+            spared += saved if self._last_saved is None else [self._last_saved]
+        self._last_saved = progress.epoch
+        parts.start_save(self.setup, self.checkpoints, progress, self.notes(progress), spared)
+
+    def best_epoch(self, epochs: Collection[int]) -> int | None:
+        """Returns the one of these epochs whose checkpoint is kept for its validation score."""
+        if not self._keeps_best:
+            return None
+        return records.best_epoch(self.metrics, epochs, self.setup.config.task.metric)
 
     def notes(self, progress: Progress) -> dict[str, Any]:
         """Returns everything that resuming needs besides the workers' state, as JSON values."""
@@ -70,6 +73,7 @@ class Journal:
             "settings": self._settings(),
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
+            "other_bytes": self.setup.bill.total,
             "seconds": progress.seconds,
             "isolated": self._inactive(progress, are_present=True),
             "lost": self._inactive(progress, are_present=False),
@@ -78,63 +82,64 @@ class Journal:
             "provenance": self.provenance,
         }
 
-    def record(self, progress: Progress) -> Record:
-        """Evaluates the finished run and returns its record. All processes must call it.
+    def record(self, progress: Progress, result: Result) -> Record:
+        """Returns the record of the finished run.
 
         The record's `on_nan` is the policy last applied, or "stop" if there was no fault: such a run is
         the same under every policy.
         """
         on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
-        result, provenance = evaluation.result(self.setup, progress), self.provenance
+        provenance = self.provenance
         if isolated := self._inactive(progress, are_present=True):
             provenance = [*provenance[:-1], provenance[-1] | {"isolated": isolated}]
         return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
 
-    def restore(self, epoch: int) -> Progress:
-        """Resumes from the checkpoint of an epoch, or starts the run if `epoch` is 0.
+    def start(self) -> Progress:
+        """Begins the history, and returns the run before its first step. All processes must call it."""
+        progress = run.start(self.setup)
+        self.metrics, self.provenance, self.faults = [], [], []
+        self._add_provenance(progress)
+        return progress
+
+    def resume(self, epoch: int, notes: dict[str, Any]) -> Progress:
+        """Continues the history in `notes`, and returns `progress`. All processes must call it."""
+        self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
+        self.provenance, self.faults = notes["provenance"], notes["faults"]
+        if notes.get("other_bytes") is not None:
+            self.setup.bill.total = float(notes["other_bytes"])
+        progress = self.progress(epoch, notes)
+        self._add_provenance(progress)
+        return progress
+
+    def progress(self, epoch: int, notes: dict[str, Any]) -> Progress:
+        """Returns the progress in `notes`, without a state. Missing workers are lost from here on."""
+        setup, next_step = self.setup, self.setup.steps_after(epoch) + 1
+        isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
+        for worker in range(setup.config.training.workers):
+            if worker not in setup.workers:
+                isolated[worker] = int(notes["lost"].get(str(worker), next_step))
+        sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
+        last = self.metrics[-1] if self.metrics else None
+        return Progress(None, epoch, sent, float(notes["seconds"]), isolated, last)
+
+    def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
+        """Returns the notes of the checkpoint at `path`, with those that earlier releases lack.
 
         Raises:
-          DamagedCheckpointError: the checkpoint is damaged.
-          OSError: it cannot be read.
-          ValueError: it has other settings or other data, or a format that this version cannot read.
+          ValueError: it has other settings or data, or its notes are incomplete.
         """
-        if epoch:
-            progress, notes = self._read(epoch)
+        notes = {"faults": [], "isolated": {}, "lost": {}} | notes
+        try:
+            numerics.require_same(notes["settings"], f"the checkpoint {path}")
+            expected = self._settings()
+            changeable = {name: expected[name] for name in names_that_may_change() if name in expected}
+            found = completed(notes["settings"]) | changeable
+            records.require_equal(path, portable(found), portable(expected))
+            _ = self.progress(0, notes), notes["metrics"]
             self._require_same_data(notes["provenance"])
-            self._load(notes)
-        else:
-            progress = run.start(self.setup)
-            self.metrics, self.provenance, self.faults = [], [], []
-        self._add_provenance(progress)
-        return progress
-
-    def restore_snapshot(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
-        """Resumes from a result of `notes` and a state on the devices, without reading a file."""
-        self._load(notes)
-        progress = self._progress(epoch, notes, state)
-        self._add_provenance(progress)
-        return progress
-
-    def replay_to(self, epoch: int, saved: int) -> Progress:
-        """Returns the run as it was after an earlier epoch, by training again from a checkpoint.
-
-        The journal is not changed. Raises like `restore`.
-
-        Args:
-          epoch: the epoch to reach.
-          saved: the latest checkpoint that may be used; damaged ones are skipped. 0 is the start.
-        """
-        usable = [one for one in self.checkpoints.epochs() if one <= saved]
-        for one in reversed(usable):
-            with contextlib.suppress(DamagedCheckpointError):
-                progress, _ = self._read(one)
-                break
-        else:
-            progress = run.start(self.setup)
-        if progress.epoch < epoch:
-            shortened = self.setup._replace(config=self.setup.config.replace(epochs=epoch))
-            *_, (progress, _) = loop.epochs_of_one(shortened, progress)
-        return progress
+        except (KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
+        return notes
 
     def warnings(self) -> list[str]:
         """Describes changes since the run began that its settings do not show."""
@@ -157,16 +162,14 @@ class Journal:
             if (worker in self.setup.workers) == are_present
         }
 
-    def _load(self, notes: dict[str, Any]) -> None:
-        self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
-        self.provenance, self.faults = notes["provenance"], notes["faults"]
-
     def _add_provenance(self, progress: Progress) -> None:
         setup = self.setup
         began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         entry = {"from_epoch": progress.epoch, "began": began}
         entry |= describe_environment(setup.program.placement)
         entry["protocol_revision"] = setup.config.spec.revision
+        if len(setup.local_workers) < setup.config.training.workers:
+            entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
         if setup.about:
@@ -180,7 +183,11 @@ class Journal:
         self.provenance.append(entry)
 
     def _require_same_data(self, provenance: list[dict[str, Any]]) -> None:
+        about = self.setup.about
+        # Up to 0.3.0, a task's own description of its data got no checksum.
+        plain = {name: value for name, value in about.items() if name not in ("sha256", "by_worker")}
         used = [start["data"] for start in provenance if "data" in start]
+        used = [about if identity(data) == identity(plain) else data for data in used]
         num_workers = self.setup.config.training.workers
         before = dict(item for data in used for item in identities_by_worker(data, num_workers).items())
         now = identities_by_worker(self.setup.about, num_workers)
@@ -190,69 +197,3 @@ class Journal:
                 f"{self.setup.about} here. Resume with the same data; or, "
                 f"{self.checkpoints.how_to_start_over}"
             )
-
-    def _read(self, epoch: int) -> tuple[Progress, dict[str, Any]]:
-        checkpoint = self.checkpoints.open(epoch)
-        notes = {"faults": [], "isolated": {}, "lost": {}} | checkpoint.notes  # 0.1.0 lacks some
-        try:
-            numerics.require_same(notes["settings"], f"the checkpoint {checkpoint.path}")
-            expected = self._settings()
-            changeable = {name: expected[name] for name in names_that_may_change() if name in expected}
-            records.require_equal(checkpoint.path, completed(notes["settings"]) | changeable, expected)
-            progress = self._progress(epoch, notes, None)
-            _ = notes["metrics"], notes["provenance"]
-        except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(
-                f"the metadata of the checkpoint {checkpoint.path} lacks {error}"
-            ) from error
-        return progress._replace(state=self._read_state(checkpoint)), notes
-
-    def _read_state(self, checkpoint: Checkpoint) -> Any:
-        """Returns the present workers' state, on their devices. A checkpoint holds all W workers."""
-        setup, total = self.setup, self.setup.config.training.workers
-        shapes = jax.eval_shape(setup.program.init, setup.key, setup.traced)
-        state = checkpoint.state(
-            jax.tree.map(
-                lambda leaf: jax.ShapeDtypeStruct((total, *leaf.shape[1:]), leaf.dtype), shapes
-            )
-        )
-        if not setup.are_all_there:
-            state = jax.tree.map(lambda leaf: leaf[np.array(setup.workers)], state)
-        return setup.program.placement.scatter(state)
-
-    def _progress(self, epoch: int, notes: dict[str, Any], state: Any) -> Progress:
-        """Returns the progress in `notes`. Workers that are missing now count as lost from here on."""
-        setup, next_step = self.setup, self.setup.steps_after(epoch) + 1
-        isolated = {int(worker): int(step) for worker, step in notes["isolated"].items()}
-        for worker in range(setup.config.training.workers):
-            if worker not in setup.workers:
-                isolated[worker] = int(notes["lost"].get(str(worker), next_step))
-        sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
-        return Progress(state, epoch, sent, float(notes["seconds"]), isolated)
-
-
-def restore_latest(journals: Sequence[Journal], say: Callable[[str], object]) -> list[Progress]:
-    """Resumes runs from their last common intact checkpoint, or starts them if there is none.
-
-    No file is changed: a damaged checkpoint is renamed only after the next save.
-
-    Args:
-      journals: runs that train together, and differ only in their seed.
-      say: prints warnings.
-
-    Raises:
-      OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
-      ValueError: as `Journal.restore`.
-    """
-    # The runs may have been stopped when only some of them had saved.
-    common = set.intersection(*(set(journal.checkpoints.epochs()) for journal in journals))
-    for epoch in sorted(common, reverse=True):
-        try:
-            restored = [journal.restore(epoch) for journal in journals]
-        except DamagedCheckpointError as error:
-            say(f"warning: {brief(error)}; trying the one before it, or starting from epoch 0")
-            continue
-        for warning in journals[0].warnings():
-            say(f"warning: {warning}")
-        return restored
-    return [journal.restore(0) for journal in journals]

@@ -12,6 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+Arrays = dict[str, np.ndarray]
+"""Leaves on the host, by name: a state as it is in checkpoints, in snapshots and on the network."""
+
 _STRING = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _PATH_ENTRY = re.compile(
     rf"\[(?P<literal>{_STRING}|-?\d+)\]|\[<flat index (?P<index>\d+)>\]|\.(?P<field>[^.\[]+)"

@@ -11,9 +11,8 @@ from typing import Any
 
 from gossip_jax.runner.config import LogName, names_that_may_change
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.trainer.run import Epoch, Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
 
@@ -24,7 +23,7 @@ _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"
 
 
 class Log:
-    """An observer of the training loop that logs metrics. If logging fails, training continues.
+    """Logs the metrics of a run. If logging fails, training continues.
 
     Args:
       writer: opens the logger.
@@ -84,7 +83,7 @@ class Log:
 def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[str, float]:
     """Returns an epoch's scalars by tag. `previous` is the step and time of the last logged epoch."""
     steps, seconds = metrics.updates - previous[0], metrics.seconds - previous[1]
-    return {
+    scalars = {
         "training/loss": metrics.training_loss,
         **{name.replace("_", "/", 1): score for name, score in metrics.scores.items()},
         "replicas/consensus_distance": metrics.consensus_distance,
@@ -93,6 +92,10 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
         # Asynchronous workers can pass several epochs between two reports.
         **({"speed/updates_per_second": steps / seconds} if seconds > 0 else {}),
     }
+    if metrics.other_bytes_sent_per_worker:
+        scalars["traffic/other_bytes_sent_per_worker"] = metrics.other_bytes_sent_per_worker
+    of_mean = ("_aggregate", "/consensus_distance") if metrics.mean_age else ()  # not measured now
+    return {tag: value for tag, value in scalars.items() if not tag.endswith(of_mean)}
 
 
 def result_scalars(result: Result) -> dict[str, float]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import secrets
 import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -9,8 +10,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from gossip_jax.runner.config import Config, from_stored, to_stored
+from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.parts import START_ID
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import strict_json
@@ -26,7 +29,7 @@ from gossip_jax.runner.util.files import (
 if TYPE_CHECKING:
     from gossip_jax.runner.storage.journal import Journal
 
-_LEFT_BY_A_KILLED_START = frozenset({LOCK, "config.json.partial"})
+_LEFT_BY_A_KILLED_START = (LOCK, "config.json.partial")
 _TAIL_BYTES = 2**18  # of metrics.jsonl: hundreds of lines
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 
@@ -39,11 +42,35 @@ def require_free(path: Path) -> None:
         raise ValueError(f"--out {path} cannot be used: {nearest} is not a directory")
     if not os.access(nearest, os.W_OK):
         raise ValueError(f"--out {path} cannot be used: {nearest} cannot be written to")
-    if path.is_dir() and any(file.name not in _LEFT_BY_A_KILLED_START for file in path.iterdir()):
+    if path.is_dir() and not all(
+        one.name.startswith(_LEFT_BY_A_KILLED_START) for one in path.iterdir()
+    ):
         if exists(path / "config.json"):
             resume = f"or resume it with --resume {shlex.quote(str(path))}"
             raise ValueError(f"--out {path} holds another run; name a new directory, {resume}")
         raise ValueError(f"--out {path} holds other files; name a new or an empty directory")
+
+
+def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
+    """Returns whether no process of a lower rank sees the same directory. All processes must call it.
+
+    Raises:
+      OSError: the directory cannot be created or written to.
+    """
+    if group.size == 1:
+        return True
+    make_directory(path, "--out")
+    marker = path / f"{LOCK}-{secrets.token_hex(8)}"
+    try:
+        marker.touch()
+    except OSError as error:
+        raise OSError(f"--out {path} cannot be used: {error.strerror}") from error
+    names = group.barrier("the run's directory", marker.name)
+    is_first = not any((path / name).exists() for name in names[: group.rank])
+    group.barrier("the owners of the run's directories")
+    for one in path.glob(f"{LOCK}-*") if is_first else ():  # with those of killed processes
+        one.unlink(missing_ok=True)
+    return is_first
 
 
 class RunDirectory:
@@ -51,17 +78,18 @@ class RunDirectory:
 
     Args:
       path: the directory, which need not exist yet.
-      writes: False in all but the first of several processes; nothing is then written.
+      writes: False in all but the first of the processes that share it. The others write only their
+        parts of checkpoints.
     """
 
     def __init__(self, path: Path, writes: bool = True):
-        self.path, self._writes = path, writes
+        self.path, self.writes = path, writes
         self._is_stale = True  # the files still describe the run as it was before it was resumed
 
     @property
     def checkpoints(self) -> Checkpoints:
         """A new handle on the run's checkpoints."""
-        return Checkpoints(self.path / "checkpoints")
+        return Checkpoints(self.path / "checkpoints", is_owner=self.writes)
 
     @property
     def has_config(self) -> bool:
@@ -72,6 +100,14 @@ class RunDirectory:
     def has_result(self) -> bool:
         """Whether the run has finished."""
         return exists(self.path / "result.json")
+
+    def require_run(self, journal: "Journal") -> None:
+        """Raises ValueError if another run than the journal's has started here."""
+        if not self.has_config:
+            return
+        stored = strict_json.read(self.path / "config.json")
+        if not isinstance(stored, dict) or stored.get(START_ID) != journal.provenance[0].get(START_ID):
+            raise ValueError(f"--out {self.path} holds another run; name a new directory to join with")
 
     def read_config(self) -> Config:
         """Returns the run's settings.
@@ -159,13 +195,13 @@ class RunDirectory:
           ValueError: it is not empty.
           OSError: it cannot be created.
         """
-        if self._writes:
+        if self.writes:
             require_free(self.path)
             make_directory(self.path, "--out")
 
     def draw_shards(self, label_counts: np.ndarray) -> None:
         """Plots each worker's number of examples of each class, from int [W, classes]."""
-        if self._writes:
+        if self.writes:
             from gossip_jax.runner.storage import pictures  # matplotlib takes a second to import
 
             pictures.plot_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
@@ -176,7 +212,7 @@ class RunDirectory:
         This drops the result and any epochs after the checkpoint that was resumed, so call it only when
         a new checkpoint is complete.
         """
-        if not (self._writes and self._is_stale):
+        if not (self.writes and self._is_stale):
             return
         (self.path / "result.json").unlink(missing_ok=True)
         started, *resumed = journal.provenance
@@ -188,7 +224,7 @@ class RunDirectory:
 
     def append_metrics(self, metrics: EpochMetrics) -> None:
         """Appends a line to `metrics.jsonl`, or raises OSError. It does nothing before `rewrite`."""
-        if self._is_stale or not self._writes:
+        if self._is_stale or not self.writes:
             return
         path = self.path / "metrics.jsonl"
         try:
@@ -199,7 +235,7 @@ class RunDirectory:
 
     def write_result(self, record: Record) -> None:
         """Writes `result.json` atomically, which marks the run as finished."""
-        if self._writes:
+        if self.writes:
             records.write(self.path / "result.json", record)
 
     def _record_of_0_1_0(self, result: dict[str, Any]) -> Record:

@@ -12,10 +12,11 @@ import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.metrics import mean_replica
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, moved_task_args
 from gossip_jax.runner.storage import leaves, records
-from gossip_jax.runner.storage.checkpoints import Checkpoint, Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.frozen import are_same, fingerprint
+from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
@@ -25,8 +26,6 @@ from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.files import brief
 from gossip_jax.training import WorkerState
-
-_PARAMS, _STATE = ".params", ".model_state"  # the fields of `WorkerState` that make up a model
 
 
 def load_model(
@@ -76,6 +75,7 @@ class TrainedModel:
       epoch: the epoch of the checkpoint.
       worker: the worker whose replica this is, or None for the mean replica.
       workers: the workers in the mean replica.
+      is_scored_mean: whether this is the mean of all active workers, which the run's scores describe.
       validation: the metrics of the checkpoint's epoch, if it was validated.
       provenance: describes the last start or resumption before the checkpoint.
       warnings: ways in which this model may not be the expected one.
@@ -101,7 +101,9 @@ class TrainedModel:
             self.provenance: dict[str, Any] = dict(notes["provenance"][-1])
             self._has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
             self.validation = next((m for m in _metrics(notes) if m.epoch == self.epoch), None)
-            self.workers = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
+            active = self._select_workers(notes.get("lost", {}), notes.get("isolated", {}))
+            self.workers = self._held(active)
+            self.is_scored_mean = worker is None and self.workers == active
         except (KeyError, IndexError, TypeError, AttributeError) as error:
             raise ValueError(f"the checkpoints of {run} have incomplete metadata: {error}") from error
 
@@ -118,7 +120,7 @@ class TrainedModel:
     @functools.cached_property
     def test_scores(self) -> dict[str, float]:
         """This replica's test score by metric; empty unless the run finished at this epoch."""
-        if not self._directory.has_result:
+        if not self._directory.has_result or (self.worker is None and not self.is_scored_mean):
             return {}
         try:
             record = self._directory.read_result()
@@ -152,17 +154,20 @@ class TrainedModel:
             found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
         return found
 
-    def _select_checkpoint(self, best: bool) -> Checkpoint:
+    def _select_checkpoint(self, best: bool) -> Saved:
         checkpoints = self._directory.checkpoints
         epochs = checkpoints.epochs()
         while epochs:
             try:
-                last = checkpoints.open(epochs[-1])
+                last = Saved.open(checkpoints, epochs[-1])
+                if len(epochs) > 1 and _is_being_saved(last, epochs[-2], checkpoints):
+                    epochs.pop()
+                    continue
                 if not best:
                     self._warn_if_not_final(last.epoch)
                     return last
                 wanted = self._best_epoch(_metrics(last.notes), epochs)
-                return last if wanted == last.epoch else checkpoints.open(wanted)
+                return last if wanted == last.epoch else Saved.open(checkpoints, wanted)
             except DamagedCheckpointError as error:
                 self.warnings.append(f"{brief(error)}; it is skipped")
                 epochs.remove(error.epoch)
@@ -228,23 +233,46 @@ class TrainedModel:
             )
         return active
 
+    def _held(self, active: list[int]) -> list[int]:
+        """Returns the workers in the mean. A machine with its own disk may lack the others' parts."""
+        saved = self._checkpoint
+        if self.worker is None and saved.mean is not None:
+            return active
+        wanted = active if self.worker is None else [self.worker]
+        held = [worker for worker in wanted if saved.holds(worker)]
+        if held != wanted:
+            missing = ", ".join(str(worker) for worker in wanted if worker not in held)
+            lack = (
+                f"the checkpoint at {self.position(self.epoch)} on this machine lacks worker {missing}"
+            )
+            remedy = "copy the run's folders from all machines together"
+            if not held:
+                raise ValueError(f"{lack}: export on the machine that trained it, or {remedy}")
+            self.warnings.append(
+                f"{lack}, so this is the mean of worker {', '.join(map(str, held))} alone; for that of "
+                f"all, {remedy}"
+            )
+        return held if self.worker is None else active
+
     @functools.cached_property
     def _arrays(self) -> dict[str, np.ndarray]:
         """The replica's leaves, by their names in the checkpoint."""
-        stacked = self._checkpoint.arrays(_PARAMS, _STATE)
-        total = self.config.training.workers
-        if not stacked or any(leaf.shape[:1] != (total,) for leaf in stacked.values()):
-            raise ValueError(f"the checkpoint {self._checkpoint.path} does not hold {total} replicas")
-        averaged: tuple[str, ...] = ()
-        if self.worker is None:
-            is_mean = self.config.training.aggregate_statistics == "mean"
-            averaged = (_PARAMS, _STATE) if is_mean else (_PARAMS,)
-        row = self.workers[0] if self.worker is None else self.worker
-        replica = {}
-        for name in list(stacked):
-            leaf = stacked.pop(name)  # frees the other replicas as it goes
-            is_averaged = name.startswith(averaged)
-            replica[name] = _mean(leaf[self.workers]) if is_averaged else np.array(leaf[row])
+        saved, settings = self._checkpoint, self.config.training
+        if self.worker is None and saved.mean is not None:
+            replica = saved.mean.arrays(PARAMS, MODEL_STATE)
+        else:
+            stacked = saved.models(
+                self.workers if self.worker is None else [self.worker], settings.workers
+            )
+            averaged: tuple[str, ...] = ()
+            if self.worker is None:
+                averaged = (
+                    (PARAMS, MODEL_STATE) if settings.aggregate_statistics == "mean" else (PARAMS,)
+                )
+            replica = {}
+            for name in list(stacked):
+                leaf = stacked.pop(name)  # frees the other replicas as it goes
+                replica[name] = _mean(leaf) if name.startswith(averaged) else np.array(leaf[0])
         if any(np.isnan(leaf).any() for leaf in replica.values()):
             self.warnings.append("the model holds NaN: training diverged")
         return replica
@@ -296,6 +324,16 @@ class TrainedModel:
         return found.params, found.model_state
 
 
+def _is_being_saved(saved: Saved, previous: int, checkpoints: Checkpoints) -> bool:
+    """Returns whether a checkpoint lacks a present worker's part that the previous one has here."""
+    before, now = (
+        {worker_in(part) for part in checkpoints.parts(one) if part.startswith("worker")}
+        for one in (previous, saved.epoch)
+    )
+    lost = {*map(int, saved.notes.get("lost", {}))}
+    return not saved.first.is_whole and saved.mean is None and bool(before - now - lost)
+
+
 def _task_source(config: Config, task: Task | str | None, task_dir: Path | None) -> Source | None:
     """Returns the source of a user's task, or None if there is none or it cannot be imported."""
     data = config.data
@@ -307,7 +345,8 @@ def _task_source(config: Config, task: Task | str | None, task_dir: Path | None)
         return Source(task, data.task_args, task_dir)
     if task is None and ":" not in data.task:  # it was passed from Python
         return None
-    return Source(data.task, data.task_args, task_dir or data.task_dir, task)
+    arguments = moved_task_args(data.task, data.task_args, data.task_dir, task_dir)
+    return Source(data.task, arguments, task_dir or data.task_dir, task)
 
 
 def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:

@@ -1,6 +1,5 @@
 """Trains the jobs that have no record yet. It can be interrupted at any time, and repeats no run."""
 
-import functools
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -8,22 +7,22 @@ from typing import Any
 
 from rich.console import Console
 
-from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
+from gossip_jax.runner._run import Run
+from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.journal import Journal, restore_latest
+from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
-from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.trainer import advice, loop, run
-from gossip_jax.runner.trainer.loop import Epoch
+from gossip_jax.runner.trainer import advice, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.progress import EpochProgress
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.run import Epoch, Setup
 from gossip_jax.runner.util.files import lock_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.stopwatch import Stopwatch
@@ -143,7 +142,7 @@ def _check(job: Job, results: Path, dataset: Dataset, programs: Programs) -> lis
     try:
         setup = run.set_up(job.config, dataset, programs)
         if job.checkpoints(results).epochs():
-            restore_latest([Journal(setup, job.checkpoints(results))], lambda text: None)
+            restore.latest([Journal(setup, job.checkpoints(results))], lambda text: None)
         return [f"{job.label}: {warning}" for warning in advice.warnings(setup)]
     except ValueError as error:
         raise ValueError(f"{job.label}: {error}") from error
@@ -181,48 +180,34 @@ def _train(
     should_stop: Callable[[Sequence[Job], float], bool],
 ) -> None:
     """Trains seeds of a row to their records, or until `should_stop(batch, seconds of the epoch)`."""
-    journals = [
-        Journal(setup, job.checkpoints(results)) for job, setup in zip(batch, setups, strict=True)
-    ]
-    say = functools.partial(console.print, soft_wrap=True)
-    progress = restore_latest(journals, say)
+    label, checkpoints = _label(batch), [job.checkpoints(results) for job in batch]
+    seeds = Run(setups, checkpoints, lambda text: console.print(f"{label}: {text}", soft_wrap=True))
     epoch_began, watch = time.monotonic(), Stopwatch("compiling")
-    saver = Saver(journals, keeps_last=False)
-    shown = EpochProgress(console, _label(batch), setups[0], progress[0].epoch)
+    shown = EpochProgress(console, label, seeds.setup, seeds.epoch)
 
     def show(phase: str) -> None:
         watch.enter(phase)
         shown.enter(phase)
 
-    def write_records(after: Sequence[Epoch]) -> None:
-        if after[0].progress.epoch == batch[0].config.training.epochs:
-            for job, journal, epoch in zip(batch, journals, after, strict=True):
-                show("scoring")
-                record = journal.record(epoch.progress)
-                show("saving")
-                records.write(job.record_path(results), record)
-                journal.checkpoints.delete()
-
-    def save_if_stopping(after: Sequence[Epoch]) -> bool:
+    def on_epoch(after: Sequence[Epoch]) -> bool:
         nonlocal epoch_began
+        if seeds.epoch == seeds.setup.config.training.epochs:
+            for job, record, saved in zip(batch, seeds.finish(show), checkpoints, strict=True):
+                records.write(job.record_path(results), record)
+                saved.delete()
+        shown.update(after)
         seconds, epoch_began = time.monotonic() - epoch_began, time.monotonic()
         is_stopping = True  # also if `should_stop` raises
         try:
             is_stopping = should_stop(batch, seconds)
         finally:
             if is_stopping:
-                saver.save_now(after)
+                seeds.save()
         return is_stopping
 
-    with saver, shown:
-        loop.train(
-            setups,
-            progress,
-            (saver, write_records, shown.update, save_if_stopping),
-            NanRecovery(journals, lambda text: say(f"{_label(batch)}: {text}")),
-            show,
-        )
-    say(f"{_label(batch)}, took {watch}")
+    with seeds, shown:
+        seeds.advance(on_epoch, show)
+    console.print(f"{label}, took {watch}", soft_wrap=True)
 
 
 def _label(batch: Sequence[Job]) -> str:

@@ -145,7 +145,11 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         raise ValueError(
             f"the about of {source.reference} must be a dict of JSON values: {error}"
         ) from error
-    about = about or {"sha256": checksum(jax.tree.leaves(arrays))}
+    if "sha256" not in about:  # the description counts too: nothing else identifies a stream
+        described = (
+            [np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8)] if about else []
+        )
+        about["sha256"] = checksum([*jax.tree.leaves(arrays), *described])
     return dataclasses.replace(dataset, **arrays, about=about)
 
 

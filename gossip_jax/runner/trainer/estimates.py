@@ -6,7 +6,7 @@ import jax
 from rich.filesize import decimal
 
 from gossip_jax import training
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer import bill, run
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.run import Setup
 
@@ -14,7 +14,7 @@ _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
 
 def describe(setup: Setup) -> str:
-    """Returns a line each on parameters, memory and traffic. An epoch must have been compiled."""
+    """Returns lines on parameters, memory and traffic. An epoch must have been compiled."""
     return "\n".join([_parameters(setup), _memory(setup), _traffic(setup)])
 
 
@@ -46,12 +46,36 @@ def _traffic(setup: Setup) -> str:
     config = setup.config
     rounds = training.draw_rounds(setup.draw, setup.key, 1, counted)
     sent = config.spec.count(rounds, run.replica(setup), **config.protocol_options)
-    if not sent.bytes_sent.any():
-        return f"network: no bytes are sent in these {steps:,} steps"
+    protocol = float(sent.bytes_sent.mean()) * steps / counted
+    others = _other_traffic(setup, protocol)
+    if not protocol:
+        return f"network: no bytes are sent in these {steps:,} steps{others}"
     if config.spec.needs_schedule:
         volume, unit = sent.bytes_sent.sum(), "an exchange between two workers"
     else:
         volume, unit = sent.bytes_sent.mean(), "a synchronisation from each worker"
     each = f"{decimal(round(volume / sent.exchanges))} {unit}"
-    total = decimal(round(sent.bytes_sent.mean() * steps / counted))
-    return f"network: {each}; {total} from each worker in {steps:,} steps"
+    return f"network: {each}; {decimal(round(protocol))} from each worker in {steps:,} steps{others}"
+
+
+def _other_traffic(setup: Setup, protocol: float) -> str:
+    """Returns a line on what a worker sends between hosts beside `protocol` bytes, if anything."""
+    config, state = setup.config, setup.worker_state
+    settings, size = config.training, num_bytes(state)
+    if config.asynchrony.ray is not None:
+        return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
+    if not setup.group.spans_hosts:
+        return ""
+    mean = bill.of_mean(state, len(setup.workers), setup.group.size) / settings.workers
+    earlier = (-(-settings.epochs // settings.validate_every) - 1) * mean
+    if settings.evaluate_mean == "auto":
+        earlier = min(earlier, bill.MEAN_SHARE * protocol)
+    remote = (len(setup.workers) - len(setup.local_workers)) / settings.workers
+    other = earlier + mean + 2 * remote * num_bytes((state.params, state.model_state))
+    line = (
+        f"\nbeside the protocol: at most {decimal(round(other))} from each worker for the mean replica "
+        f"and the final and best models; {decimal(round(protocol + other))} in all"
+    )
+    if config.output.checkpoints == "gathered":
+        line += f", and {decimal(round(remote * size))} for each checkpoint"
+    return line

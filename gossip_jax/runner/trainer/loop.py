@@ -1,7 +1,7 @@
-"""The training loop. Everything that shows, saves or logs a run is an observer of it."""
+"""The synchronous training loop."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,44 +15,7 @@ from gossip_jax.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import WORKERS
-from gossip_jax.runner.trainer.results import EpochMetrics
-from gossip_jax.runner.trainer.run import Progress, Setup
-
-
-class Epoch(NamedTuple):
-    """A run's state and metrics after an epoch."""
-
-    progress: Progress
-    metrics: EpochMetrics | None  # None if the epoch was not validated
-
-
-Observer = Callable[[Sequence[Epoch]], object]
-"""Called with all runs after each epoch. It stops the training by raising, or by returning True."""
-
-
-def train(
-    setups: Sequence[Setup],
-    runs: Sequence[Progress],
-    observers: Sequence[Observer],
-    recover: Callable[[list[Epoch]], list[Epoch]] = lambda after: after,
-    on_phase: Callable[[str], object] = lambda phase: None,
-) -> list[Progress]:
-    """Trains runs to their last epoch, or until an observer stops them.
-
-    Args:
-      setups: runs that differ only in their seed; they train in one program.
-      runs: their states, all after the same epoch. Their buffers are donated.
-      observers: called in order after every epoch.
-      recover: handles non-finite workers, before the observers are called.
-      on_phase: called with each phase: "compiling", "training", "scoring", "saving".
-    """
-    for after in epochs(setups, runs, recover, on_phase):
-        runs = [epoch.progress for epoch in after]
-        on_phase("saving")
-        answers = [observe(after) for observe in observers]  # all are called before it stops
-        if True in answers:
-            break
-    return list(runs)
+from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
 
 
 def epochs(
@@ -60,8 +23,15 @@ def epochs(
     runs: Sequence[Progress],
     recover: Callable[[list[Epoch]], list[Epoch]] = lambda after: after,
     on_phase: Callable[[str], object] = lambda phase: None,
-) -> Iterator[list[Epoch]]:
-    """Trains epoch by epoch, each in one dispatch. The arguments are those of `train`."""
+) -> Generator[list[Epoch], None, None]:
+    """Trains and evaluates epoch by epoch, each in one dispatch.
+
+    Args:
+      setups: runs that differ only in their seed; they train in one program.
+      runs: their states, all after the same epoch. Their buffers are donated.
+      recover: handles non-finite workers, before an epoch is yielded.
+      on_phase: called with each phase: "compiling", "training", "scoring".
+    """
     inputs = None
     while runs[0].epoch < setups[0].config.training.epochs:
         epoch = runs[0].epoch + 1
@@ -70,11 +40,7 @@ def epochs(
         rounds = [_rounds(setup, epoch) for setup in setups]
         runs, losses, _ = _train_epoch(setups, runs, inputs, rounds, on_phase=on_phase)
         on_phase("scoring")
-        after = [
-            Epoch(progress, evaluation.measure(setup, progress, loss))
-            for setup, progress, loss in zip(setups, runs, losses, strict=True)
-        ]
-        after = recover(after)
+        after = recover([_evaluate(*of_run) for of_run in zip(setups, runs, losses, strict=True)])
         runs = [epoch.progress for epoch in after]
         yield after
 
@@ -83,6 +49,15 @@ def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:
     """Like `epochs`, for a single run."""
     for (after,) in epochs([setup], [progress]):
         yield after
+
+
+def train_to(setup: Setup, progress: Progress, epoch: int) -> Progress:
+    """Trains up to an epoch without evaluating."""
+    for one in range(progress.epoch + 1, epoch + 1):
+        (progress,), *_ = _train_epoch(
+            [setup], [progress], _inputs([setup], one), [_rounds(setup, one)]
+        )
+    return progress
 
 
 def watched_epoch(
@@ -106,7 +81,12 @@ def watched_epoch(
     inputs = _inputs([setup], progress.epoch + 1)
     (progress,), (loss,), steps = _train_epoch([setup], [progress], inputs, [rounds], is_watched=True)
     steps = np.asarray(setup.program.placement.gather(steps))
-    return Epoch(progress, evaluation.measure(setup, progress, loss)), steps
+    return _evaluate(setup, progress, loss), steps
+
+
+def _evaluate(setup: Setup, progress: Progress, losses: Array) -> Epoch:
+    loss = float(np.mean(setup.program.placement.gather(losses)))
+    return evaluation.measure(setup, progress, loss)
 
 
 class _Inputs(NamedTuple):
@@ -155,6 +135,7 @@ def _train_epoch(
             epoch=progress.epoch + 1,
             traffic=progress.traffic + run.sent(setup, rounds),
             seconds=progress.seconds + seconds,
+            mean=None,
         )
         for setup, progress, state, rounds in zip(
             setups, runs, _unstack(states, len(setups)), used, strict=True

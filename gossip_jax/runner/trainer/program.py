@@ -16,10 +16,10 @@ from gossip_jax.health import Tracked
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.data import Dataset, number_of
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, fsdp
+from gossip_jax.runner.trainer import capacity, fsdp, local
 from gossip_jax.runner.trainer.accumulation import accumulated
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.util import memory, xla
@@ -76,15 +76,29 @@ class Program:
         """
         self._config, self._updates_per_epoch = compiled, updates_per_epoch
         self.placement, self.frozen = placement, frozen
+        self.local = local.placement_of_process(placement)
         self._learner = make_learner(compiled, dataset, frozen)
         self._epochs: dict[Any, Any] = {}  # compiled, by `_signature`
         self.init = placement.map(self._init_worker, in_axes=(None, None))
-        self._score_all = placement.map(self._score, in_axes=(0, 0, None, None))
+        self._score_all = self.local.map(self._score, in_axes=(0, 0, None, None))
         self._score_one = jax.jit(self._score)
 
     def score(self, params: Any, model_state: Any, examples: Any) -> dict[str, Array]:
-        """Returns the task's scores of stacked replicas, each [W]."""
-        return self._score_all(params, model_state, examples, self.frozen)
+        """Returns the task's scores of this process's workers, given the stacked replicas of all."""
+        params, model_state, frozen = self.to_local((params, model_state, self.frozen))
+        return self._score_all(params, model_state, examples, frozen)
+
+    def count(self, examples: Any) -> float:
+        """Returns the number of units, such as examples or tokens, that scores average over."""
+        return float((self._learner.count or number_of)(examples))
+
+    def to_local(self, tree: Any) -> Any:
+        """Returns this process's part of placed arrays, as arrays of the placement `local`."""
+        return local.view(tree, self.placement, self.local)
+
+    def from_local(self, tree: Any) -> Any:
+        """Inverts `to_local`."""
+        return local.view(tree, self.local, self.placement)
 
     def score_one(self, params: Any, model_state: Any, examples: Any) -> dict[str, Array]:
         """Returns the task's scores of one replica on the devices of this process's first worker."""

@@ -13,9 +13,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, Spinner
 from rich.progress import Progress as Bar
 
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.results import Result
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.run import Epoch, Setup
 from gossip_jax.runner.util.grids import Grid, megabytes, percent
 
 _SECONDS_BETWEEN_LINES = 2.0

@@ -17,15 +17,24 @@ class EpochMetrics(NamedTuple):
     exchanges: int
     bytes_sent_per_worker: float  # mean over workers
     seconds: float
+    other_bytes_sent_per_worker: float | None = None  # beside the protocol's; None on one host
+    mean_age: int = 0
+    """Steps since the mean replica's scores and the consensus distance were measured. Across hosts,
+    the step at which they were is stored, as `mean_updates`."""
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
-        return _flat(self._asdict())
+        values = self._asdict()
+        step = self.updates - values.pop("mean_age")
+        values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
+        return _flat(values)
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "EpochMetrics":
         """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
-        return cls(**_divided(flat, cls._fields, ("validation_",)))
+        values = cls._field_defaults | flat
+        values["mean_age"] = flat["updates"] - values.pop("mean_updates", flat["updates"])
+        return cls(**_divided(values, cls._fields, ("validation_",)))
 
 
 class Result(NamedTuple):
@@ -40,6 +49,7 @@ class Result(NamedTuple):
     share_of_all_reduce_bytes: float  # relative to All-reduce SGD over the same steps
     updates: int
     updates_per_second: float
+    other_bytes_sent_per_worker: float | None = None  # beside the protocol's; None on one host
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
@@ -48,14 +58,16 @@ class Result(NamedTuple):
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "Result":
         """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
-        return cls(**_divided(flat, cls._fields, ("rank0_", "aggregate_", "worker_")))
+        values = cls._field_defaults | flat
+        return cls(**_divided(values, cls._fields, ("rank0_", "aggregate_", "worker_")))
 
 
 def _flat(values: dict[str, Any]) -> dict[str, Any]:
-    """Replaces `scores` by its entries."""
+    """Replaces `scores` by its entries, and leaves out what the run did not count."""
     return {
         name: value
         for key, own in values.items()
+        if own is not None
         for name, value in (own if key == "scores" else {key: own}).items()
     }
 

@@ -1,4 +1,4 @@
-"""The fixed parts of a run (`Setup`) and its changing state (`Progress`). No I/O happens here."""
+"""The fixed parts of a run (`Setup`) and its changing state (`Progress`)."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,9 @@ from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import capacity, streams
+from gossip_jax.runner.trainer.bill import Bill
 from gossip_jax.runner.trainer.program import FROZEN, Program, Programs
+from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.training import WorkerState
 
 
@@ -43,6 +45,7 @@ class Setup(NamedTuple):
     updates_per_epoch: int
     about: dict[str, Any]  # identifies the data in records
     label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
+    bill: Bill
     stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
     group: ProcessGroup = SINGLE_PROCESS
@@ -62,6 +65,28 @@ class Setup(NamedTuple):
     def is_streamed(self) -> bool:
         """Whether the task provides its own stream, whose data may differ between processes."""
         return self.stream is not None and not isinstance(self.stream, streams.ShardStream)
+
+    @property
+    def has_own_data(self) -> bool:
+        """Whether other processes may have read other data than this one."""
+        checksums = {*self.about.get("by_worker", {}).values()}
+        return self.is_streamed and self.group.size > 1 and len(checksums) != 1
+
+    @property
+    def local_workers(self) -> tuple[int, ...]:
+        """The workers of this process."""
+        each = len(self.workers) // self.group.size
+        return self.workers[self.group.rank * each :][:each]
+
+    def rank_of(self, worker: int) -> int:
+        """Returns the rank in the group of the process that has a present worker."""
+        return self.workers.index(worker) * self.group.size // len(self.workers)
+
+    @property
+    def worker_state(self) -> WorkerState:
+        """The shapes and dtypes of one worker's state."""
+        stacked = jax.eval_shape(self.program.init, self.key, self.traced)
+        return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), stacked)
 
     def rows(self, workers: Sequence[int]) -> list[int]:
         """Returns the rows of these workers in stacked values."""
@@ -84,19 +109,36 @@ class Setup(NamedTuple):
         return streams.read_stacked(self.stream, settings, self.workers, steps, self.program.placement)
 
 
+class MeanReplica(NamedTuple):
+    """The mean of the active workers, on the devices of this process's first worker."""
+
+    params: Any
+    model_state: Any
+    distance: float  # the consensus distance
+
+
 class Progress(NamedTuple):
     """The state of a run after an epoch."""
 
-    state: WorkerState  # stacked: [W, ...]
+    state: Any  # a stacked WorkerState, [W, ...]; None if workers on Ray have not sent theirs
     epoch: int
     traffic: traffic.Traffic
     seconds: float  # of training, without compilation and evaluation
     isolated: Mapping[int, int]  # isolated or lost workers, and the step from which they are
+    metrics: EpochMetrics | None = None  # of the latest validation
+    mean: MeanReplica | None = None  # of this state, if several processes have formed it
 
     @property
     def workers(self) -> list[int]:
         """The workers that are neither isolated nor lost."""
         return [worker for worker in range(len(self.traffic.bytes_sent)) if worker not in self.isolated]
+
+
+class Epoch(NamedTuple):
+    """A run's state and metrics after an epoch."""
+
+    progress: Progress
+    metrics: EpochMetrics | None  # None if the epoch was not validated
 
 
 class Partition(NamedTuple):
@@ -137,10 +179,8 @@ def set_up(
     present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
     program = (programs or Programs(dataset, group))(present, parts.updates_per_epoch)
     shards = None if parts.stream is not None else parts.shards
-    validation, test = parts.validation, dataset.test
     about = dataset.about
     if parts.shards is None:  # each process may have read its own file
-        validation, test = group.broadcast_arrays((validation, test), "the validation data")
         about = _with_data_by_worker(about, settings.workers, group)
     if len(workers) < settings.workers:
         shards = jax.tree.map(lambda leaf: leaf[list(workers)], shards)
@@ -151,12 +191,13 @@ def set_up(
         draw=config.draw,
         program=program,
         shards=None if shards is None else program.placement.scatter(shards),
-        validation=validation,
-        test=test,
+        validation=parts.validation,
+        test=dataset.test,
         updates_per_epoch=parts.updates_per_epoch,
         about=about,
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
+        bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
         stream=parts.stream,
         group=group,
     )
@@ -286,5 +327,4 @@ def sent(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
 
 def replica(setup: Setup) -> Any:
     """Returns the shapes and dtypes of one worker's parameters."""
-    state = jax.eval_shape(setup.program.init, setup.key, setup.traced)
-    return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state.params)
+    return setup.worker_state.params

@@ -20,14 +20,16 @@ import safetensors.numpy
 
 from gossip_jax.cli import export, train
 from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.exit_codes import PEER_LOST
 from gossip_jax.runner.elastic.group import DistributedGroup
+from gossip_jax.runner.elastic.messages import Route
 from gossip_jax.runner.elastic.supervisor import Supervisor
-from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop, run
 from tests.support.commands import PATIENCE, ROOT, wait_for
 from tests.support.forked import Forked
+from tests.support.stored import state_at
 from tools.repeat_faults import distance_from_isolated
 
 pytestmark = pytest.mark.slow
@@ -43,7 +45,9 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
       "pause": an epoch, and a file that the trainer waits for before it.
       "connected": a file that is created once the coordinator has admitted the process.
       "reversed": JAX numbers the processes in reverse, as a TPU pod may.
+      "route": the addresses of this process and of the coordinator, as if on two machines.
       "cwd", "jax": the working directory, and JAX's configuration.
+      "flags": further flags of this process.
     """
     epoch, handle, initialize = (
         DistributedGroup.synchronised_epoch,
@@ -81,11 +85,13 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
         Supervisor._handle = handle_and_tell
     if "reversed" in faults:
         jax.distributed.initialize = initialize_reversed
+    if "route" in faults:
+        Connection.route = Route(*faults["route"])
     for name, value in faults.get("jax", {}).items():
         jax.config.update(name, value)
     os.chdir(faults.get("cwd", ROOT))
     os.environ.pop("JAX_NUM_CPU_DEVICES", None)
-    train.main(arguments)
+    train.main([*arguments, *faults.get("flags", ())])
 
 
 class Run(list[Forked]):
@@ -190,7 +196,7 @@ def test_a_crashed_trainer_loses_nothing_even_if_jax_numbers_the_processes_diffe
     processes.finish(0, 0)
     processes[0].expect("was killed by SIGKILL; all 2 processes continue from epoch 2")
     assert_as_in_one_process(processes.out, TWO)
-    assert RunDirectory(processes.out).checkpoints.open(4).notes["provenance"]
+    assert RunDirectory(processes.out).checkpoints.parts(4) == ["mean", "worker-0", "worker-1"]
 
 
 def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fork, tmp_path):
@@ -227,7 +233,7 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
         expected = expected._replace(state=setup.program.placement.scatter(state), isolated=isolated)
         for _ in range(epochs):
             expected, _ = next(loop.epochs_of_one(setup, expected))
-    found = Journal(three, directory.checkpoints).restore(5)
+    found = state_at(three, directory.checkpoints, 5)
     differences = jax.tree.map(lambda a, b: abs(a - b).max(), found.state.params, expected.state.params)
     assert max(jax.tree.leaves(differences)) < 1e-6
 
@@ -275,12 +281,14 @@ def test_a_schedulers_warning_to_one_process_saves_the_run_and_stops_all(fork, t
 
 
 def test_a_diverged_worker_is_found_without_a_shared_file_system(fork, tmp_path):
-    """Only the first process has checkpoints to replay from."""
+    """Each process replays from its own part."""
     flags = "--dataset quadratic --workers 2 --batch-size 1024 --learning-rate 8 --momentum 0"
     for name in "ab":
         (tmp_path / name).mkdir()
     faults = [{"cwd": tmp_path / name} for name in "ab"]
-    processes = Run(fork, f"{flags} --epochs 60 --checkpoint-every 5", Path("run"), *faults)
+    processes = Run(
+        fork, f"{flags} --epochs 60 --checkpoint-every 5 --on-lost stop", Path("run"), *faults
+    )
     processes.finish(1, 1)
     step = processes[0].expect(r"error: worker \d became NaN or infinite at step (\d+), in epoch \1")[1]
     assert max(RunDirectory(tmp_path / "a" / "run").checkpoints.epochs()) == int(step) - 1

@@ -90,10 +90,16 @@ def run_pair(fork, train: Any, devices: tuple[int, int] = (1, 1)) -> list[Any]:
 def broadcast(group: ProcessGroup, _: str) -> None:
     text = np.random.default_rng(0).bytes(100_000).decode(errors="surrogateescape")
     assert group.broadcast(text if group.is_first else "", "a long text") == text
-    first = {"ids": np.array([2**40, -1, 3]), "mask": np.array([[True, False]]), "x": np.float16(-0.5)}
-    second = {"ids": np.array([5]), "mask": np.ones((4, 2), bool), "x": np.float16(7)}
-    received = group.broadcast_arrays(first if group.is_first else second, "arrays")
-    jax.tree.map(lambda *pair: np.testing.assert_array_equal(*pair, strict=True), received, first)
+    arrays = {
+        "mask": np.array([[True, False]]),
+        "ids": np.array([2**40, -1]),
+        "x": np.array(-0.5, "f2"),
+    }
+    arrays["large"] = np.arange(2**22 + 3, dtype=np.int32)  # three messages
+    received, size = group.send(arrays if group.rank == 1 else None, source=1, target=0)
+    assert size == sum(array.nbytes for array in arrays.values())
+    expected = arrays if group.is_first else None
+    jax.tree.map(lambda *pair: np.testing.assert_array_equal(*pair, strict=True), received, expected)
 
 
 @pytest.mark.slow

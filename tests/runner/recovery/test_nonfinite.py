@@ -21,16 +21,18 @@ from gossip_jax.keys import Purpose
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.runner import training as runner_training
+from gossip_jax.runner._run import Run
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.group import ProcessGroup
-from gossip_jax.runner.recovery.nonfinite import Diverged, NanRecovery
+from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.storage.states import adopt
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import loop, program, run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.replicas import copy_replica
+from tests.support.stored import state_at
 
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 steps an epoch
 _MOST = 4  # steps at which workers diverge in one test
@@ -118,14 +120,15 @@ def train(path, dataset, **changes: Any) -> str:
     console = Console(file=shown, width=300)
     config = dataclasses.replace(CONFIG, **changes)
     directory = RunDirectory(path)
-    journal, progress = runner_training.begin(run.set_up(config, dataset), directory, console)
-    runner_training.train(journal, progress, directory, console)
+    runner_training.train(
+        runner_training.begin(run.set_up(config, dataset), directory, console), console
+    )
     return shown.getvalue()
 
 
 def checkpoint(path, dataset, epoch: int, **changes: Any) -> run.Progress:
     setup = run.set_up(dataclasses.replace(CONFIG, **changes), dataset)
-    return runner_training.Journal(setup, RunDirectory(path).checkpoints).restore(epoch)
+    return state_at(setup, RunDirectory(path).checkpoints, epoch)
 
 
 def lines(path) -> list[dict[str, Any]]:
@@ -286,13 +289,12 @@ def test_a_run_with_a_diverged_worker_resumes_bit_exactly(epoch, policy, poison,
 
 
 def test_no_replay_starts_before_an_earlier_isolation(poison, digits, monkeypatch, tmp_path):
-    """If processes share no file system, only the first has the checkpoint after that."""
-    monkeypatch.setattr(
-        ProcessGroup, "all_gather", lambda _, value, name: [value, 0 if "checkpoint" in name else value]
-    )
+    """The checkpoint after that may be damaged."""
     poison((1, 12), (3, 30))
-    with pytest.raises(Diverged, match="all processes must see the checkpoint of epoch 2"):
-        train(tmp_path, digits)
+    with monkeypatch.context() as patched:
+        patched.setattr(restore, "before", lambda journal, epoch: run.start(journal.setup))
+        with pytest.raises(Diverged, match="needs its checkpoint of epoch 2"):
+            train(tmp_path, digits)
     last = RunDirectory(tmp_path).checkpoints.epochs()[-1]
     finite = np.asarray(health.finite_workers(checkpoint(tmp_path, digits, last).state))
     assert finite.all()
@@ -344,13 +346,9 @@ def test_a_run_that_continued_with_a_diverged_worker_can_be_resumed_with_another
 
 
 def test_a_restarted_worker_keeps_its_own_share_of_what_is_conserved():
-    weights = PushState(jnp.array([0.5, 1.5, 1.0, 1.0]))
-    kept = SPECS["push_sum"].kept_at_restart
-    (found, params) = copy_replica((weights, jnp.arange(4)), donor=1, row=0, kept=kept)
-    assert found.weight.tolist() == weights.weight.tolist()
-    assert params.tolist() == [1, 1, 2, 3]
-    in_flight = InFlight(jnp.arange(4.0), jnp.arange(4.0), weights)
-    assert copy_replica(in_flight, donor=1, row=0, kept=kept).weight.tolist() == [0, 1, 2, 3]
+    kept, donor, own = SPECS["push_sum"].kept_at_restart, PushState(1.5), PushState(0.5)
+    assert adopt((donor, 1), (own, 0), kept) == (own, 1)
+    assert adopt(InFlight(1.0, 1.0, donor), InFlight(0.0, 0.0, own), kept).weight == 0
 
 
 @pytest.mark.slow
@@ -367,17 +365,10 @@ def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poi
     poison((1, 12))  # of seed 0: the other has keys of its own
     configs = [dataclasses.replace(CONFIG, epochs=3, seed=seed) for seed in (0, 1)]
     setups = [run.set_up(config, digits) for config in configs]
-    journals = [
-        runner_training.Journal(setup, RunDirectory(tmp_path / str(seed)).checkpoints)
-        for seed, setup in enumerate(setups)
-    ]
+    checkpoints = [RunDirectory(tmp_path / str(seed)).checkpoints for seed in (0, 1)]
     said, seen = list[str](), []
-    loop.train(
-        setups,
-        runner_training.journals.restore_latest(journals, said.append),
-        [lambda after: seen.append([epoch.progress.epoch for epoch in after])],
-        NanRecovery(journals, said.append),
-    )
+    with Run(setups, checkpoints, said.append) as seeds:
+        seeds.advance(lambda after: seen.append([epoch.progress.epoch for epoch in after]))
     assert seen == [[1, 1], [2, 2], [3, 3]]
     assert any("worker 1 became NaN or infinite at step 12, in epoch 2" in text for text in said)
 

@@ -11,7 +11,6 @@ from gossip_jax.runner.elastic.group import SINGLE_PROCESS
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.trainer.loop import Epoch
 
 
 class Clock:
@@ -29,7 +28,7 @@ class Clock:
         while self.epoch < config["epochs"]:
             self.now += 1
             self.epoch += 1
-            self.saver([Epoch(SimpleNamespace(epoch=self.epoch), None)])  # type: ignore[arg-type]
+            self.saver([SimpleNamespace(epoch=self.epoch)])  # type: ignore[arg-type]
 
     def prepare(self) -> None:
         pass

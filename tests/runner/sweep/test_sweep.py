@@ -126,7 +126,7 @@ def stop_after_each_epoch(monkeypatch):
     """Sends Ctrl-C after every epoch, and restarts. The function returns the epochs of the stops."""
     epochs = []
 
-    def update(_: Any, after: Sequence[loop.Epoch]) -> None:
+    def update(_: Any, after: Sequence[run.Epoch]) -> None:
         epochs.append(after[0].progress.epoch)
         raise KeyboardInterrupt
 
@@ -571,13 +571,12 @@ def test_a_run_that_continued_after_diverging_records_that(tmp_path):
 @pytest.mark.parametrize(
     ("action", "on_nan"), [("isolated", "isolate"), ("restarted from worker 1", "restart")]
 )
-def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, monkeypatch):
-    monkeypatch.setattr(evaluation, "result", lambda *_: None)
+def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan):
     (job,) = jobs(HEALTHY, on_nan="stop")
     journal = Journal(SimpleNamespace(config=job.config), checkpoints=None)
     journal.faults.append({"action": action})
     progress: Any = SimpleNamespace(isolated={})
-    assert journal.record(progress).settings["on_nan"] == on_nan
+    assert journal.record(progress, result=None).settings["on_nan"] == on_nan
 
 
 def test_an_unsupported_on_nan_falls_back_to_that_of_the_row():

@@ -18,7 +18,7 @@ def distances(**settings) -> np.ndarray:
     usual = {"learning_rate": 0.3, "epochs": 400, "validate_every": 100}
     config = Config(**(WHOLE | usual | settings)).checked()
     setup = run.set_up(config, DATASET)
-    (progress,) = loop.train([setup], [run.start(setup)], ())
+    *_, (progress, _) = loop.epochs_of_one(setup, run.start(setup))
     return np.array(evaluation.result(setup, progress).scores["worker_distance"])
 
 

@@ -12,8 +12,8 @@ from gossip_jax.cli import main
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer import progress as console
-from gossip_jax.runner.trainer.loop import Epoch
 from gossip_jax.runner.trainer.progress import EpochProgress
+from gossip_jax.runner.trainer.run import Epoch
 
 
 class Clock:

@@ -1,0 +1,199 @@
+"""`Run`: the life of a run, for the workers of this process."""
+
+import contextlib
+from collections.abc import Callable, Generator, Sequence
+from types import TracebackType
+
+from gossip_jax.runner.asynchronous import driver
+from gossip_jax.runner.recovery import restore, snapshots
+from gossip_jax.runner.recovery.nonfinite import NanRecovery
+from gossip_jax.runner.storage import parts
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer.run import Epoch, Setup
+from gossip_jax.runner.util.interrupts import Interrupts
+
+Say = Callable[[str], object]
+OnPhase = Callable[[str], object]
+"""Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
+
+
+class Run:
+    """Opens, advances, evaluates, saves, replays and finishes a run, or several seeds of one together.
+
+    With several processes, each has a `Run` for its own workers, and all call the same methods. As a
+    context manager, it waits for a save in progress however training ends.
+
+    Attributes:
+      journals: the history of each seed.
+      progress: the state of each seed.
+      directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
+    """
+
+    def __init__(
+        self,
+        setups: Sequence[Setup],
+        checkpoints: Sequence[Checkpoints],
+        say: Say,
+        directory: RunDirectory | None = None,
+    ):
+        """Restores the run from its processes' snapshots or its last checkpoint, or starts it.
+
+        Args:
+          setups: runs that differ only in their seed; they train in one program.
+          checkpoints: those of each.
+          say: prints a line.
+          directory: see `Run.open`.
+
+        Raises:
+          ValueError: a checkpoint has other settings or data, or lacks parts.
+          OSError: a file cannot be read.
+        """
+        self.directory, self._say = directory, say
+        self.journals = [
+            Journal(*pair, keeps_best=directory is not None)
+            for pair in zip(setups, checkpoints, strict=True)
+        ]
+        if self.setup.group.recovery is None:
+            self.progress = restore.latest(self.journals, say)
+        else:
+            self.progress = [snapshots.restore(journal) for journal in self.journals]
+        self._saver = Saver(self.journals, keeps_last=directory is not None, on_saved=self._rewrite)
+
+    @classmethod
+    def open(cls, setup: Setup, directory: RunDirectory, say: Say) -> "Run":
+        """Returns the run in a directory, which is new or holds its earlier epochs.
+
+        Raises:
+          ValueError: a checkpoint has other settings or data, is from a longer run, or is missing.
+          OSError: a file cannot be read or written.
+        """
+        is_new, group, config = not directory.has_config, setup.group, setup.config
+        run = cls([setup], [directory.checkpoints], say, directory)
+        if run.epoch > config.training.epochs:
+            raise ValueError(
+                f"the run in {directory.path} has reached epoch {run.epoch}: --epochs must be that or "
+                f"more; got {config.training.epochs}"
+            )
+        if group.recovery is not None:
+            if not group.recovery.has_snapshot and config.output.resume is None:
+                directory.require_run(run.journals[0])
+        elif not (is_new or run.epoch):
+            directory.require_checkpoints()
+            say("there is no checkpoint to resume from: the run begins again at epoch 0")
+        # Before any file exists, which a restarted trainer would take for another run's.
+        snapshots.take(run.journals[0], run.progress[0])
+        group.barrier("the first snapshot")
+        if is_new:
+            run._rewrite()
+            if setup.label_counts is not None and config.data.shards != "iid":
+                directory.draw_shards(setup.label_counts)
+        return run
+
+    @property
+    def setup(self) -> Setup:
+        """That of the first seed."""
+        return self.journals[0].setup
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs trained."""
+        return self.progress[0].epoch
+
+    @property
+    def signal(self) -> int:
+        """The signal after which `advance` saved the run and returned; 0 if there was none."""
+        return self._saver.signal
+
+    def __enter__(self) -> "Run":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with contextlib.suppress(*[OSError] if error is not None else []):  # the first error counts
+            self._saver.finish()
+
+    def advance(
+        self,
+        on_epoch: Callable[[Sequence[Epoch]], bool | None],
+        on_phase: OnPhase = lambda phase: None,
+        interrupts: Interrupts | None = None,
+    ) -> None:
+        """Trains, evaluates and saves up to the last epoch.
+
+        Args:
+          on_epoch: called with all seeds after each epoch. It stops the training by returning True.
+          on_phase: called with each phase.
+          interrupts: after a signal to any process, the present epoch is saved and is the last.
+
+        Raises:
+          Diverged: a worker became NaN or infinite, and --on-nan is stop.
+          OSError: a file cannot be written.
+        """
+        self._saver.interrupts = interrupts
+        with contextlib.closing(self._epochs(on_phase)) as epochs:
+            for after in epochs:
+                on_phase("saving")
+                self.progress = [epoch.progress for epoch in after]
+                for journal, (progress, metrics) in zip(self.journals, after, strict=True):
+                    if metrics is not None:
+                        journal.metrics.append(metrics)
+                        if self.directory is not None:
+                            self.directory.append_metrics(metrics)
+                    snapshots.take(journal, progress)
+                self._saver(self.progress)
+                if on_epoch(after) or self.signal:
+                    break
+
+    def _epochs(self, on_phase: OnPhase) -> Generator[list[Epoch], None, None]:
+        if self.setup.config.asynchrony.asynchronous:
+            assert self.directory is not None
+            journal, progress, out = self.journals[0], self.progress[0], self.directory.path
+            return driver.epochs(journal, progress, out, self._saver.is_due, self._say, on_phase)
+        setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals, self._say)
+        return loop.epochs(setups, self.progress, recover, on_phase)
+
+    def save(self) -> None:
+        """Saves the present epoch, if that has not been done, and waits for it. OSError if it fails."""
+        self._saver.save_now(self.progress)
+
+    def finish(self, on_phase: OnPhase = lambda phase: None) -> list[Record]:
+        """Evaluates each seed on the test set, and returns its record. A directory gets the result.
+
+        Raises:
+          OSError: a file cannot be written.
+        """
+        if self.setup.program.placement.has_several_processes:
+            self._collect_models(on_phase)
+        on_phase("scoring")
+        records = [
+            journal.record(progress, evaluation.result(journal.setup, progress))
+            for journal, progress in zip(self.journals, self.progress, strict=True)
+        ]
+        on_phase("saving")
+        self._saver.confirm()
+        if self.directory is not None:
+            self._rewrite()
+            self.directory.write_result(records[0])
+        return records
+
+    def _collect_models(self, on_phase: OnPhase) -> None:
+        """Gives every disk the final mean replica, and process 0 the final and the best models."""
+        (journal,), (progress,) = self.journals, self.progress
+        on_phase("saving")
+        self.progress = [progress._replace(mean=evaluation.mean_replica(self.setup, progress))]
+        if self.setup.config.output.checkpoint_every == 0:
+            return
+        self.save()  # not yet done if the processes have changed since the last epoch
+        best = journal.best_epoch(journal.checkpoints.epochs())
+        for epoch in (self.epoch, None if best == self.epoch else best):
+            parts.collect_replicas(self.setup, journal.checkpoints, epoch)
+
+    def _rewrite(self) -> None:
+        if self.directory is not None:
+            self.directory.rewrite(self.journals[0])

@@ -1,0 +1,169 @@
+"""Restores a run from the newest checkpoint of which the present processes hold all parts.
+
+A worker's part is read by its own process if that has it, and is sent to it otherwise. A worker that
+was lost at the time of the checkpoint has no part, and copies the state of another.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+
+from gossip_jax.runner.storage import leaves, parts, states
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.util.files import brief
+
+Say = Callable[[str], object]
+
+
+class _Found(NamedTuple):
+    """Where the present workers' states are in one checkpoint."""
+
+    epoch: int
+    here: dict[int, Checkpoint]  # the parts that this process can read, by worker
+    holders: dict[int, int]  # the rank of the process that reads each worker's part
+    missing: list[int]  # the workers whose parts nobody has, although they were not lost
+
+
+def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
+    """Resumes runs from their last common checkpoint, or starts them. All processes must call it.
+
+    No file is changed: a damaged checkpoint is renamed only after the next save.
+
+    Args:
+      journals: runs that train together, and differ only in their seed.
+      say: prints warnings.
+
+    Raises:
+      OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
+      ValueError: a checkpoint has other settings, other data or a newer format, or all lack parts.
+    """
+    incomplete: list[_Found] = []
+    # The runs may have been stopped when only some of them had saved.
+    for epoch in sorted(set.intersection(*map(_epochs, journals)), reverse=True):
+        found = [_find(journal, epoch, say) for journal in journals]
+        incomplete += [one for one in found if one.holders and one.missing]
+        if not any(one.missing for one in found):
+            for one in incomplete[:1]:
+                say(f"warning: {_describe(journals[0], one)}; resuming from epoch {epoch}")
+            restored = [_resume(*pair) for pair in zip(journals, found, strict=True)]
+            for warning in journals[0].warnings():
+                say(f"warning: {warning}")
+            return restored
+    if incomplete and incomplete[0].epoch > 1:  # the first checkpoint may have been cut short
+        raise ValueError(
+            f"{_describe(journals[0], incomplete[0])}, and no earlier one is complete. Copy the run's "
+            f"folders from all machines together, or resume on those machines; name the processes "
+            f"that are gone with --without. Nothing was changed"
+        )
+    return [journal.start() for journal in journals]
+
+
+def before(journal: Journal, epoch: int) -> Progress:
+    """Returns the run at its last complete checkpoint before an epoch, or at its start.
+
+    The journal is not changed. All processes must call it, and it raises like `latest`.
+    """
+    for earlier in sorted((one for one in _epochs(journal) if one < epoch), reverse=True):
+        if not (found := _find(journal, earlier, lambda text: None)).missing:
+            progress = journal.progress(earlier, _notes(journal, found))
+            return progress._replace(state=_state(journal, found, progress))
+    return run.start(journal.setup)
+
+
+def _epochs(journal: Journal) -> set[int]:
+    """Returns the epochs of which any process has a part."""
+    journal.checkpoints.finish()
+    journal.setup.group.barrier("the end of all saves")
+    every = journal.setup.group.barrier("the saved epochs", journal.checkpoints.epochs())
+    return {epoch for epochs in every for epoch in epochs}
+
+
+def _find(journal: Journal, epoch: int, say: Say) -> _Found:
+    """Lets the processes agree on the parts of one origin, the most complete one."""
+    setup, here = journal.setup, _open(journal, epoch, say)
+    offer: dict[str, dict[str, list[int]]] = {}
+    for worker, part in here.items():
+        lost = [*map(int, part.notes.get("lost", {}))]
+        offer.setdefault(parts.origin(part), {"workers": [], "lost": lost})["workers"].append(worker)
+    offers = setup.group.barrier(f"the parts of epoch {epoch}", offer)
+    found = [_Found(epoch, {}, {}, [*setup.workers])]
+    for origin in sorted({origin for offer in offers for origin in offer}):
+        holders, lost = dict[int, int](), set[int]()
+        for rank, offer in enumerate(offers):
+            for worker in offer.get(origin, {}).get("workers", ()):
+                if worker not in holders or rank == setup.rank_of(worker):
+                    holders[worker] = rank
+            lost.update(offer.get(origin, {}).get("lost", ()))
+        missing = [worker for worker in setup.workers if worker not in {*holders, *lost}]
+        found.append(_Found(epoch, here, holders, missing))
+    return min(found, key=lambda one: (len(one.missing), -len(one.holders)))
+
+
+def _open(journal: Journal, epoch: int, say: Say) -> dict[int, Checkpoint]:
+    """Returns the intact parts of this process's workers or, for the owner of a disk, of all."""
+    setup, checkpoints = journal.setup, journal.checkpoints
+    names, workers = (
+        checkpoints.parts(epoch),
+        setup.workers if checkpoints.is_owner else setup.local_workers,
+    )
+    wanted = {worker: WHOLE if WHOLE in names else parts.of_worker(worker) for worker in workers}
+    opened = {}
+    for name in sorted({*wanted.values()} & {*names}):
+        try:
+            opened[name] = checkpoints.open(epoch, name)
+        except DamagedCheckpointError as error:
+            say(f"warning: {brief(error)}; trying the one before it, or starting from epoch 0")
+    return {worker: opened[name] for worker, name in wanted.items() if name in opened}
+
+
+def _describe(journal: Journal, found: _Found) -> str:
+    workers = f"worker{'s' * (len(found.missing) > 1)} {', '.join(map(str, found.missing))}"
+    return f"the checkpoint of epoch {found.epoch} in {journal.checkpoints.path} lacks {workers}"
+
+
+def _resume(journal: Journal, found: _Found) -> Progress:
+    progress = journal.resume(found.epoch, _notes(journal, found))
+    return progress._replace(state=_state(journal, found, progress))
+
+
+def _notes(journal: Journal, found: _Found) -> dict[str, Any]:
+    """Returns the same notes in all processes, checked against the run's settings."""
+    group, (worker, source) = journal.setup.group, min(found.holders.items())
+    notes = found.here[worker].notes if group.rank == source else None
+    notes = json.loads(group.broadcast(json.dumps(notes), "the run's history", source))
+    return journal.checked(notes, journal.checkpoints.path / str(found.epoch))
+
+
+def _state(journal: Journal, found: _Found, progress: Progress) -> Any:
+    """Returns the stacked state of the present workers, on their devices."""
+    setup, like, own = journal.setup, journal.setup.worker_state, states.States()
+    whole: states.States = {}
+    for worker, source in sorted(found.holders.items()):
+        state, target = None, setup.rank_of(worker)
+        if source == setup.group.rank:
+            part = found.here[worker]
+            if part.is_whole:
+                whole = whole or _split(part, like, setup.config.training.workers)
+            state = whole[worker] if part.is_whole else part.state(like)
+        if source != target:
+            arrays = states.send(
+                setup, None if state is None else leaves.to_host(state), source, target
+            )
+            state = None if arrays is None else leaves.to_tree(arrays, like)
+        if state is not None:
+            own[worker] = state
+    joined = [worker for worker in setup.workers if worker not in found.holders]
+    healthy = [worker for worker in progress.workers if worker in found.holders]
+    if joined and not healthy:
+        raise ValueError(f"all workers that were left after epoch {found.epoch} are isolated")
+    return states.to_devices(setup, states.restarted(setup, own, joined, sorted(healthy)))
+
+
+def _split(whole: Checkpoint, like: Any, total: int) -> states.States:
+    stacked = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((total, *leaf.shape), leaf.dtype), like)
+    return states.split(whole.state(stacked), range(total))

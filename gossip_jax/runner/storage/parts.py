@@ -1,0 +1,182 @@
+"""The parts of a checkpoint of several processes: who writes them, and what a directory holds.
+
+| part | content | written by |
+| --- | --- | --- |
+| `worker-N` | the state of worker N | its process, or with `--checkpoints gathered`, process 0 |
+| `mean` | the mean replica, if the epoch's validation formed it | one process of each disk |
+| `replica-N` | worker N's model, in the last and the best checkpoint of a finished run | process 0 |
+
+Each part also holds the notes. A process that has all workers writes one folder instead, with their
+stacked states.
+"""
+
+import dataclasses
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from gossip_jax.runner.elastic.packing import digest
+from gossip_jax.runner.storage import leaves, states
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.training import WorkerState
+
+MEAN = "mean"
+PARAMS, MODEL_STATE = ".params", ".model_state"  # the fields of `WorkerState` that make up a model
+START_ID = "start_id"
+"""The key, in a provenance entry, of a random name that the processes of one start have in common."""
+
+
+def of_worker(worker: int) -> str:
+    """Returns the name of the part with a worker's state."""
+    return f"worker-{worker}"
+
+
+def worker_in(part: str) -> int:
+    """Returns the worker of a part `worker-N` or `replica-N`."""
+    return int(part.rpartition("-")[2])
+
+
+def origin(checkpoint: Checkpoint) -> str:
+    """Identifies the start that trained a part's epoch. Only parts of one origin belong together.
+
+    An epoch is trained twice if a run goes back to an earlier one, as it does after a loss.
+    """
+    starts = checkpoint.notes.get("provenance", [])
+    earlier = [start for start in starts if start.get("from_epoch", 0) < checkpoint.epoch]
+    return earlier[-1].get(START_ID, "") if earlier else ""
+
+
+def start_save(
+    setup: Setup,
+    checkpoints: Checkpoints,
+    progress: Progress,
+    notes: dict[str, Any],
+    spared: Collection[int],
+) -> None:
+    """Starts to save this process's share of a checkpoint. All processes must call it."""
+    if len(setup.local_workers) == setup.config.training.workers:
+        state = setup.program.placement.gather(progress.state)
+        checkpoints.start_save(progress.epoch, state, notes, spared)
+        return
+    own, parts = states.to_host(setup, progress.state), dict[str, leaves.Arrays]()
+    is_gathered = setup.config.output.checkpoints == "gathered"
+    for worker in setup.workers if is_gathered else setup.local_workers:
+        arrays = leaves.to_host(own[worker]) if worker in own else None
+        if is_gathered:
+            arrays = states.send(setup, arrays, setup.rank_of(worker), 0)
+        if arrays is not None:
+            parts[of_worker(worker)] = arrays
+    if progress.mean is not None and checkpoints.is_owner:
+        parts[MEAN] = leaves.to_host(WorkerState(progress.mean.params, (), progress.mean.model_state))
+    checkpoints.start_save_parts(
+        progress.epoch, parts, notes | {"other_bytes": setup.bill.total}, spared
+    )
+
+
+def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) -> None:
+    """Copies the models in a checkpoint to process 0, one at a time. All processes must call it.
+
+    Only those travel that process 0 has neither on its disk, nor as an equal model of another worker.
+
+    Args:
+      setup: the run.
+      checkpoints: those of this process.
+      epoch: the checkpoint, or None for none. Only process 0's counts.
+    """
+    group, saved, request = setup.group, None, None
+    if group.is_first and epoch is not None and (saved := _intact(checkpoints, epoch)):
+        trained = [worker for worker in setup.workers if str(worker) not in saved.notes.get("lost", {})]
+        request = epoch, saved.origin, [worker for worker in trained if not saved.holds(worker)]
+    if (request := group.barrier("the replicas to collect", request)[0]) is None or not request[2]:
+        return
+    epoch, wanted, missing = request
+    assert epoch is not None
+    saved = saved or _intact(checkpoints, epoch)
+    held = {} if saved is None or saved.origin != wanted else saved.by_worker
+    own = [worker for worker in setup.local_workers if worker in held]
+    digests = [[worker, digest(held[worker].arrays(PARAMS, MODEL_STATE))] for worker in own]
+    every = group.barrier("the checksums of the saved replicas", digests)
+    collected = {checksum: of_worker(worker) for worker, checksum in every[0]}  # parts at process 0
+    for worker, checksum in (pair for pairs in every[1:] for pair in pairs if pair[0] in missing):
+        if checksum not in collected:
+            model = held[worker].arrays(PARAMS, MODEL_STATE) if worker in own else None
+            model = states.send(setup, model, setup.rank_of(worker), 0)
+        elif group.is_first:
+            model = checkpoints.open(epoch, collected[checksum]).arrays(PARAMS, MODEL_STATE)
+        else:
+            continue
+        collected.setdefault(checksum, f"replica-{worker}")
+        if model is not None and saved is not None:
+            checkpoints.start_save_parts(epoch, {f"replica-{worker}": model}, saved.notes)
+            checkpoints.finish()
+
+
+def _intact(checkpoints: Checkpoints, epoch: int) -> "Saved | None":
+    try:
+        return Saved.open(checkpoints, epoch) if epoch in checkpoints.epochs() else None
+    except DamagedCheckpointError:
+        return None
+
+
+@dataclasses.dataclass(frozen=True)
+class Saved:
+    """The models that one directory holds of an epoch.
+
+    Attributes:
+      first: one of the parts, or the whole checkpoint.
+      by_worker: the part with each worker's model; empty if the checkpoint is whole.
+      mean: the part with the mean replica.
+    """
+
+    first: Checkpoint
+    by_worker: dict[int, Checkpoint]
+    mean: Checkpoint | None
+
+    @classmethod
+    def open(cls, checkpoints: Checkpoints, epoch: int) -> "Saved":
+        """Verifies all parts, and keeps those of the latest origin. Raises like `Checkpoints.open`."""
+        names = checkpoints.parts(epoch)
+        if WHOLE in names or not names:
+            return cls(checkpoints.open(epoch), {}, None)
+        opened = {name: checkpoints.open(epoch, name) for name in names}
+        first = max(opened.values(), key=lambda part: len(part.notes["provenance"]))
+        parts = {name: part for name, part in opened.items() if origin(part) == origin(first)}
+        mean = parts.pop(MEAN, None)
+        return cls(first, {worker_in(name): part for name, part in parts.items()}, mean)
+
+    @property
+    def epoch(self) -> int:
+        """The epoch."""
+        return self.first.epoch
+
+    @property
+    def path(self) -> Path:
+        """The folder of `first`."""
+        return self.first.path
+
+    @property
+    def notes(self) -> dict[str, Any]:
+        """The notes of the checkpoint."""
+        return self.first.notes
+
+    @property
+    def origin(self) -> str:
+        """See the function of that name."""
+        return origin(self.first)
+
+    def holds(self, worker: int) -> bool:
+        """Returns whether a worker's model is here."""
+        return self.first.is_whole or worker in self.by_worker
+
+    def models(self, workers: Sequence[int], total: int) -> leaves.Arrays:
+        """Returns the stacked models of some of the `total` workers, or raises ValueError."""
+        if not self.first.is_whole:
+            rows = [self.by_worker[worker].arrays(PARAMS, MODEL_STATE) for worker in workers]
+            return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}
+        stacked = self.first.arrays(PARAMS, MODEL_STATE)
+        if not stacked or any(leaf.shape[:1] != (total,) for leaf in stacked.values()):
+            raise ValueError(f"the checkpoint {self.path} does not hold {total} replicas")
+        return {name: stacked.pop(name)[list(workers)] for name in list(stacked)}

@@ -1,0 +1,95 @@
+"""The states of single workers on the host: off and onto the devices, and from process to process."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+
+from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.training import WorkerState
+
+States = dict[int, WorkerState]
+"""The states of this process's workers on the host, by worker."""
+
+
+def to_host(setup: Setup, stacked: WorkerState) -> States:
+    """Returns this process's part of a stacked state. On CPU, it is valid until the next epoch."""
+    program = setup.program
+    return split(program.local.gather(program.to_local(stacked)), setup.local_workers)
+
+
+def to_devices(setup: Setup, states: Mapping[int, WorkerState]) -> WorkerState:
+    """Inverts `to_host`, with a copy."""
+    program, rows = setup.program, [states[worker] for worker in setup.local_workers]
+    return program.from_local(jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *rows))
+
+
+def split(stacked: WorkerState, workers: Sequence[int]) -> States:
+    """Returns the rows of a stacked state on the host as the states of these workers."""
+    return {
+        worker: jax.tree.map(lambda leaf, row=row: leaf[row, ...], stacked)
+        for row, worker in enumerate(workers)
+    }
+
+
+def stack(*rows: Any) -> Any:
+    """Stacks one leaf of several workers' states."""
+    if leaves.is_key(rows[0]):
+        return jax.numpy.stack(jax.device_put(rows, jax.local_devices()[0]))
+    return np.stack(rows)
+
+
+def send(setup: Setup, arrays: leaves.Arrays | None, source: int, target: int) -> leaves.Arrays | None:
+    """Sends arrays from one process to another, and counts their bytes. All processes must call it.
+
+    Args:
+      setup: the run.
+      arrays: read only in the source.
+      source: the rank of the sender.
+      target: the rank of the receiver, which alone gets a result.
+    """
+    group = setup.group
+    if source == target:
+        return arrays if group.rank == target else None
+    received, size = group.send(arrays, source, target)
+    if group.spans_hosts:
+        setup.bill.add(size)
+    return received
+
+
+def donor_of(worker: int, healthy: Sequence[int]) -> int:
+    """Returns the next healthy worker, in cyclic order."""
+    return next((other for other in healthy if other > worker), healthy[0])
+
+
+def restarted(setup: Setup, states: States, workers: Collection[int], healthy: Sequence[int]) -> States:
+    """Returns the states after some workers have copied a healthy one's. All processes must call it.
+
+    What the protocol keeps for each worker is not copied. It stays as it is in `states`, or gets its
+    initial value if the worker has no state there.
+    """
+    if not workers:
+        return states
+    kept, like, found = setup.config.spec.kept_at_restart, setup.worker_state, dict(states)
+    own = to_host(setup, run.start(setup).state) | states
+
+    for worker in sorted(workers):
+        donor = donor_of(worker, healthy)
+        given = leaves.to_host(states[donor]) if donor in states else None
+        if (copy := send(setup, given, setup.rank_of(donor), setup.rank_of(worker))) is not None:
+            found[worker] = adopt(leaves.to_tree(copy, like), own[worker], kept)
+    return found
+
+
+def adopt(donor: Any, own: Any, kept: tuple[type, ...]) -> Any:
+    """Returns the donor's state, but with a worker's own parts of the `kept` types."""
+
+    def is_kept(node: Any) -> bool:
+        return isinstance(node, kept)
+
+    return jax.tree.map(
+        lambda theirs, mine: mine if is_kept(mine) else theirs, donor, own, is_leaf=is_kept
+    )

@@ -1,0 +1,11 @@
+"""Reads the state of a stored run."""
+
+from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.storage.journal import Journal
+
+
+def state_at(setup, checkpoints, epoch):
+    """Returns the run's progress in the checkpoint of an epoch."""
+    progress = restore.before(Journal(setup, checkpoints), epoch + 1)
+    assert progress.epoch == epoch
+    return progress
