@@ -244,7 +244,8 @@ class _Coordinator:
                 raise ConnectionError(f"it failed: {reason}")
             case Failed(reason):
                 member.is_done = True
-                self._end(Abort(f"{member.hello.name} failed: {reason}"))
+                name = member.hello.name
+                self._end(Abort(reason if reason.startswith(name) else f"{name} failed: {reason}"))
             case _:
                 raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
 

@@ -51,13 +51,20 @@ class Rendezvous:
                     self._fork_coordinator()
                     address = Address("localhost", address.port)
                     continue
+                # A machine that runs no coordinator yet refuses; a firewall usually stays silent.
+                question = "Is process 0 running there?"
+                if is_blocked := not isinstance(error, ConnectionError):
+                    question = (
+                        f"Is that the right address, and does its firewall admit port {address.port}?"
+                    )
                 if waited > options.join_timeout:
                     raise ValueError(
                         f"no answer from --coordinator {self.address} for {options.join_timeout:g} s: "
-                        f"{error.strerror or error}. Is process 0 running there?"
+                        f"{error.strerror or error}. {question}"
                     ) from error
                 if waited > _NOTICE_DELAY and not has_announced:
-                    announce(f"waiting for the coordinator at {self.address}")
+                    why = f": {error.strerror or error}. {question}" if is_blocked else ""
+                    announce(f"waiting for the coordinator at {self.address}{why}")
                     has_announced = True
                 time.sleep(_RETRY_INTERVAL)
             else:

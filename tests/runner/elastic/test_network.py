@@ -100,7 +100,9 @@ def test_a_firewall_gives_each_machine_one_message(admitted, says, machines, for
     assert [process.wait() for process in processes] == [PEER_LOST, 2]
     for process in processes:
         process.expect(f"error: .*cannot connect to process 0 .* at {namespaces.address(0)}{says}")
-        assert process.output.count("error") == 1, process.output
+        assert process.output.count("error: process") == process.output.count("process 1 (") == 1, (
+            process.output
+        )
 
 
 class Waits(Exception):

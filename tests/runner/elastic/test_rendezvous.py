@@ -37,7 +37,7 @@ def test_a_missing_coordinator_is_named(instant):
 
 def test_a_server_that_is_no_coordinator_is_sent_nothing():
     with socket.create_server(("localhost", 0)) as server:
-        with pytest.raises(ValueError, match=r"no answer from .*: timed out"):
+        with pytest.raises(ValueError, match=r"no answer from .*: timed out.* firewall admit port"):
             connect(server.getsockname()[1], 0)
         with server.accept()[0] as stream:
             assert stream.recv(1) == b""
