@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 
-from gossip_jax.runner.tasks.pretrained import hub, llama
+from gossip_jax.runner.tasks.pretrained import export, hub, llama, lora
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
+from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
+from tests.runner.tasks.pretrained.test_export import random_adapters, with_head
 from tests.runner.tasks.pretrained.test_llama import TOKENS, logits_of
 from tests.support import tiny_llama, transformers_oracle
 
@@ -33,11 +35,24 @@ def test_smollm2_completes_a_sentence(smollm2):
 
 
 @transformers_oracle.installed
-def test_logits_of_tiny_models_equal_those_of_transformers(tmp_path):
+def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp_path):
+    """One test, because starting transformers takes longer than all the models do."""
     folders = [tiny_llama.write(tmp_path / name, name, shards=2) for name in tiny_llama.VARIANTS]
-    for folder, expected in zip(folders, transformers_oracle.logits(folders, TOKENS), strict=True):
-        actual = logits(Pretrained(str(folder)), TOKENS)
-        np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
+    folders.append(with_head(tmp_path / "own_head", lambda embedding: embedding[::-1]))
+    actual = {folder: logits(Pretrained(str(folder)), TOKENS) for folder in folders}
+    for name in ("qwen3", "mistral", "smollm3", "gemma3", "own_head"):
+        base = Pretrained(str(tmp_path / name))
+        settings = lora.configured(FinetuneConfig(lora_rank=2), base.architecture)
+        adapters = random_adapters(settings, base)
+        model = llama.Llama(base.architecture, lora_scale=settings.scale)
+        adapted = logits_of(model, {"params": base.checkpoint.load(), "lora": adapters}, TOKENS)
+        for write in (export.write_adapter, export.write_merged):
+            folder = tmp_path / f"{name}-{write.__name__}"
+            folder.mkdir()
+            write(base, settings, adapters, folder)
+            actual[folder] = adapted
+    for folder, expected in zip(actual, transformers_oracle.logits(actual, TOKENS), strict=True):
+        np.testing.assert_allclose(actual[folder], expected, atol=1e-4, err_msg=folder.name)
 
 
 @transformers_oracle.installed
