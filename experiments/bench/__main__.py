@@ -15,6 +15,7 @@ from experiments.bench import (
     commands,
     compiling,
     exchanges,
+    finetuning,
     limits,
     loop,
     peers,
@@ -41,7 +42,9 @@ from gossip_jax.runner.util.cli import (
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 
-Section = Literal["steps", "overhead", "scaling", "peers", "compile", "exchanges", "commands", "tpu"]
+Section = Literal[
+    "steps", "overhead", "scaling", "peers", "compile", "exchanges", "commands", "finetune", "tpu"
+]
 BackendName = Literal["pmap", "shard_map", "vmap"]
 _SCALED = ("all_reduce", "elastic_gossip", "diloco")
 _EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
@@ -62,6 +65,7 @@ class Bench:
     the first of --backends; needs pip install '.[peers]'.
     compile: the trainer's compile time for 16 workers. exchanges: communication alone.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
+    finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
     protocols: tuple[ProtocolName, ...] | None = None
@@ -87,6 +91,12 @@ class Bench:
     peer_updates: int = 96
     """Steps in one timing of peers, which must include several exchanges at p = 1/32."""
 
+    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    """The pretrained model of finetune: a Hugging Face name or a folder."""
+
+    contexts: tuple[int, ...] = (256, 2048)
+    """Tokens in the one sequence of a step of finetune."""
+
     repeats: int = 3
     """Timings of each case, after one warm-up."""
 
@@ -97,6 +107,8 @@ class Bench:
         """Raises ValueError if a setting is out of range."""
         for name in ("width", "updates", "peer_updates", "repeats"):
             checks.at_least_one("bench", flag(name), getattr(self, name))
+        for context in self.contexts:
+            checks.at_least_one("bench", "--contexts", context)
         for name in ("workers", "scaling_workers"):
             for number in getattr(self, name):
                 checked_workers("bench", number, flag(name))
@@ -184,6 +196,10 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
         for name in commands.CASES:
             rows = commands.measure(name, bench.repeats)
             yield "commands", rows, tables.commands(rows)
+    if "finetune" in bench.sections:
+        for context in bench.contexts:
+            rows = finetuning.measure(bench.model, context, bench.repeats)
+            yield "finetune", rows, tables.finetune(rows)
     if "tpu" in bench.sections:
         for number in tpu.TOPOLOGIES:
             rows = tpu.measure(number, protocols)

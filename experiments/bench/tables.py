@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from experiments.bench import compiling, loop
+from experiments.bench import compiling, finetuning, loop
 from experiments.bench.commands import Command
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
@@ -136,6 +136,24 @@ def exchanges(rows: Sequence[Exchange]) -> Grid:
     ]
     header = ("what", "W", "leaves", "ms", "GB/s sent", "of copy")
     return Grid(f"Exchanges, {rows[0].backend}", header, tuple(lines))
+
+
+def finetune(rows: Sequence[finetuning.Speed]) -> Grid:
+    """The speed of LoRA steps at one context."""
+    lines = [
+        (
+            row.library,
+            "yes" if row.remat else "no",
+            f"{row.tokens_per_second:.0f}",
+            f"{row.tokens_per_cpu_second:.0f}",
+            f"{row.peak_bytes / 1e6:,.0f}",
+        )
+        for row in rows
+    ]
+    is_alone = len({row.library for row in rows}) == 1
+    note = "Not installed: PEFT. In a checkout, run pip install '.[oracles]'" if is_alone else ""
+    header = ("library", "remat", "tokens/s", "tokens/CPU s", "peak MB")
+    return Grid(f"Fine-tuning, context {rows[0].context}", header, tuple(lines), note)
 
 
 def tpu(rows: Sequence[Compiled]) -> Grid:

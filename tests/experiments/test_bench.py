@@ -8,7 +8,8 @@ import pytest
 import tyro
 
 from experiments.bench import __main__ as bench
-from experiments.bench import limits, torch_group
+from experiments.bench import finetuning, limits, torch_group
+from tests.support import tiny_llama
 
 TINY = ["--width", "8", "--updates", "2", "--repeats", "1", "--backends", "vmap"]
 
@@ -84,3 +85,13 @@ def test_a_failed_pytorch_worker_is_reported_with_its_cause(monkeypatch, tmp_pat
         pytest.raises(OSError, match="a broken installation"),
     ):
         train("PyTorch DDP")
+
+
+@pytest.mark.slow
+def test_finetune_times_steps_with_and_without_rematerialisation(measured, monkeypatch, tmp_path):
+    monkeypatch.setattr(finetuning, "installed", lambda: ["gossip_jax"])
+    model = tiny_llama.write(tmp_path / "model")
+    found, out = measured("--sections", "finetune", "--model", model, "--contexts", 8)
+    assert [(row["context"], row["remat"]) for row in found["finetune"]] == [(8, True), (8, False)]
+    assert all(row["tokens_per_cpu_second"] > 0 for row in found["finetune"])
+    assert "Not installed: PEFT" in out
