@@ -122,6 +122,10 @@ def _flash(query: Array, key: Array, value: Array, reach: Array, scale: float, p
 def _forward(
     query: Array, key: Array, value: Array, reach: Array, scale: float, pairs: Pairs
 ) -> tuple[Array, tuple[Array, ...]]:
+    # The masks are equal in all layers. Unless they depend on the queries, differentiation moves them
+    # out of the scan over layers, and stores those of all pairs.
+    query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
+
     def step(carry: Triple, pair: Array) -> tuple[Triple, None]:
         i, j = pair
         peak, total, weighted = (running[i] for running in carry)
@@ -129,7 +133,7 @@ def _forward(
         new_peak = jnp.maximum(peak, scores.max(axis=-1, keepdims=True))
         weights, decay = jnp.exp(scores - new_peak), jnp.exp(peak - new_peak)
         total = decay * total + weights.sum(axis=-1, keepdims=True)
-        weighted = decay * weighted + _product("qk,kf->qf", weights, value[j])
+        weighted = decay * weighted + _product("qk,kf->qf", weights.astype(value.dtype), value[j])
         return (
             _put(carry[0], i, new_peak),
             _put(carry[1], i, total),
@@ -138,7 +142,7 @@ def _forward(
 
     zeros = jnp.zeros_like(query, jnp.float32)
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
-    (peak, total, weighted), _ = lax.scan(step, start, jnp.array(pairs))
+    (peak, total, weighted), _ = lax.scan(step, start, indices)
     output = (weighted / total).astype(query.dtype)
     return output, (query, key, value, reach, output, peak + jnp.log(total))
 
@@ -148,21 +152,24 @@ def _backward(
 ) -> tuple[Array, Array, Array, None]:
     query, key, value, reach, output, log_total = saved
     mean = jnp.sum(d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True)
+    # On CPU, a product that sums over the rows of both matrices takes three times as long.
+    query_t, d_output_t = query.mT, d_output.mT
 
     def step(carry: Triple, pair: Array) -> tuple[Triple, None]:
         i, j = pair
         d_query, d_key, d_value = carry
         weights = jnp.exp(_scores(query[i], key[j], reach[i], i - j, scale) - log_total[i])
         d_scores = scale * weights * (_product("qf,kf->qk", d_output[i], value[j]) - mean[i])
+        weights, d_scores = weights.astype(query.dtype), d_scores.astype(query.dtype)
         return (
             _put(d_query, i, d_query[i] + _product("qk,kf->qf", d_scores, key[j])),
-            _put(d_key, j, d_key[j] + _product("qk,qf->kf", d_scores, query[i])),
-            _put(d_value, j, d_value[j] + _product("qk,qf->kf", weights, d_output[i])),
+            _put(d_key, j, d_key[j] + _product("fq,qk->fk", query_t[i], d_scores)),
+            _put(d_value, j, d_value[j] + _product("fq,qk->fk", d_output_t[i], weights)),
         ), None
 
-    start = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), (query, key, value))
+    start = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), (query, key.mT, value.mT))
     d_query, d_key, d_value = lax.scan(step, start, jnp.array(pairs))[0]
-    return d_query.astype(query.dtype), d_key.astype(key.dtype), d_value.astype(value.dtype), None
+    return d_query.astype(query.dtype), d_key.mT.astype(key.dtype), d_value.mT.astype(value.dtype), None
 
 
 _flash.defvjp(_forward, _backward)
@@ -178,9 +185,9 @@ def _scores(query: Array, key: Array, reach: Array, blocks_back: Array, scale: f
 
 
 def _product(axes: str, left: Array, right: Array) -> Array:
-    """A matrix product for each sequence and group, in the type of `right`, summed in float32."""
+    """A matrix product for each sequence and group, summed in float32."""
     batched = "bg" + axes.replace(",", ",bg").replace("->", "->bg")
-    return jnp.einsum(batched, left.astype(right.dtype), right, preferred_element_type=jnp.float32)
+    return jnp.einsum(batched, left, right, preferred_element_type=jnp.float32)
 
 
 def _put(blocks: Array, index: Array, block: Array) -> Array:

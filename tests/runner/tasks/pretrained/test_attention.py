@@ -46,16 +46,6 @@ def test_result_and_gradients_equal_those_of_the_whole_score_matrix(block, windo
         np.testing.assert_allclose(actual, expected, atol=1e-5)
 
 
-@pytest.mark.slow
-def test_memory_is_linear_in_the_length():
-    def temporary(length):
-        x = jax.ShapeDtypeStruct((1, length, 2, 16), jnp.float32)
-        gradient = jax.grad(lambda *inputs: attention.attend(*inputs, SCALE).sum(), (0, 1, 2))
-        return jax.jit(gradient).lower(x, x, x).compile().memory_analysis().temp_size_in_bytes
-
-    assert temporary(16_384) <= 2.2 * temporary(8192)
-
-
 def absent(*arguments):
     raise RuntimeError("cuDNN is not detected.")
 

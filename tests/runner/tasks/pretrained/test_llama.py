@@ -1,3 +1,4 @@
+import functools
 import types
 
 import jax
@@ -6,7 +7,7 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax.runner.tasks.pretrained import llama, loss, sampling
+from gossip_jax.runner.tasks.pretrained import architecture, attention, llama, loss, sampling
 from gossip_jax.runner.tasks.pretrained.lora import Lora
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from tests.support import tiny_llama
@@ -101,6 +102,41 @@ def test_a_packed_example_gives_what_it_gives_alone(base):
     segments = np.array([[1] * 7 + [2] * 10 + [1] * 7, [5] * 24])
     hidden, _ = jax.jit(model.apply)(variables, tokens, segments=segments)
     np.testing.assert_allclose(hidden[0, 7:17], hidden[1, :10], atol=1e-5)
+
+
+@pytest.mark.slow
+def test_blockwise_attention_changes_neither_loss_nor_gradient(tmp_path, monkeypatch):
+    base = Pretrained(str(tiny_llama.write(tmp_path, "gemma3")))
+    params = jax.tree.map(lambda leaf: llama.cast(leaf, jnp.float32), base.checkpoint.load())
+    model = llama.Llama(base.architecture, remat=True)
+
+    def results():
+        def mean_loss(params):
+            return loss.sequence_losses(model, {"params": params}, TOKENS).mean()
+
+        return jax.jit(jax.value_and_grad(mean_loss))(params)
+
+    expected = results()
+    monkeypatch.setattr(attention, "attend", functools.partial(attention.attend, block=4))
+    jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), results(), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("remat", "is_packed"), [(True, True), (False, False)])
+def test_the_memory_of_a_gradient_is_linear_in_the_context(remat, is_packed):
+    model = llama.Llama(architecture.parse(tiny_llama.LLAMA), remat=remat)
+
+    def total(params, tokens):
+        return model.apply({"params": params}, tokens, segments=tokens if is_packed else None)[0].sum()
+
+    def temporary(context):
+        arguments = (
+            llama.weight_shapes(model.architecture),
+            jax.ShapeDtypeStruct((1, context), jnp.int32),
+        )
+        return jax.jit(jax.grad(total)).lower(*arguments).compile().memory_analysis().temp_size_in_bytes
+
+    assert temporary(32_768) <= 2.2 * temporary(16_384)
 
 
 @pytest.mark.slow
