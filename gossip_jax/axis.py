@@ -112,8 +112,17 @@ def shared(value: Any, axis_name: AxisName) -> Array:
 
 def is_on_cpu() -> bool:
     """Whether code is being traced for CPUs: by the mesh's devices, else by the default backend."""
+    return _platform() == "cpu"
+
+
+def is_on_gpu() -> bool:
+    """Whether code is being traced for GPUs."""
+    return _platform() in ("gpu", "cuda", "rocm")
+
+
+def _platform() -> str:
     device = jax.sharding.get_abstract_mesh().abstract_device
-    return (jax.default_backend() if device is None else device.platform) == "cpu"
+    return jax.default_backend() if device is None else device.platform
 
 
 def varying_over(tree: Any) -> frozenset[str]:

@@ -10,6 +10,7 @@ from jax import Array
 
 from gossip_jax import axis, exchange
 from gossip_jax._core import _arguments
+from gossip_jax.exchange._conditional import when_in_stages
 from gossip_jax.optimizer import Apply, apply_gradients
 from gossip_jax.rounds import Round, routes_in_use
 
@@ -77,6 +78,8 @@ def either(is_active: Array, active: Update, silent: Update, axis_name: Any) -> 
         # A step may widen the state, as float32 gradients do with a bfloat16 momentum.
         if _types(jax.eval_shape(silent_step, carry)) != _types(jax.eval_shape(lambda: carry)):
             _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
+        elif axis.is_on_gpu():  # each conditional and loop waits for the host: a silent step gets one
+            _, state, params = when_in_stages(is_active, [active_step], carry, axis_name, silent_step)
         else:
             carry = exchange.when(~is_active, silent_step, carry, axis_name)
             _, state, params = exchange.when(is_active, active_step, carry, axis_name)

@@ -20,7 +20,7 @@ from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite
 from gossip_jax.axis import AxisName
 from gossip_jax.exchange._collectives import all_gather, mean
-from gossip_jax.exchange._conditional import cond, varying, when
+from gossip_jax.exchange._conditional import cond, for_first, varying, when
 from gossip_jax.exchange._transport import Transport
 from gossip_jax.rounds import Round, routes_in_use
 
@@ -88,73 +88,37 @@ def receive(
     checks_vma = bool(axis.varying_over(leaves))
     transport = Transport(round.graph, axis.bound(axis_name), wire_dtype, checks_vma)
     in_use = routes_in_use(round)
+    uses_all = min(count for count in counts if count) == len(in_use)  # unless it is silent
 
     parts = [list(range(len(leaves)))]
-    if transport.crosses_devices and (_uses_all(counts, in_use) or _keeps_conditionals_in_order()):
+    if transport.crosses_devices and (uses_all or _keeps_conditionals_in_order()):
         parts = wire.chunks(leaves, transport.pack_below, min_bytes=transport.pack_below)
 
-    def fold_part(route: ArrayLike, part: list[int], totals: list[Array]) -> list[Array]:
-        mine, theirs = _swap([leaves[i] for i in part], route, transport)
-        return [combine(*values, route) for values in zip(totals, mine, theirs, strict=True)]
-
-    def fold_route(totals: list[Array], route: ArrayLike, is_used: Array | None = None) -> list[Array]:
+    def fold_route(totals: list[Array], route: ArrayLike) -> list[Array]:
         totals = [*totals]
-        for part in parts:
-            fold, own = functools.partial(fold_part, route, part), [totals[i] for i in part]
-            # With its own conditional, each part is combined before the next is sent.
-            new = fold(own) if is_used is None else cond(is_used, fold, own)
-            for i, total in zip(part, new, strict=True):
-                totals[i] = total
+        for number, part in enumerate(parts):
+            # Each part is combined before the next is sent. The barrier would change checked vma types.
+            if number and not uses_all and not checks_vma:
+                totals, route = lax.optimization_barrier((totals, route))
+            mine, theirs = transport.swap([leaves[i] for i in part], route)
+            for i, own, received in zip(part, mine, theirs, strict=True):
+                totals[i] = combine(totals[i], own, received, route)
         return totals
 
-    def communicate(totals: list[Array]) -> list[Array]:
-        return _fold_routes(fold_route, totals, in_use, counts, transport.crosses_devices)
+    def fold_routes(totals: list[Array]) -> list[Array]:
+        if uses_all and (transport.crosses_devices or len(in_use) <= _MAX_UNROLLED_ROUTES):
+            return functools.reduce(fold_route, range(len(in_use)), totals)
+        if uses_all:
+            return lax.fori_loop(0, len(in_use), lambda e, totals: fold_route(totals, e), totals)
+        # A look-up within a device stays in a loop: fused with the update, it would copy parameters.
+        if max(counts) == 1 and transport.crosses_devices:
+            return fold_route(totals, in_use.argmax())
+        used_first = jnp.argsort(~in_use, stable=True)[: max(counts)]
+        return for_first(in_use.sum(), used_first, fold_route, totals)
 
     totals = varying(structure.flatten_up_to(into), axis_name)
-    totals = cond(in_use.any(), communicate, totals) if 0 in counts else communicate(totals)
+    totals = cond(in_use.any(), fold_routes, totals) if 0 in counts else fold_routes(totals)
     return structure.unflatten(totals)
-
-
-def _swap(
-    leaves: list[Array], route: ArrayLike, transport: Transport
-) -> tuple[list[Array], list[Array]]:
-    """Returns this worker's leaves, rounded as they are sent, and those of its source on a route."""
-    dtype = transport.wire_dtype
-    messages, unpack = wire.pack([wire.round_to(leaf, dtype) for leaf in leaves], transport.pack_below)
-    theirs = unpack(transport.receive(messages, route))
-    # Round again in the pass that combines: keeping the sent copy would take more memory.
-    own = leaves if dtype is None else lax.optimization_barrier(leaves)
-    return [wire.round_to(leaf, dtype) for leaf in own], theirs
-
-
-def _fold_routes(
-    fold: Callable[..., list[Array]],
-    totals: list[Array],
-    in_use: Array,
-    counts: range,
-    crosses_devices: bool,
-) -> list[Array]:
-    """Applies `fold(totals, route)` for each route in use, of which there is at least one."""
-    num_routes = len(in_use)
-    if _uses_all(counts, in_use):
-        if crosses_devices or num_routes <= _MAX_UNROLLED_ROUTES:
-            return functools.reduce(fold, range(num_routes), totals)
-        return lax.fori_loop(0, num_routes, lambda route, totals: fold(totals, route), totals)
-    # A look-up within a device stays in a conditional: fused with the update, it would copy parameters.
-    if max(counts) == 1 and crosses_devices:
-        return fold(totals, in_use.argmax())
-    used_first, count = jnp.argsort(~in_use, stable=True), in_use.sum()
-
-    # The loop has a fixed length, because only such a loop has a reverse-mode derivative.
-    def body(totals: list[Array], index: Array) -> tuple[list[Array], None]:
-        return fold(totals, used_first[index], index < count), None
-
-    return lax.scan(body, totals, jnp.arange(max(counts)))[0]
-
-
-def _uses_all(counts: range, in_use: Array) -> bool:
-    """Whether a round that is not silent is statically known to use all routes."""
-    return min(count for count in counts if count) == len(in_use)
 
 
 def _keeps_conditionals_in_order() -> bool:

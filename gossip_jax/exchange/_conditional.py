@@ -29,9 +29,17 @@ def when(
 
 
 def when_in_stages(
-    predicate: Bool[Array, ""], changes: Sequence[Callable[[Any], Any]], tree: Any, axis_name: AxisName
+    predicate: Bool[Array, ""],
+    changes: Sequence[Callable[[Any], Any]],
+    tree: Any,
+    axis_name: AxisName,
+    otherwise: Callable[[Any], Any] | None = None,
 ) -> Any:
-    """Like `when`, for several changes in sequence. Each frees its temporary memory before the next."""
+    """Like `when`, for several changes in sequence. Each frees its temporary memory before the next.
+
+    `otherwise` is the change if `predicate` does not hold. It runs without a loop, which is in place on
+    a GPU but not on CPU.
+    """
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
 
     def trace(change: Callable[[Any], Any]) -> Any:
@@ -42,30 +50,31 @@ def when_in_stages(
         return jax.make_jaxpr(change_leaves)(*leaves)
 
     stages = [trace(change) for change in changes]
-    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), stages, leaves))
+    other = trace(otherwise) if otherwise else jax.make_jaxpr(lambda *leaves: leaves)(*leaves)
+    return structure.unflatten(_in_place(jnp.asarray(predicate, bool), stages, other, leaves))
 
 
-def _in_place(predicate: Array, stages: list[Any], leaves: list[Array]) -> list[Array]:
+def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Array]) -> list[Array]:
     """Evaluates traced functions on `leaves` inside a `cond`, each as a loop of one iteration.
 
     XLA often copies the operands of a conditional, also in the branch that returns them unchanged, but
     it updates the carry of a loop in place. The conditional keeps it from hoisting work out of the
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
+    `other` is the traced function of the other branch.
     """
-    # A custom derivative may not close over traced values, so the constants become arguments.
     changes = [functools.partial(eval_jaxpr, stage.jaxpr) for stage in stages]
-    effects = [effect for stage in stages for effect in stage.effects]
-    names = dict.fromkeys(one.name for one in effects if type(one).__name__ == "NamedAxisEffect")
-    axes = [(name, lax.axis_size(name)) for name in names]
 
-    @jax.custom_jvp
+    def choose(predicate: Array, run: Callable[[Any], Any], constants: Any, leaves: Any) -> Any:
+        otherwise = functools.partial(eval_jaxpr, other.jaxpr, constants[-1])
+        return lax.cond(predicate, run, lambda leaves: otherwise(*leaves), leaves)
+
     def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
         def body(change: Any, own: Any, carry: Any) -> Any:
             return jnp.zeros_like(predicate), change(own, *carry[1])
 
         def run(leaves: Any) -> Any:
             is_running = jnp.zeros_like(predicate)
-            for change, own in zip(changes, constants, strict=True):
+            for change, own in zip(changes, constants[:-1], strict=True):
                 # Depending on the previous loop's flag keeps XLA from overlapping the two.
                 is_running, leaves = lax.while_loop(
                     lambda carry: carry[0],
@@ -74,27 +83,74 @@ def _in_place(predicate: Array, stages: list[Any], leaves: list[Array]) -> list[
                 )
             return leaves
 
-        return cond(predicate, run, leaves)
+        return choose(predicate, run, constants, leaves)
+
+    def plain(predicate: Array, constants: Any, leaves: Any) -> Any:
+        def run(leaves: Any) -> Any:
+            for change, own in zip(changes, constants[:-1], strict=True):
+                leaves = change(own, *leaves)
+            return leaves
+
+        return choose(predicate, run, constants, leaves)
+
+    return _with_derivative_of(plain, looped, predicate, [*stages, other], leaves)
+
+
+def for_first(
+    count: Array, items: Array, change: Callable[[list[Array], Array], list[Array]], leaves: list[Array]
+) -> list[Array]:
+    """Applies `leaves = change(leaves, item)` for the first `count` of the integers `items`.
+
+    On accelerators the loop ends after `count` items, since on a GPU each conditional waits for the
+    host. On CPU it skips the others, which keeps XLA from hoisting work out of the loop.
+    """
+
+    def skipping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
+        def body(leaves: Any, index: Array) -> tuple[Any, None]:
+            item = items[index]
+            return cond(index < count, lambda leaves: change(leaves, item), leaves), None
+
+        return lax.scan(body, leaves, jnp.arange(len(items)))[0]
+
+    def stopping(change: Callable[..., list[Array]], count: Array, items: Array, leaves: Any) -> Any:
+        return lax.fori_loop(0, count, lambda index, leaves: change(leaves, items[index]), leaves)
+
+    if axis.is_on_cpu():
+        return skipping(change, count, items, leaves)
+    traced = jax.make_jaxpr(change)(leaves, items[0])
+
+    def run(loop: Callable[..., Any], control: Any, constants: Any, leaves: Any) -> Any:
+        evaluate = functools.partial(eval_jaxpr, traced.jaxpr, *constants)
+        return loop(lambda leaves, item: evaluate(*leaves, item), *control, leaves)
+
+    plain, fast = functools.partial(run, skipping), functools.partial(run, stopping)
+    return _with_derivative_of(plain, fast, (count, items), [traced], leaves)
+
+
+def _with_derivative_of(
+    plain: Callable[..., Any], fast: Callable[..., Any], control: Any, stages: list[Any], leaves: Any
+) -> list[Array]:
+    """Calls `fast(control, constants, leaves)`, which has the result and the derivative of `plain`.
+
+    A custom derivative may not close over traced values, so both take the constants of the traced
+    functions that they evaluate, `stages`, as an argument. `control` has no derivative.
+    """
+    effects = [effect for stage in stages for effect in stage.effects]
+    names = dict.fromkeys(one.name for one in effects if type(one).__name__ == "NamedAxisEffect")
+    axes = [(name, lax.axis_size(name)) for name in names]
+    function = jax.custom_jvp(fast)
 
     def derivative(primals: Any, tangents: Any) -> Any:
-        def plain(constants: Any, leaves: Any) -> Any:
-            def run(leaves: Any) -> Any:
-                for change, own in zip(changes, constants, strict=True):
-                    leaves = change(own, *leaves)
-                return leaves
+        return jax.jvp(functools.partial(plain, primals[0]), primals[1:], tangents[1:])
 
-            return cond(primals[0], run, leaves)
-
-        return jax.jvp(plain, primals[1:], tangents[1:])
-
-    @looped.defjvp
+    @function.defjvp
     def _(*arguments: Any) -> Any:
         # JAX may call this after leaving the `vmap` that bound the worker axis.
         rule, shapes = jax.make_jaxpr(derivative, axis_env=axes, return_shape=True)(*arguments)
         results = eval_jaxpr(rule.jaxpr, rule.consts, *jax.tree.leaves(arguments))
         return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
-    return looped(predicate, [list(stage.consts) for stage in stages], leaves)
+    return function(control, [list(stage.consts) for stage in stages], leaves)
 
 
 def cond(predicate: Array, change: Callable[[Any], Any], tree: Any) -> Any:

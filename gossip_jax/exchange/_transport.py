@@ -1,7 +1,6 @@
 """Point-to-point transport: moves messages along the routes of a graph, within and between devices."""
 
 import functools
-from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -38,7 +37,16 @@ class Transport:
         if self.crosses_devices and not inner_axes():
             self.pack_below = _buckets.MAX_BYTES if uses_gloo() else wire.SMALL
 
-    def receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
+    def swap(self, leaves: list[Array], route: ArrayLike) -> tuple[list[Array], list[Array]]:
+        """Returns this worker's leaves, rounded as sent, and those of its source on a route."""
+        dtype = self.wire_dtype
+        messages, unpack = wire.pack([wire.round_to(leaf, dtype) for leaf in leaves], self.pack_below)
+        theirs = unpack(self._receive(messages, route))
+        # Round again in the pass that combines: keeping the sent copy would take more memory.
+        own = leaves if dtype is None else lax.optimization_barrier(leaves)
+        return [wire.round_to(leaf, dtype) for leaf in own], theirs
+
+    def _receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends `messages` along a route, and returns those of this worker's source."""
         worker = self._workers.worker()
         # Transfers are between devices, so they work on all replicas of a device, [R, ...].
@@ -52,67 +60,59 @@ class Transport:
         possible_hops = self._plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
             return [stack[row] for stack in stacks]
-        received = self._receive_hops(stacks, route, int(possible_hops.max()) + 1)
+        send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
+        if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
+            received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
+        else:
+            received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
             return [stack[hop] for stack in received]
         pairs = zip(stacks, received, strict=True)
         return [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
 
-    def _receive_hops(self, stacks: list[Array], route: ArrayLike, num_hops: int) -> list[Array]:
-        """Returns the messages that reach this device in each hop of a route, [H, ...]."""
-
-        def one_hop(hop: ArrayLike) -> list[Array]:
-            row = jnp.asarray(self._plan.sent)[route, hop, lax.axis_index(self._workers.devices)]
-            return self._send([stack[row] for stack in stacks], route, hop)
-
-        if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
-            return [jnp.stack(hops) for hops in zip(*map(one_hop, range(num_hops)), strict=True)]
-        return lax.map(one_hop, jnp.arange(num_hops))
-
     @property
     def _plan(self) -> routing.HopPlan:
         return routing.plan_hops(self._graph, self._workers.num_devices)
 
-    def _send(self, messages: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
-        """Runs one hop. Each permutation of devices is compiled once."""
+    def _send(self, stacks: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
+        """Runs one hop of a route, in the wire dtype. Each permutation of devices is compiled once."""
         plan = self._plan
+        row = jnp.asarray(plan.sent)[route, hop, lax.axis_index(self._workers.devices)]
         permutes = [functools.partial(self._permute, permutation=one) for one in plan.permutations]
-        if isinstance(route, int) and isinstance(hop, int):
-            return self._with_encoding(permutes[plan.hops[route, hop]])(messages)
-        send = self._with_encoding(lambda messages, index: lax.switch(index, permutes, messages))
-        return send(messages, jnp.asarray(plan.hops)[route, hop])
+        is_static = isinstance(route, int) and isinstance(hop, int)
 
-    def _with_encoding(self, send: Callable[..., list[Array]]) -> Callable[..., list[Array]]:
-        """Wraps `send(messages, *index)` so that messages travel in the wire dtype."""
+        def send(messages: list[Array], index: Array) -> list[Array]:
+            if is_static:
+                return permutes[plan.hops[route, hop]](messages)
+            return lax.switch(index, permutes, messages)
 
         @jax.custom_jvp
-        def send_encoded(messages: list[Array], *index: Array) -> list[Array]:
+        def send_encoded(messages: list[Array], index: Array) -> list[Array]:
             bits = [wire.encode(one, self.wire_dtype, self._swaps_by_sum) for one in messages]
-            pairs = zip(send(bits, *index), messages, strict=True)
+            pairs = zip(send(bits, index), messages, strict=True)
             return [wire.decode(received, self.wire_dtype, own.dtype) for received, own in pairs]
 
         @send_encoded.defjvp
         def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative, so send the tangents
-            return send_encoded(*primals), send(tangents[0], *primals[1:])
+            return send_encoded(*primals), send(tangents[0], primals[1])
 
-        return send_encoded
+        return send_encoded([stack[row] for stack in stacks], jnp.asarray(plan.hops)[route, hop])
 
     def _permute(self, messages: list[Array], permutation: routing.Permutation) -> list[Array]:
-        with jax.named_scope(_scope_name(permutation)):
-            return [self._permute_one(message, permutation) for message in messages]
-
-    def _permute_one(self, message: Array, permutation: routing.Permutation) -> Array:
+        """Sends messages between devices: the only point-to-point collective of the library."""
         if not permutation:  # padding: another route needs more hops
-            return jnp.zeros_like(message)
-        partner = dict(permutation)
+            return [jnp.zeros_like(message) for message in messages]
+        devices, partner = self._workers.devices, dict(permutation)
         is_swap = all(partner.get(partner[one]) == one for one in partner)
-        if not (self._swaps_by_sum and is_swap and jnp.issubdtype(message.dtype, jnp.integer)):
-            return lax.ppermute(message, self._workers.devices, permutation)
-        # Over gloo, XLA sends the two directions of a swap one after the other. A sum over each pair
-        # sends the same bytes in both directions at once; integers wrap, so subtracting is exact.
-        unpaired = set(range(self._workers.num_devices)) - partner.keys()
-        groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
-        return lax.psum(message, self._workers.devices, axis_index_groups=groups) - message
+        are_bits = all(jnp.issubdtype(message.dtype, jnp.integer) for message in messages)
+        with jax.named_scope(_scope_name(permutation)):
+            if not (self._swaps_by_sum and is_swap and are_bits):
+                return [lax.ppermute(message, devices, permutation) for message in messages]
+            # Over gloo, XLA sends a swap's two directions one after the other. A sum over each pair
+            # sends the same bytes in both directions at once; integers wrap, so subtracting is exact.
+            unpaired = set(range(self._workers.num_devices)) - partner.keys()
+            groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
+            return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
 
 
 def uses_gloo() -> bool:
