@@ -216,6 +216,8 @@ def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> in
 
 
 def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
+    from gossip_jax.runner.tasks.pretrained import hub
+
     stored = resume.stored_config(path)
     if stored.data.task != settings.TASK:
         raise ValueError(f"{path} is not a fine-tuning run; resume it with gossip-jax train --resume")
@@ -224,9 +226,12 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
     groups = {name: getattr(Options(), name) for name in _RUN_GROUPS}
     groups = {name: type(group)(**stored.select(_settings_of(group))) for name, group in groups.items()}
     options = _parse(arguments, Options(model, finetuning=own, **groups))
-    if model not in (options.model, str(Path(options.model).expanduser().absolute())):
+    given = vars(_as_stored(options.finetuning))
+    arguments = _with_moved_paths(stored.data.task_args, given | {"model": hub.absolute(options.model)})
+    model, own = settings.from_task_args(arguments)
+    if model != hub.absolute(options.model):
         raise ValueError(f"the run in {path} fine-tunes {model}, not {options.model}")
-    for name, value in vars(_as_stored(options.finetuning)).items():
+    for name, value in given.items():
         if name == "chat_template_text" and value != own.chat_template_text:
             raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
         if value != getattr(own, name):
@@ -234,7 +239,7 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
                 f"{flag(name)} is {value}, but {getattr(own, name)} in the run in {path}, and "
                 f"--resume cannot change it: leave it out"
             )
-    config = stored.replace(**_run_settings(options))
+    config = stored.replace(**_run_settings(options), task_args=arguments)
     if options.training.epochs is not None and config["steps"] != stored["steps"]:
         raise ValueError("give --steps or --epochs, not both")
     if options.text.dry_run or options.training.epochs is not None:
@@ -244,6 +249,15 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
         finetuning = task.Finetuning(Pretrained(model, own.revision or None), own)
         config = config.replace(steps=_show_data(finetuning, config, options))
     return config if options.text.dry_run else resume.checked(stored, config)
+
+
+def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
+    """Returns a stored run's task arguments with the `given` paths in place of its own."""
+    stored = {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
+    for name in settings.PATHS:
+        if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
+            stored[name] = given[name]
+    return tuple(f"{name}={text}" for name, text in stored.items())
 
 
 def _run_settings(options: Options) -> dict[str, Any]:

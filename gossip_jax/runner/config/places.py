@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from gossip_jax.runner.tasks.pretrained.settings import PATHS
 from gossip_jax.runner.tasks.pretrained.settings import TASK as FINETUNING
 from gossip_jax.runner.tasks.registry import TASKS
 
@@ -42,4 +43,4 @@ def moved_task_args(
 
 def _is_path(name: str, text: str) -> bool:
     """Fine-tuning stores its paths as absolute ones."""
-    return name != "prompt" and os.path.isabs(text)
+    return name in PATHS and os.path.isabs(text)

@@ -10,6 +10,7 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.pretrained import hub, weights
 from gossip_jax.runner.tasks.pretrained.settings import LORA_TARGETS
+from gossip_jax.runner.util import files
 
 WEIGHTS = "adapter_model.safetensors"
 
@@ -79,6 +80,11 @@ class Adapter:
         self.targets = tuple(target for target in LORA_TARGETS if target in parts)
         if not self.targets:
             raise ValueError(f"{self._file} adapts none of {', '.join(LORA_TARGETS)}")
+
+    @property
+    def checksum(self) -> str:
+        """Identifies its weights."""
+        return f"sha256:{files.checksum(self._file)}"
 
     def load(self, shapes: PyTree) -> PyTree:
         """The "lora" collection that has these shapes, float32; raises ValueError if they differ."""

@@ -105,9 +105,14 @@ def _with_settings_of(adapter: Adapter, config: FinetuneConfig) -> FinetuneConfi
     ):
         if not is_compatible:
             raise ValueError(f"--adapter {config.adapter} has {flag} {own}: leave that flag out")
+    if config.adapter_checksum not in ("", checksum := adapter.checksum):
+        raise ValueError(
+            f"the weights of --adapter {config.adapter} are not those that the run started from"
+        )
     return dataclasses.replace(
         config,
         adapter=hub.absolute(config.adapter),
+        adapter_checksum=checksum,
         lora_rank=adapter.rank,
         lora_alpha=adapter.alpha,
         lora_targets=targets,

@@ -12,6 +12,9 @@ from gossip_jax.runner.util import keywords
 TASK = "gossip_jax.runner.tasks.pretrained.task:finetune"
 """The value of `--task` in a fine-tuning run. Stored runs depend on this name."""
 
+PATHS = ("model", "eval_file", "adapter")
+"""The arguments that may be paths. A run also stores a checksum of each, so they may move."""
+
 DEFAULT_STEPS = 1000
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 
@@ -49,6 +52,9 @@ class FinetuneConfig:
     adapter: str = ""
     """A PEFT LoRA adapter to start from: a folder or a Hugging Face name. It sets rank, alpha and
     targets."""
+
+    adapter_checksum: Suppress[str] = ""
+    """Identifies the weights of the adapter that a stored run started from."""
 
     context: int = 256
     """Tokens in a sequence. Chats and instructions are never cut: longer ones are left out."""
