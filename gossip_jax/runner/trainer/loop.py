@@ -1,7 +1,9 @@
 """The synchronous training loop."""
 
+import contextlib
 import time
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
@@ -32,13 +34,21 @@ def epochs(
       recover: handles non-finite workers, before an epoch is yielded.
       on_phase: called with each phase: "compiling", "training", "scoring".
     """
-    inputs = None
-    while runs[0].epoch < setups[0].config.training.epochs:
-        epoch = runs[0].epoch + 1
-        if inputs is None or setups[0].stream is not None:
-            inputs = _inputs(setups, epoch)
+    first, last = runs[0].epoch + 1, setups[0].config.training.epochs
+    is_read_each_epoch, inputs = setups[0].stream is not None, None
+    for epoch in range(first, last + 1):
+        given, inputs = inputs or _inputs(setups, epoch), None
+
+        def prefetch(epoch: int = epoch, given: _Inputs = given) -> None:
+            nonlocal inputs
+            if epoch < last:
+                with contextlib.suppress(ValueError):  # it is raised again when that epoch begins
+                    inputs = _inputs(setups, epoch + 1) if is_read_each_epoch else given
+
         rounds = [_rounds(setup, epoch) for setup in setups]
-        runs, losses, _ = _train_epoch(setups, runs, inputs, rounds, on_phase=on_phase)
+        runs, losses, _ = _train_epoch(
+            setups, runs, given, rounds, on_phase=on_phase, meanwhile=prefetch
+        )
         on_phase("scoring")
         after = recover([_evaluate(*of_run) for of_run in zip(setups, runs, losses, strict=True)])
         runs = [epoch.progress for epoch in after]
@@ -112,8 +122,13 @@ def _train_epoch(
     drawn: list[gj.Round],
     is_watched: bool = False,
     on_phase: Callable[[str], object] = lambda phase: None,
+    meanwhile: Callable[[], None] = lambda: None,
 ) -> tuple[list[Progress], list[Array], Any]:
-    """Trains one epoch. Returns the runs, their mean losses [W], and the first non-finite steps."""
+    """Trains one epoch, and calls `meanwhile` while the devices work.
+
+    Returns:
+      The runs, their mean losses [W], and the first non-finite steps.
+    """
     program = setups[0].program
     assert len({progress.epoch for progress in runs}) == 1
     on_phase("training" if program.is_compiled else "compiling")
@@ -127,8 +142,12 @@ def _train_epoch(
     on_phase("training")
     with setups[0].group.synchronised_epoch(compiled, schedule, f"epoch {runs[0].epoch + 1}"):
         before = time.perf_counter()
-        states, losses, first_nonfinite = jax.block_until_ready(compiled(*inputs))
-        seconds = (time.perf_counter() - before) / len(setups)
+        states, losses, first_nonfinite = outputs = compiled(*inputs)
+        # The waiting gets the thread, since a user's stream may be bound to the one that made it.
+        with ThreadPoolExecutor(1) as waiter:
+            finished = waiter.submit(lambda: (jax.block_until_ready(outputs), time.perf_counter())[1])
+            meanwhile()
+        seconds = (finished.result() - before) / len(setups)
     after = [
         progress._replace(
             state=state,

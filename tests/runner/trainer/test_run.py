@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import json
+import threading
 from typing import Any, get_args
 
 import flax.linen as nn
@@ -14,6 +15,7 @@ import pytest
 import gossip_jax as gj
 from experiments import tables
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import Config, ProtocolName
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -23,6 +25,7 @@ from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
 
@@ -311,3 +314,29 @@ def test_validation_runs_at_its_interval_and_after_the_last_epoch(digits):
 def test_a_remainder_of_fewer_examples_than_workers_is_dropped(digits):
     setup = run.set_up(SMALL.replace(workers=7, batch_size=7), digits)
     assert setup.shards.label.shape == (7, 1200 // 7)
+
+
+def test_the_next_batches_are_read_during_an_epoch_and_their_error_waits_for_its_own():
+    calls = []
+
+    class Failing:
+        def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+            calls.append((first_step, threading.current_thread()))
+            if first_step > 4:
+                raise OSError("gone")
+            return np.ones((num_steps, batch_size), np.float32)
+
+    task = Task(
+        data=Dataset(Failing(), np.ones(2, np.float32)),
+        init=lambda key: np.float32(0),
+        loss=lambda x, batch: ((x - batch) ** 2).mean(),
+    )
+    config = Config(task="task", task_object=task, workers=2, steps=6, eval_every=2, backend="vmap")
+    setup = run.set_up(config, dataset := config.load(), Programs(dataset))
+    epochs = loop.epochs_of_one(setup, run.start(setup))
+    next(epochs)
+    assert calls[-1] == (3, threading.current_thread())
+    assert next(epochs).progress.epoch == 2
+    assert [step for step, _ in calls].count(3) == 2  # once for each worker
+    with pytest.raises(ValueError, match="gone"):
+        next(epochs)
