@@ -13,6 +13,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 
 
@@ -62,6 +63,8 @@ def train(
     with contextlib.suppress(RuntimeError):  # the caller has used JAX already: its devices stay
         training.make_devices(config)
     config = training.configure(config, console)
+    if not quiet:
+        require_devices()  # warns if an accelerator is installed, but not in use
     training.connect(config)
     out = training.directory_of(config)
     with contextlib.ExitStack() as held:

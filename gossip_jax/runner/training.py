@@ -26,12 +26,12 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
-from gossip_jax.runner.trainer import advice, estimates, evaluation
+from gossip_jax.runner.trainer import advice, estimates, evaluation, layout
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.progress import EpochProgress, format_rate, result_grid
 from gossip_jax.runner.trainer.run import Epoch, Setup, set_up
 from gossip_jax.runner.util import cache, strict_json
-from gossip_jax.runner.util.cli import flag, make_cpu_devices, new_path
+from gossip_jax.runner.util.cli import DoesNotFitError, flag, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 
@@ -110,6 +110,8 @@ def prepare(
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
         console.quiet = False
+    if config.asynchrony.ray is None:
+        console.print(layout.describe(setup.program.placement), soft_wrap=True)
     for warning in advice.warnings(setup):
         console.print(f"warning: {warning}", soft_wrap=True)
     # The previous first process may be about to exit, or hang for good.
@@ -199,6 +201,10 @@ def train(
             can_isolate &= not config.asynchrony.asynchronous
             remedy = resume.hint(out, config, flags, on_nan="isolate" if can_isolate else "continue")
             raise Diverged(f"{diverged}; {remedy}") from None
+        except DoesNotFitError:
+            if config.output.resume is None and not run.epoch:  # the advised command needs its --out
+                run.directory.clear()
+            raise
         except OSError as error:
             raise OSError(f"{error}; {hint}") from error
     (progress,) = run.progress

@@ -4,12 +4,13 @@ import contextlib
 import os
 import secrets
 import shlex
+import shutil
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, from_stored, to_stored
+from gossip_jax.runner.config import Config, LogName, from_stored, to_stored
 from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
@@ -198,6 +199,13 @@ class RunDirectory:
         if self.writes:
             require_free(self.path)
             make_directory(self.path, "--out")
+
+    def clear(self) -> None:
+        """Deletes the files of a run that has not trained, so that another one can start here."""
+        for name in ("config.json", "metrics.jsonl", "shards.png") if self.writes else ():
+            (self.path / name).unlink(missing_ok=True)
+        for name in get_args(LogName) if self.writes else ():
+            shutil.rmtree(self.path / name, ignore_errors=True)
 
     def draw_shards(self, label_counts: np.ndarray) -> None:
         """Plots each worker's number of examples of each class, from int [W, classes]."""
