@@ -63,6 +63,7 @@ nav:
       - finetune.md
       - export.md
       - reliability.md
+      - two-machines.md
       - machines.md
       - asynchronous.md
       - comparing.md
