@@ -46,6 +46,7 @@ _STEP_EVENT_SECONDS, _STEP_EVENT_SHARE = 0.1, 0.002
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
 # if steps are much quicker than messages, all peers always wait for answers and refuse each other.
 _BACKOFF_ROUND_TRIPS = 4
+_RETRIES = 2  # of a contact that a busy peer refused; each costs a snapshot
 # An initiator withdraws after this many of its own steps, but waits at least these times for Accept
 # and for Start. Both times grow with the delays that it observes.
 _PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
@@ -89,7 +90,7 @@ class Machine:
         self.others: Set[str] = frozenset()
         self.pongs: dict[str, bool] = {}  # whether each peer that answered a ping is training
         self.is_training = False
-        self._is_contact_due = False
+        self._is_contact_due, self._retries = False, 0
         self._missed_donors: Set[str] = frozenset()  # members whose replica a fetch did not get
         self._donor: tuple[str, Sequence[float]] | None = None  # to copy from, and the own magnitudes
         self._avoided: dict[str, float] = {}  # peers that are not stepping, and when to ping again
@@ -128,7 +129,8 @@ class Machine:
         has_partners = any(self.pongs.get(other, True) for other in self.others)
         if has_partners and (low_rate := self._rate.count_step(self.stats, self.p)):
             self._warn(self.name, Reason.BUSY, low_rate)
-        self._is_contact_due |= self.rng.random() < self.p
+        if self.rng.random() < self.p:
+            self._is_contact_due, self._retries = True, _RETRIES
         if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
             step, time = exchange.patience
             if self.stats.steps >= step and now >= time:
@@ -259,7 +261,8 @@ class Machine:
     def receive(self, message: Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
         if isinstance(message, Abort) and message.reason is Reason.AWAY:
-            self._is_contact_due = True  # makes up for the missed one, so that a slow peer still mixes
+            # It makes up for the contact that it missed, so that a slow peer still mixes.
+            self._is_contact_due, self._retries = True, _RETRIES
         match message:
             case Request() if message.exchange in self._aborted:
                 pass
@@ -385,6 +388,8 @@ class Machine:
         if isinstance(message, Refuse) and reason is Reason.BUSY:
             longest = min(_BACKOFF_ROUND_TRIPS * (self.clock() - exchange.opened_at), self.timeout)
             self._backoff_until = self.clock() + self.rng.uniform(0, longest)
+            if self._retries:
+                self._is_contact_due, self._retries = True, self._retries - 1
         if exchange.is_initiator and reason in (Reason.AWAY, Reason.INACTIVE):
             self._avoid(message.sender)
             self._is_contact_due = True

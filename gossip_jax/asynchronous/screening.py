@@ -11,7 +11,9 @@ from collections.abc import Sequence
 _DIVERGENCE = 1e4
 _SCALE_OF_ZEROS = 100.0
 _MAX_LAG = 200  # steps
-_HISTORY = 5  # steps or exchanges; their median is not changed by two pauses
+# The usual duration of a step is the mean of the latest, without the longest: those may be pauses.
+_TIMED_STEPS, _MIN_TIMED_STEPS, _PAUSES = 16, 5, 2
+_GAPS = 5
 # The lag that slowness explains is allowed so many times, because news takes several exchanges to
 # spread through a group.
 _SLOWNESS_MARGIN = 8
@@ -69,8 +71,8 @@ class Progress:
         """Starts at the time `now`, with the arguments of `Group.join`."""
         self.step, self._max_lag, self._timeout = step, max_lag, timeout
         self._last_step_at, self._gap = now, 0
-        self._durations = collections.deque[float](maxlen=_HISTORY)
-        self._gaps = collections.deque[int]([2], maxlen=_HISTORY)
+        self._durations = collections.deque[float](maxlen=_TIMED_STEPS)
+        self._gaps = collections.deque[int]([2], maxlen=_GAPS)
 
     def count_step(self, now: float) -> None:
         """Notes a step boundary."""
@@ -86,10 +88,11 @@ class Progress:
 
     def summary(self, is_untrained: bool) -> Summary:
         """Returns the summary of a snapshot taken now, without its magnitudes."""
+        durations = sorted(self._durations) or [0.0]
         return Summary(
             self.step,
-            statistics.median_low(self._durations or [0.0]),
-            len(self._durations) == _HISTORY,
+            statistics.fmean(durations[:-_PAUSES] or durations[:1]),
+            len(durations) >= _MIN_TIMED_STEPS,
             max(self._gap, statistics.median_low(self._gaps)),
             self._max_lag,
             self._timeout,
