@@ -29,10 +29,10 @@ def train(worker):
     for x in np.random.default_rng(worker).uniform(-3, 3, (2000, 64, 1)):
         params, opt_state = step(params, opt_state, x)
         params = peer.exchange(params)  # never waits for another worker
-    params = peer.leave(params)
+    mean = peer.leave(params, mean=True)  # waits for the others' final replicas
     print(f"worker {worker}: {peer.stats.exchanges} exchanges\n", end="")
-    return jax.device_get(params)
+    return mean
 
 
-mean = jax.tree.map(lambda *leaves: np.mean(leaves, axis=0), *group.run(train))
+mean, *_ = group.run(train)
 print(f"loss of the mean replica: {loss(mean, np.linspace(-3, 3, 100)[:, None]):.4f}")

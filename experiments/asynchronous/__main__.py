@@ -12,7 +12,7 @@ from typing import Literal
 import jax
 import tyro
 
-from experiments.asynchronous import accuracy, faults, head, memory, rates
+from experiments.asynchronous import accuracy, dispatch, faults, head, memory, rates
 from experiments.asynchronous.cluster import ray_cluster
 from experiments.links import namespaces
 from gossip_jax.runner import Config
@@ -26,13 +26,17 @@ _HOSTS = "GOSSIP_JAX_STUDY_HOSTS"  # names the namespaces, for the process that 
 class Study:
     """A measurement of asynchronous gossip."""
 
-    name: tyro.conf.Positional[Literal["rates", "rates-ray", "memory", "faults", "head", "accuracy"]]
+    name: tyro.conf.Positional[
+        Literal["rates", "rates-ray", "dispatch", "memory", "faults", "head", "accuracy"]
+    ]
     p: float = 1 / 32
-    """rates, accuracy: the communication probability."""
+    """rates, dispatch, accuracy: the communication probability."""
     seconds: float = 20.0
     """rates: the duration of each measurement."""
     repeats: int = 3
-    """rates: the number of measurements."""
+    """rates, dispatch: the number of measurements."""
+    steps: int = 3000
+    """dispatch: the steps of the fastest worker in each measurement."""
     megabytes: int = 400
     """memory: the size of a replica."""
     wire_dtype: Literal["bfloat16"] | None = None
@@ -63,6 +67,7 @@ def main() -> int:
     results = {
         "rates": lambda: rates.on_threads(study.p, study.seconds, study.repeats),
         "rates-ray": lambda: rates.on_ray(study.p, study.seconds, study.repeats),
+        "dispatch": lambda: dispatch.measure(study.p, study.steps, study.repeats),
         "memory": lambda: memory.measure(study.megabytes, study.wire_dtype),
         "faults": lambda: faults.inject(os.environ[_HOSTS].split(), study.faults),
         "head": head.lose_and_resume,
