@@ -62,3 +62,15 @@ def test_a_run_replaces_a_killed_worker_and_resumes_after_all_were_lost(cluster,
     (out / "config.json").write_text(json.dumps(settings | {"steps": steps}))  # to end it soon
     assert "resumed at" in cluster.run(*train, "--resume", out, "--ray", ADDRESS)
     assert records.read(out / "result.json").result.scores["aggregate_loss"] < 0.1
+
+
+def test_a_pending_worker_is_explained_and_states_travel_only_when_due(cluster, tmp_path):
+    out, task = tmp_path / "run", f"{ROOT}/tests/runner/asynchronous/line.py:task"
+    flags = ("--task", task, "--workers", "2", "--batch-size", "8", "--epochs", "4", "--out", out)
+    flags += ("--ray", ADDRESS, "--worker-resources", "CPU=3", "host0=1", "--exchange-timeout", "1")
+    output = cluster.run("-m", "gossip_jax", "train", *flags, "--checkpoint-every", "3")
+    assert "waits for a node with CPU=3 host0=1 free" in " ".join(output.split())
+
+    lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
+    sent = [line["other_bytes_sent_per_worker"] for line in lines]
+    assert 0 < sent[0] == sent[1] < sent[2] <= sent[3]

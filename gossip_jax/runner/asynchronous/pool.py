@@ -44,7 +44,7 @@ class Pool(Protocol):
 
 
 def connect(config: Config) -> None:
-    """Connects this process to the cluster of `--ray`. Call it before JAX creates devices.
+    """Connects this process to the cluster of `--ray`.
 
     Raises:
       ValueError: Ray is not installed, or the address or the workers' resources are malformed.
@@ -53,8 +53,6 @@ def connect(config: Config) -> None:
     resources.parse(config.asynchrony.worker_resources)
     extras.require("ray", "ray", "--ray")
     connect_to_ray(config.asynchrony.ray, logging_level=logging.ERROR)
-    if "JAX_PLATFORMS" not in os.environ:
-        jax.config.update("jax_platforms", "cpu")  # this machine's accelerators are for the workers
 
 
 def _epoch_ends(setup: Setup) -> Callable[[int], int]:

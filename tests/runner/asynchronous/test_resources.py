@@ -1,8 +1,15 @@
 """The Ray resources of a worker. No cluster is needed."""
 
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from gossip_jax.runner.asynchronous import resources
+from tests.runner.asynchronous import line
+from tests.support import tiny_llama
 
 
 @pytest.mark.parametrize(
@@ -50,3 +57,36 @@ def test_a_worker_must_fit_on_one_node_and_in_what_is_free():
     assert resources.capacity({"CPU": 4}, nodes, free) == 0
     assert resources.capacity({"CPU": 0, "GPU": 0.1}, nodes, free) == 10
     assert resources.capacity({"CPU": 1}, nodes, {"CPU": 1}) == 1
+
+
+_DRIVER = """
+import sys
+from jax.extend import backend
+from gossip_jax import cli
+from gossip_jax.runner.asynchronous import pool
+
+backend.register_backend_factory("device", lambda: sys.exit("opened"), priority=1000)
+pool.connect = lambda config: sys.exit("connects")
+sys.argv[0] = "gossip-jax"
+cli.main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["train", "finetune"])
+def test_the_driver_opens_no_accelerator_before_it_connects(command, tmp_path):
+    if command == "train":
+        source = Path(line.__file__).read_text() + "\nCONSTANT = jnp.ones(3)\n"
+        (tmp_path / "own.py").write_text(source)
+        flags = "--task own.py:task"
+    else:
+        tiny_llama.write(tmp_path / "model")
+        (tmp_path / "text.txt").write_text(tiny_llama.text(100))
+        flags = "model --text-file text.txt --context 16 --eval-sequences 2"
+    environment = os.environ | {
+        "JAX_PLATFORMS": "device,cpu",
+        "PYTHONPATH": str(Path(__file__).parents[3]),
+    }
+    arguments = [sys.executable, "-c", _DRIVER, command, *flags.split(), "--ray", "auto"]
+    done = subprocess.run(arguments, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.stderr.splitlines()[-1] == "connects", done.stderr
