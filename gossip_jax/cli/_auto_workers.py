@@ -1,6 +1,7 @@
 """`--workers auto`, which becomes a number before the other flags are parsed, as they depend on it."""
 
 import argparse
+import itertools
 import os
 import subprocess
 import sys
@@ -23,7 +24,9 @@ def resolve(arguments: Sequence[str]) -> list[str]:
     A resumed run keeps its number. If the processes are detected with `--coordinator auto`, the result
     names them too.
     """
-    if AUTO not in arguments and f"--workers={AUTO}" not in arguments:
+    if ("--workers", AUTO) not in itertools.pairwise(
+        arguments
+    ) and f"--workers={AUTO}" not in arguments:
         return list(arguments)
     with reported(ValueError, OSError, argparse.ArgumentError):
         given, _ = _parser().parse_known_args(arguments)

@@ -58,6 +58,7 @@ class Options(ProcessOptions):
     """Seconds without a heartbeat after which a process counts as lost."""
 
     min_processes: tyro.conf.Suppress[int | None] = None
+    without: tyro.conf.Suppress[tuple[int, ...]] = ()
     on_lost: tyro.conf.Suppress[Any] = "stop"
 
 

@@ -40,8 +40,7 @@ def test_idle_accelerators_are_named(monkeypatch):
     gpus = [SimpleNamespace(platform="gpu", device_kind="L4", process_index=i // 4) for i in range(8)]
     monkeypatch.setattr(jax, "devices", lambda: gpus)
     assert layout.describe(placement) == (
-        "devices: 8 x L4 in 2 processes; 2 workers, 1 on each device; 6 idle, which --workers auto "
-        "would use"
+        "devices: 8 x L4 in 2 processes; 2 workers, 1 on each device; 6 idle (see --workers auto)"
     )
 
 
@@ -61,7 +60,7 @@ SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"
         (f"--workers auto {SEVERAL}", "cpu 1", 3),
         (f"--workers auto {SEVERAL}", "gpu 8", 6),
         ("--workers auto --workers 5", "gpu 8", 5),
-        ("--backend auto", "gpu 8", 4),
+        ("--backend auto --num-processes None", "gpu 8", 4),
     ],
 )
 def test_auto_is_a_worker_for_each_device(flags, devices, workers, monkeypatch):
@@ -180,3 +179,15 @@ def test_the_memory_check_names_the_flag_that_helps(
     with pytest.raises(SystemExit, match="2"):
         check_memory(config, held, temporary, placement)
     assert re.match(f"error: out of memory: .*{says}", capsys.readouterr().err)
+
+
+@pytest.mark.slow
+def test_a_run_that_does_not_fit_starts_with_the_flag_that_its_message_names(train_cli, monkeypatch):
+    monkeypatch.setattr(memory, "host_limit", lambda: 6_000_000)
+    flags = "--workers 2 --backend vmap --width 128 --batch-size 1024 --epochs 1 --out run"
+    code, _, message = train_cli(*flags.split())
+    assert code == 2
+    (remedy,) = re.findall(r"error: out of memory: .*; use (--accumulate \d+)", message)
+    code, shown, message = train_cli(*flags.split(), *remedy.split())
+    assert code == 0, message
+    assert "devices: 8 x cpu; 2 workers on one device" in shown

@@ -22,7 +22,7 @@ def describe(placement: gj.Placement) -> str:
         workers += f", each sharded over {used // groups} devices"
     line = f"devices: {name_devices(devices)}; {workers}"
     if used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
-        line += f"; {len(devices) - used} idle, which --workers auto would use"
+        line += f"; {len(devices) - used} idle (see --workers auto)"
     return line
 
 
