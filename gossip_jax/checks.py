@@ -53,6 +53,17 @@ def wire_dtype(owner: str, value: Any) -> np.dtype | None:
     return dtype
 
 
+def wire_bits(owner: str, value: Any, wire_dtype: Any = None) -> int | None:
+    """Returns `value` as the bits an entry of a coded exchange, or None; ValueError otherwise."""
+    if value is None:
+        return None
+    if not isinstance(value, int | np.integer) or not 3 <= value <= 8:
+        raise ValueError(f"{owner}: wire_bits must be a whole number from 3 to 8; got {value!r}")
+    if wire_dtype is not None:
+        raise ValueError(f"{owner}: wire_bits has its own message format, so leave out wire_dtype")
+    return int(value)
+
+
 def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
     """Returns `value` as a float; ValueError unless it is in an interval such as "[0, 1)".
 

@@ -71,7 +71,7 @@ def delayed(protocol: optax.GradientTransformation) -> Protocol:
     if not isinstance(protocol, Protocol) or halves is None:
         raise ValueError(
             "delayed: protocol must be push_sum, gosgd, elastic_gossip, gossiping_sgd or dpsgd('awc'), "
-            "which support a delay; this is none of them"
+            "which support a delay; this is none of them, or has wire_bits"
         )
 
     def init(params: Any) -> InFlight:

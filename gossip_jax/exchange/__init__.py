@@ -15,7 +15,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax import axis, wire
+from gossip_jax import axis, keys, wire
 from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite
 from gossip_jax.axis import AxisName
@@ -52,6 +52,7 @@ def receive(
     combine: Combine,
     into: Any,
     wire_dtype: np.dtype | None = None,
+    wire_bits: int | None = None,
 ) -> Any:
     """Sends a pytree along the routes in use, and folds the received values into an accumulator.
 
@@ -76,6 +77,8 @@ def receive(
       combine: folds one received leaf into the accumulator.
       into: the accumulator, with the structure of `tree`.
       wire_dtype: the floating-point dtype in which leaves are sent. Default: their own.
+      wire_bits: 3 to 8, to send large leaves in so many bits an entry. For these, `mine` is zero and
+        `theirs` is an estimate of the difference. All routes must be matchings.
 
     Returns:
       The accumulator after all routes.
@@ -100,7 +103,13 @@ def receive(
             # Each part is combined before the next is sent. The barrier would change checked vma types.
             if number and not uses_all and not checks_vma:
                 totals, route = lax.optimization_barrier((totals, route))
-            mine, theirs = transport.swap([leaves[i] for i in part], route)
+            sent = [leaves[i] for i in part]
+            if wire_bits is None:
+                mine, theirs = transport.swap(sent, route)
+            else:
+                with jax.threefry_partitionable(True):
+                    key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round.step)
+                mine, theirs = transport.swap_coded(sent, route, key, wire_bits)
             for i, own, received in zip(part, mine, theirs, strict=True):
                 totals[i] = combine(totals[i], own, received, route)
         return totals
@@ -137,6 +146,7 @@ def mix(
     weights: ArrayLike,
     axis_name: AxisName,
     wire_dtype: np.dtype | None = None,
+    wire_bits: int | None = None,
 ) -> Any:
     """Adds `Σ_e weights[e, i] (θ_k - θ_i)` to worker i's updates, where k is its source on route e.
 
@@ -153,6 +163,8 @@ def mix(
       axis_name: the worker axis.
       wire_dtype: the floating-point dtype in which replicas are sent. Default: their own. Both sides
         use the rounded values, so the two workers of a swap still move by opposite amounts.
+      wire_bits: 3 to 8, to estimate differences from so many bits an entry. All routes must be
+        matchings, whose two sides again move by opposite amounts.
 
     Returns:
       This worker's new updates; unchanged if it has no peer.
@@ -167,7 +179,7 @@ def mix(
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
         return jnp.where(own[route] != 0, _finite.cast(wide + step, total.dtype), total)
 
-    return receive(params, round, axis_name, move, updates, wire_dtype)
+    return receive(params, round, axis_name, move, updates, wire_dtype, wire_bits)
 
 
 def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:

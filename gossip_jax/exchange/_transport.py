@@ -11,8 +11,9 @@ from jax.typing import ArrayLike
 
 from gossip_jax import axis, wire
 from gossip_jax._util import _buckets
-from gossip_jax._util._mesh import inner_axes
+from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax.axis import Axis, stack_replicas
+from gossip_jax.exchange import _lattice
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph
 
@@ -45,6 +46,32 @@ class Transport:
         # Round again in the pass that combines: keeping the sent copy would take more memory.
         own = leaves if dtype is None else lax.optimization_barrier(leaves)
         return [wire.round_to(leaf, dtype) for leaf in own], theirs
+
+    def swap_coded(
+        self, leaves: list[Array], route: ArrayLike, key: Array, bits: int
+    ) -> tuple[list[Array], list[Array]]:
+        """Like `swap` on a matching, but a coded leaf gives 0 and the estimate of `theirs - mine`."""
+        coded = [index for index, leaf in enumerate(leaves) if _lattice.is_coded(leaf)]
+        if not coded:
+            return self.swap(leaves, route)
+
+        def estimate(leaves: list[Array], route: ArrayLike, key: Array) -> list[Array]:
+            noise, messages = _lattice.draw_noise(key), [*leaves]
+            blocks = {i: _by_rows(_lattice.rotate(_no_derivative(leaves[i]), noise)) for i in coded}
+            for i in coded:
+                messages[i] = _by_rows(_lattice.probe(blocks[i], noise))
+            theirs = self.swap(messages, route)[1]  # the other leaves travel with the probes
+            steps = [_lattice.step_size(messages[i], _by_rows(theirs[i]), bits) for i in coded]
+            pairs = zip(blocks.values(), steps, strict=True)
+            codes = [_by_rows(_lattice.encode(*pair, noise, bits)) for pair in pairs]
+            for i, step, own, received in zip(coded, steps, *self.swap(codes, route), strict=True):
+                difference = _by_rows(_lattice.decode(own, _by_rows(received), step, bits))
+                theirs[i] = _lattice.unrotate(difference, noise, leaves[i].shape)
+            return theirs
+
+        theirs = with_auto_axes(estimate, (leaves, route, key), like=leaves)
+        mine = [jnp.zeros_like(theirs[i]) if i in coded else leaf for i, leaf in enumerate(leaves)]
+        return mine, theirs
 
     def _receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends `messages` along a route, and returns those of this worker's source."""
@@ -113,6 +140,22 @@ class Transport:
             unpaired = set(range(self._workers.num_devices)) - partner.keys()
             groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
             return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
+
+
+def _by_rows(array: Array) -> Array:
+    """Under FSDP, gives each device of a worker its share of the blocks to code and to send."""
+    axes = inner_axes()
+    return lax.with_sharding_constraint(array, jax.P(axes)) if axes else array
+
+
+@jax.custom_jvp
+def _no_derivative(leaf: Array) -> Array:
+    return leaf
+
+
+@_no_derivative.defjvp
+def _(primals: Any, tangents: Any) -> Any:
+    raise ValueError("an exchange with wire_bits has no derivative; use wire_dtype, which has one")
 
 
 def uses_gloo() -> bool:

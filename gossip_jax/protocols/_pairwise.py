@@ -23,6 +23,7 @@ def mixing(
     axis_name: str,
     wire_dtype: Any = None,
     order: Literal["awc", "atc"] = "awc",
+    wire_bits: int | None = None,
 ) -> Protocol:
     """Creates a protocol that adds `Σ_k w_ik (θ_k - θ_i)` to the update of worker i.
 
@@ -32,11 +33,13 @@ def mixing(
       axis_name: the worker axis.
       wire_dtype: the dtype in which replicas are sent. Default: their own.
       order: "awc" mixes the parameters from before the local step, "atc" those from after it.
+      wire_bits: the bits an entry from which differences are estimated, on a graph of matchings.
 
     Raises:
-      ValueError: `wire_dtype` is not supported.
+      ValueError: `wire_dtype` or `wire_bits` is not supported.
     """
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
+    wire_bits = checks.wire_bits(owner, wire_bits, wire_dtype)
 
     def send(params: Any, state: Any, round: Round) -> tuple[Any, Array]:
         needed, all_weights = weights(round)
@@ -57,7 +60,8 @@ def mixing(
         needed, all_weights = weights(round)
         if order == "atc":
             params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
-        return exchange.mix(updates, params, needed, all_weights, axis_name, wire_dtype), state
+        updates = exchange.mix(updates, params, needed, all_weights, axis_name, wire_dtype, wire_bits)
+        return updates, state
 
-    halves = SendReceive(send, take) if order == "awc" else None
+    halves = SendReceive(send, take) if order == "awc" and wire_bits is None else None
     return Protocol(optax.init_empty_state, update, "after", axis_name, halves)

@@ -7,22 +7,26 @@ import functools
 import math
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
 
 from gossip_jax import checks, traffic
 from gossip_jax._core._protocol import Protocol
+from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import gather_by_route, received, symmetrise
 from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.rounds import Round, in_contact
-from gossip_jax.spec import WIRE_DTYPE, Spec, moving_rate
+from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
 from gossip_jax.traffic import Traffic
 
 
-def elastic_gossip(alpha: float, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
+def elastic_gossip(
+    alpha: float, axis_name: str = "workers", wire_dtype: Any = None, wire_bits: int | None = None
+) -> Protocol:
     """Elastic Gossip: two workers in contact pull each other's parameters together.
 
     Worker i moves by `u_i - α Σ_{k ∈ K_i} (θ_i - θ_k)`. Here `u_i` is the local optimizer's update, θ
@@ -43,16 +47,21 @@ def elastic_gossip(alpha: float, axis_name: str = "workers", wire_dtype: Any = N
       wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
         Each worker rounds its own parameters in the same way before it takes the difference, so two
         peers still move by opposite amounts, and equal replicas stay unchanged.
+      wire_bits: 3 to 8. Peers estimate their difference from this many bits an entry, plus a quarter of
+        a bit, in two messages. At 4 bits its relative error is about 0.23, however small it is. The sum
+        is still preserved, and equal leaves stay equal. Leaves of under 4,096 entries are sent as they
+        are. The graph's routes must be matchings, as with `uniform_peers` and `pairing`. It excludes
+        `wire_dtype`, `delayed`, and derivatives through the exchange.
 
     Returns:
       A stateless protocol that goes after the optimizer. It needs a communication schedule.
 
     Raises:
-      ValueError: α is out of range, or `wire_dtype` is not supported. In `update`: `params` or `round`
-        is missing, the round is for another number of workers or on a directed graph, or α is too large
-        for the graph. The last is checked only if α and the number of routes in use are known at
-        compile time, and not on a graph of two matchings such as `hypercube(4)`, where α must be below
-        0.5.
+      ValueError: α is out of range, or `wire_dtype` or `wire_bits` is not supported. In `update`:
+        `params` or `round` is missing, the round is for another number of workers or on a directed
+        graph, `wire_bits` does not suit the graph, or α is too large for it. The last is checked only
+        if α and the number of routes in use are known at compile time, and not on a graph of two
+        matchings such as `hypercube(4)`, where α must be below 0.5.
       TypeError: in `update`, a parameter is not floating point.
 
     Examples:
@@ -76,6 +85,7 @@ def elastic_gossip(alpha: float, axis_name: str = "workers", wire_dtype: Any = N
     def weights(round: Round) -> tuple[Round, Array]:
         drawn, round = round, symmetrise("elastic_gossip", round)
         graph = drawn.graph
+        _check_matchings(graph, wire_bits)
         # If two matchings are drawn independently, the rounds with both are compiled separately, and
         # look like those of a static schedule.
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
@@ -84,7 +94,15 @@ def elastic_gossip(alpha: float, axis_name: str = "workers", wire_dtype: Any = N
         is_peer = received(round) if round.peer is None else gather_by_route(round, in_contact(round))
         return round, jnp.where(is_peer, jnp.asarray(alpha, float), 0)
 
-    return mixing("elastic_gossip", weights, axis_name, wire_dtype)
+    return mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
+
+
+def _check_matchings(graph: Graph, wire_bits: int | None) -> None:
+    if wire_bits is not None and not graph.has_only_matchings:
+        raise ValueError(
+            f"elastic_gossip: wire_bits needs routes on which workers swap in pairs, and those of "
+            f"{graph.name} are not. Use random peers, or graphs.from_edges with the same edges"
+        )
 
 
 def check_rate(alpha: float, round: Round, is_late: bool = False) -> None:
@@ -132,9 +150,20 @@ def _max_rate(graph: Graph, turn: int | None = None, is_late: bool = False) -> f
     return 2 / float(np.linalg.eigvalsh(laplacian)[-1]) - 1e-9
 
 
-def _traffic(rounds: Round, params: Any, wire_dtype: Any) -> Traffic:
+def _traffic(rounds: Round, params: Any, wire_dtype: Any, wire_bits: int | None = None) -> Traffic:
+    if (bits := checks.wire_bits("elastic_gossip", wire_bits, wire_dtype)) is not None:
+        params = [_lattice.messages(leaf, bits) for leaf in jax.tree.leaves(traffic.as_sent(params))]
     return traffic.point_to_point(symmetrise("elastic_gossip", rounds), params, wire_dtype)
 
+
+def _check(round: Round, alpha: float, delayed: bool, wire_bits: int | None = None, **_: Any) -> None:
+    _check_matchings(round.graph, wire_bits)
+    check_rate(alpha, round, delayed)
+
+
+_WIRE_BITS = Option(
+    "wire_bits", int, "Exchange in this many bits an entry, 3 to 8; 4 sends 7.5 times fewer bytes."
+)
 
 SPEC = Spec(
     factory=elastic_gossip,
@@ -145,7 +174,7 @@ SPEC = Spec(
     line="-",
     rounds="peers",
     traffic=_traffic,
-    options=(moving_rate(0.5), WIRE_DTYPE),
-    check=lambda round, alpha, delayed, **_: check_rate(alpha, round, delayed),
+    options=(moving_rate(0.5), WIRE_DTYPE, _WIRE_BITS),
+    check=_check,
     can_be_late=True,
 )

@@ -40,6 +40,7 @@ class ProtocolOptions:
     wire_dtype: Annotated[Literal["bfloat16", "float16"] | None, _help("wire_dtype")] = field(
         default=None, metadata=_ADDED_OPTION
     )
+    wire_bits: Annotated[int | None, _help("wire_bits")] = field(default=None, metadata=_ADDED_OPTION)
     delayed: Annotated[bool, _help("delayed")] = field(default=False, metadata=_ADDED_OPTION)
     phase: Annotated[Literal["together", "staggered"] | None, _help("phase")] = field(
         default=None, metadata=_ADDED_OPTION

@@ -1,0 +1,145 @@
+"""Estimates the difference of two replicas from a few bits an entry, without keeping any state.
+
+Replicas differ by much less than their size, so each side sends only the low bits of its quantised
+values, as in Moniqua (Lu and De Sa, 2020, https://arxiv.org/abs/2002.11787). The range need not be
+known in advance: after a random rotation the difference is about normal, so a few entries show its
+size. Both sides run these pure functions on each leaf, with the same `Noise`:
+
+    blocks = rotate(leaf, noise)
+    own = probe(blocks, noise)                              # first message
+    step = step_size(own, their_probes, bits)
+    codes = encode(blocks, step, noise, bits)               # second message
+    difference = unrotate(decode(codes, their_codes, step, bits), noise, leaf.shape)
+
+The two sides' estimates are exact negatives. Blocks are independent, so they can be sent in any parts.
+"""
+
+import functools
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jaxtyping import Float32, Int32, Key, UInt8
+
+from gossip_jax._util import _finite
+
+_SIDE = 64
+BLOCK = _SIDE**2
+"""The entries that are rotated together and share a step size."""
+PROBES = 32
+"""The rotated entries of a block that are sent in float32."""
+_RESOLUTION = 2.0**-22  # of a rotation in float32, relative to the largest probe
+
+Blocks = Float32[Array, "B BLOCK"]
+Probes = Float32[Array, "B PROBES"]
+Codes = UInt8[Array, "B bytes"]
+
+
+class Noise(NamedTuple):
+    """The randomness that both sides share. It serves all blocks of an exchange."""
+
+    signs: Float32[Array, "1 BLOCK"]
+    dither: Float32[Array, "1 BLOCK"]  # in [0, 1)
+    probes: Int32[Array, " PROBES"]  # positions in a block
+
+
+def draw_noise(key: Key[Array, ""]) -> Noise:
+    """Returns the noise of an exchange, from a key that both sides have."""
+    with jax.threefry_partitionable(True):  # the same bits whatever the user's setting is
+        words = jax.random.bits(key, (1, BLOCK), jnp.uint32)
+    # The lowest bit of a word is a sign, the next 12 a position, and the highest 16 a dither.
+    signs = 1 - 2 * (words & 1).astype(jnp.float32)
+    probes = (words[0, :PROBES] >> 1).astype(jnp.int32) & (BLOCK - 1)
+    return Noise(signs, (words >> 16).astype(jnp.float32) * 2.0**-16, probes)
+
+
+def is_coded(leaf: Array | jax.ShapeDtypeStruct) -> bool:
+    """Whether a leaf fills a block. Others are sent as they are: they may differ in scale."""
+    return leaf.size >= BLOCK and jnp.issubdtype(leaf.dtype, jnp.floating)
+
+
+def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDtypeStruct]:
+    """The shapes of all that one side sends for a leaf."""
+    if not is_coded(leaf):
+        return [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)]
+    count = -(-leaf.size // BLOCK)
+    return [
+        jax.ShapeDtypeStruct((count, PROBES), jnp.float32),
+        jax.ShapeDtypeStruct((count, BLOCK * bits // 8), jnp.uint8),
+    ]
+
+
+def rotate(leaf: Array, noise: Noise) -> Blocks:
+    """Cuts a leaf into blocks, and rotates each. Masks such as `-inf` count as zero."""
+    values = _finite.without_masks(leaf.astype(jnp.float32)).ravel()
+    return _hadamard(jnp.pad(values, (0, -leaf.size % BLOCK)).reshape(-1, BLOCK) * noise.signs)
+
+
+def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, "..."]:
+    """Inverts `rotate`."""
+    return (_hadamard(blocks) * noise.signs).ravel()[: math.prod(shape)].reshape(shape)
+
+
+def probe(blocks: Blocks, noise: Noise) -> Probes:
+    """The first message."""
+    return blocks[:, noise.probes]
+
+
+def step_size(own: Probes, theirs: Probes, bits: int) -> Float32[Array, "B 1"]:
+    """The quantisation step of each block, equal on both sides.
+
+    It is 0 if the blocks differ only by rounding, and NaN if one holds a NaN.
+    """
+    size = jnp.maximum(jnp.abs(own), jnp.abs(theirs)).max(axis=1, keepdims=True)
+    size = jnp.maximum(size, 2.0**-90)  # so that the step is a normal number
+    deviation = jnp.sqrt(jnp.square((theirs - own) / size).mean(axis=1, keepdims=True))
+    # The codes span this many estimated deviations. A wider range wraps around less often, but has
+    # coarser steps.
+    span = 2.8 + 1.4 * bits
+    step = size * jnp.maximum(deviation * (span / 2**bits), _RESOLUTION)
+    return jnp.where(deviation <= _RESOLUTION, 0, step)
+
+
+def encode(blocks: Blocks, step: Float32[Array, "B 1"], noise: Noise, bits: int) -> Codes:
+    """The second message: the low bits of the quantised entries."""
+    levels = jnp.floor(blocks * jnp.where(step > 0, 1 / step, 0) + noise.dither).astype(jnp.int32)
+    parts = []
+    for shift, width in _fields(bits):
+        field = ((levels >> shift) & (2**width - 1)).astype(jnp.uint8)
+        pieces = jnp.split(field, 8 // width, axis=1)
+        parts.append(functools.reduce(jnp.add, [one << (width * i) for i, one in enumerate(pieces)]))
+    return jnp.concatenate(parts, axis=1)
+
+
+def decode(own: Codes, theirs: Codes, step: Float32[Array, "B 1"], bits: int) -> Blocks:
+    """Estimates their blocks minus this side's own."""
+    half = 2 ** (bits - 1)
+    levels = ((_unpack(theirs, bits) - _unpack(own, bits) + half) & (2 * half - 1)) - half
+    return jnp.where(levels == -half, 0, levels).astype(jnp.float32) * step  # that one has no sign
+
+
+def _unpack(codes: Codes, bits: int) -> Int32[Array, "B BLOCK"]:
+    fields = []
+    for shift, width in _fields(bits):
+        part = codes[:, None, shift * BLOCK // 8 : (shift + width) * BLOCK // 8].astype(jnp.int32)
+        offsets = np.arange(0, 8, width, dtype=np.int32)[None, :, None]
+        fields.append(((part >> offsets) & (2**width - 1)).reshape(-1, BLOCK) << shift)
+    return functools.reduce(jnp.add, fields)
+
+
+def _fields(bits: int) -> list[tuple[int, int]]:
+    """Splits a code into fields `(shift, width)` that divide a byte, so that packing vectorises."""
+    return [(bits % width, width) for width in (1, 2, 4, 8) if bits & width]
+
+
+def _hadamard(blocks: Blocks) -> Blocks:
+    """The orthonormal Walsh-Hadamard transform of each row, which is its own inverse."""
+    pair = np.array([[1, 1], [1, -1]], np.float32)
+    matrix = functools.reduce(np.kron, [pair] * 6) / 8
+    # Accelerators multiply with less precision by default, which would drown the difference.
+    tiles = jnp.matmul(blocks.reshape(-1, _SIDE), matrix, precision="highest").reshape(-1, _SIDE, _SIDE)
+    tiles = tiles.swapaxes(1, 2).reshape(-1, _SIDE)
+    return jnp.matmul(tiles, matrix, precision="highest").reshape(-1, BLOCK)
