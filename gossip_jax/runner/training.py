@@ -222,7 +222,7 @@ def show_result(config: Config, record: Record, out: Path, console: Console) -> 
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
     _show_improvement(config.task.metric, result.scores, console)
-    if other := result.other_bytes_sent_per_worker:
+    if (other := result.other_bytes_sent_per_worker) is not None:
         sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
         protocol, beside, total = (decimal(round(size)) for size in sizes)
         console.print(

@@ -8,7 +8,7 @@ import jax
 import pytest
 
 from gossip_jax.cli import train
-from gossip_jax.runner.elastic import discovery
+from gossip_jax.runner.elastic import continuation, discovery
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.options import ProcessOptions
 
@@ -131,3 +131,19 @@ def test_auto_agrees_on_a_coordinator_even_if_hosts_have_different_numbers_of_de
     tasks = [fork(resolve_as_slurm_task, task, port) for task in range(2)]
     addresses = {task.expect(rf"resolved {i} of 2 at (\S+:\d+)\.")[1] for i, task in enumerate(tasks)}
     assert len(addresses) == 1
+
+
+def test_the_survivors_command_names_the_lost_and_a_coordinator_that_is_left():
+    options = ProcessOptions("head:7000", 3, 2, min_processes=2, peer_timeout=90.0)
+    hosts = {1: "10.0.0.2", 2: "10.0.0.3"}
+    rest = "--num-processes 3 --process-id 2 --without {} --peer-timeout 90"
+    assert continuation.flags(options, hosts) == f"--coordinator 10.0.0.2:7000 {rest.format(0)}"
+    hosts = {0: "fd00::1", 2: "fd00::3"}
+    assert continuation.flags(options, hosts) == f"--coordinator head:7000 {rest.format(1)}"
+    assert "'[fd00::1]:7000'" in continuation.flags(options, hosts, has_coordinator=False)
+
+
+@pytest.mark.parametrize("without", [(1,), (2,), (-1,)])
+def test_without_takes_only_the_ids_of_other_processes(without):
+    with pytest.raises(ValueError, match="--without takes the IDs of other processes"):
+        ProcessOptions("a:1", 2, 1, without=without).checked()
