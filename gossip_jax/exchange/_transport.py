@@ -106,10 +106,9 @@ class Transport:
         plan = self._plan
         row = jnp.asarray(plan.sent)[route, hop, lax.axis_index(self._workers.devices)]
         permutes = [functools.partial(self._permute, permutation=one) for one in plan.permutations]
-        is_static = isinstance(route, int) and isinstance(hop, int)
 
         def send(messages: list[Array], index: Array) -> list[Array]:
-            if is_static:
+            if isinstance(route, int) and isinstance(hop, int):
                 return permutes[plan.hops[route, hop]](messages)
             return lax.switch(index, permutes, messages)
 

@@ -1,6 +1,6 @@
 """Across processes, leaves share a few collectives: over gloo each array costs its own round trips.
 
-Those paths are forced here in one process; test_backends_agree.py runs them in several.
+Those paths are forced here in one process, except in the last test.
 """
 
 import re
@@ -16,6 +16,7 @@ from gossip_jax import exchange, metrics
 from gossip_jax._util import _buckets
 from gossip_jax.exchange import _transport
 from tests.support import cases, hlo
+from tests.support.loopback import last_line_of
 
 W = 2
 
@@ -148,3 +149,22 @@ def test_the_distance_from_a_given_mean_is_the_consensus_distance(rng):
     np.testing.assert_allclose(found, metrics.consensus_distance(tree), rtol=1e-6)
     with pytest.raises(ValueError, match="mean must have the shapes of one replica"):
         metrics.consensus_distance(tree, mean=tree)
+
+
+TWO_PROCESSES = """
+workers, rng = gj.place(2), np.random.default_rng(0)
+values = [rng.normal(size=(2, 3, n)).astype(dtype) for n in (1, 2, 3) for dtype in ("f", "i")]
+tree = workers.scatter(values)
+np.testing.assert_equal(workers.gather(tree), values)
+mean = jax.device_get(gj.metrics.mean_replica(tree))
+np.testing.assert_equal(mean, jax.device_get(gj.metrics.mean_replica(values)))
+for given in (None, gj.metrics.mean_replica(tree), jax.device_put(mean, jax.local_devices()[0])):
+    found = gj.metrics.consensus_distance(tree, given)
+    np.testing.assert_allclose(found, gj.metrics.consensus_distance(values), rtol=1e-6)
+print("equal")
+"""
+
+
+@pytest.mark.slow
+def test_two_processes_gather_and_measure_what_one_does():
+    assert last_line_of(TWO_PROCESSES) == "equal"

@@ -1,12 +1,8 @@
 """CHOCO-SGD and SparseLoCo: the authors' traces, sharded replicas, masks, and bytes on a network."""
 
 import math
-import os
 import re
 import runpy
-import subprocess
-import sys
-from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -20,6 +16,7 @@ import gossip_jax as gj
 from gossip_jax.compression import quantise, quantise_std, sign, top_k
 from gossip_jax.protocols import SPECS
 from tests.support import hlo
+from tests.support.loopback import last_line_of
 
 PRODUCTION = top_k(1 / 32, tile=64, values=quantise_std(2))
 RING = gj.schedules.static(gj.graphs.ring(2))
@@ -101,12 +98,6 @@ def test_choco_keeps_its_state_finite_with_a_frozen_mask(compressor):
 
 
 SENDER = """
-import sys
-import jax, numpy as np, optax
-jax.config.update("jax_num_cpu_devices", 1)
-jax.distributed.initialize("127.0.0.1:5000", 2, int(sys.argv[1]))
-import gossip_jax as gj
-
 compressor = gj.compression.top_k(1 / 32, tile=64, values=gj.compression.quantise_std(2))
 optimizer, workers = gj.decentralise(optax.sgd(0.1), gj.sparse_loco(compressor, period=1)), gj.place(2)
 params = workers.scatter(np.random.default_rng(0).normal(size=(2, 256, 256)).astype("f"))
@@ -116,7 +107,7 @@ step = workers.map(lambda state, params: optimizer.update(params, state, params)
 def sent_after(steps, state):
     for _ in range(steps):
         state = jax.block_until_ready(step(state, params))
-    return int(next(line for line in open("/proc/net/dev") if "lo:" in line).split()[9])
+    return bytes_so_far()
 
 before = sent_after(2, state)
 print((sent_after(100, state) - before) / 100 / 2)
@@ -125,22 +116,6 @@ print((sent_after(100, state) - before) / 100 / 2)
 
 @pytest.mark.slow
 def test_a_256_by_256_matrix_takes_at_most_3700_bytes_on_a_network_interface():
-    """Two processes on the loopback of a network namespace of their own; TCP's headers count too."""
-    isolated = ["unshare", "--map-root-user", "--net", "sh", "-c"]
-    try:
-        subprocess.run([*isolated, "ip link set lo up"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("cannot create a network namespace")
-    script = 'ip link set lo up; timeout 200 "$0" -c "$1" 1 >&2 & timeout 200 "$0" -c "$1" 0; wait'
-    environment = {k: v for k, v in os.environ.items() if not k.lower().endswith("_proxy")}
-    done = subprocess.run(
-        [*isolated, script, sys.executable, SENDER],
-        cwd=Path(gj.__file__).parents[1],
-        env=environment,
-        capture_output=True,
-        text=True,
-    )
-    assert done.stdout, done.stderr
-    measured = float(done.stdout.splitlines()[-1])
+    measured = float(last_line_of(SENDER))
     print(f"{measured:.0f} bytes per worker and outer step")
     assert PRODUCTION.message(jnp.zeros((256, 256))).size <= measured <= 3700

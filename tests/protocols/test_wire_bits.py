@@ -14,6 +14,7 @@ import gossip_jax as gj
 from gossip_jax import axis
 from gossip_jax.exchange import _transport
 from tests.support import cases, hlo
+from tests.support.loopback import last_line_of
 
 W, SHAPE = 4, (100, 160)  # four blocks, the last one padded
 ROUND = gj.Round([1, -1, 0, -1], step=3)  # worker 0 has two peers, and worker 3 none
@@ -178,6 +179,30 @@ def test_four_bits_send_seven_times_fewer_bytes_of_a_perceptron():
     shapes = [(784, 1024), (1024,), (1024, 1024), (1024,), (1024, 10), (10,)]
     params = [jax.ShapeDtypeStruct(shape, "f") for shape in shapes]
     assert SPEC.count(ROUND, params).busiest > 7.4 * SPEC.count(ROUND, params, wire_bits=4).busiest
+
+
+SENDER = """
+workers = gj.place(2)
+params = workers.scatter(np.random.default_rng(0).normal(size=(2, 512, 512)).astype("f"))
+
+def sent(bits):
+    protocol, round = gj.elastic_gossip(0.5, wire_bits=bits), gj.Round([1, -1])
+    step = workers.map(lambda params: protocol.update(params, (), params, round=round)[0])
+    jax.block_until_ready(step(params))
+    before = bytes_so_far()
+    for _ in range(100):
+        jax.block_until_ready(step(params))
+    return bytes_so_far() - before
+
+print(sent(None) / sent(4))
+"""
+
+
+@pytest.mark.slow
+def test_four_bits_send_seven_times_fewer_bytes_on_a_network_interface():
+    ratio = float(last_line_of(SENDER))
+    print(f"{ratio:.2f} times fewer bytes")
+    assert ratio >= 7
 
 
 def test_a_silent_step_runs_nothing_more_than_without_wire_bits(rng):
