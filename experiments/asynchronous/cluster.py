@@ -109,9 +109,8 @@ def ray_cluster(num_hosts: int = 1, cpus: int = 4) -> Iterator[Cluster]:
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
             "RAY_USAGE_STATS_ENABLED": "0",
-            "RAY_agent_register_timeout_ms": "300000",  # limits that a busy machine exceeds
+            "RAY_agent_register_timeout_ms": "300000",  # two limits that a busy machine exceeds
             "RAY_worker_register_timeout_seconds": "300",
-            "RAY_raylet_start_wait_time_s": "300",
             "RAY_enable_worker_prestart": "0",
             "RAY_prestart_worker_first_driver": "0",
         }

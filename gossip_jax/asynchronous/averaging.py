@@ -191,8 +191,11 @@ class Averager:
             elif replica.measured().has_diverged(request.summary, is_copy=False):
                 self._reply(request, Reason.DIVERGED)
             else:
-                for index in range(replica.snapshot.num_chunks):
-                    chunk = replica.snapshot.message(self._endpoint.name, request.exchange, index)
+                name, count = self._endpoint.name, replica.snapshot.num_chunks
+                for index in range(count):
+                    chunk = Chunk.of(
+                        name, request.exchange, index, count, replica.snapshot.chunk(index)
+                    )
                     self._endpoint.send(request.sender, chunk, self._timeout)
         except NonFiniteError:
             self._reply(request, Reason.NON_FINITE)

@@ -48,6 +48,11 @@ class Exchange:
     result: Any = None
     reason: Reason | None = None
 
+    def is_done_waiting(self, chunks: range) -> bool:
+        """Whether the transfer has started and these chunks have arrived, or the exchange is closed."""
+        is_started = self.phase not in BEFORE_TRANSFER
+        return self.phase is Phase.CLOSED or (is_started and all(i in self.chunks for i in chunks))
+
 
 class TakeSnapshot(NamedTuple):
     """Tells the caller to copy its parameters now, and to call `Machine.copied` when that is done."""

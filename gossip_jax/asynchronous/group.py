@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gossip_jax import checks
+from gossip_jax.asynchronous.coded import CodedSnapshot
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event
 from gossip_jax.asynchronous.layout import Layout
@@ -25,6 +26,7 @@ class Group(abc.ABC):
         alpha: float = 0.5,
         *,
         wire_dtype: Any = None,
+        wire_bits: int | None = None,
         mask: Any = None,
         seed: int | None = None,
         timeout: float = 30.0,
@@ -36,7 +38,7 @@ class Group(abc.ABC):
         """Adds a worker to the group.
 
         Peers exchange only if their parameters have the same names, shapes and dtypes, and if they have
-        the same `alpha` and `wire_dtype`. Others are reported through `logging` and ignored.
+        the same `alpha` and wire format. Others are reported through `logging` and ignored.
 
         Args:
           params: the worker's replica: any pytree, on any devices of this process. Its floating-point
@@ -45,6 +47,8 @@ class Group(abc.ABC):
             contact follows it.
           alpha: the moving rate α, in (0, 1]. With 0.5, two peers move to their mean.
           wire_dtype: the dtype in which snapshots are sent, such as "bfloat16". Default: their own.
+          wire_bits: send arrays of 4,096 entries or more with 3 to 8 bits an entry, as for
+            `elastic_gossip`. Fetches and means stay exact. Default: no coding.
           mask: the leaves to exchange, as for `optax.masked`: a pytree of bools, a prefix of one, or a
             function of `params` that returns one. Default: all.
           seed: seeds the choice of contacts, together with the name. Timing still varies between runs.
@@ -73,8 +77,11 @@ class Group(abc.ABC):
             raise ValueError(f"join: name must be a non-empty string; got {name!r}")
         if log is not None and not callable(log):
             raise ValueError(f"join: log must be a function, such as EventFile(path); got {log!r}")
-        layout = Layout(params, mask, checks.wire_dtype("join", wire_dtype))
+        wire_bits = checks.wire_bits("join", wire_bits, wire_dtype)
+        layout = Layout(params, mask, checks.wire_dtype("join", wire_dtype), wire_bits)
         layout.compile(params, alpha)
+        if wire_bits:
+            CodedSnapshot(layout.snapshot(params), wire_bits, "").compile()
         return Peer(
             self.connect(name),
             layout,

@@ -15,7 +15,7 @@ from jax import Array
 from jax.core import Tracer
 
 from gossip_jax import wire
-from gossip_jax.asynchronous.messages import Chunk, Signature
+from gossip_jax.asynchronous.messages import Signature
 from gossip_jax.asynchronous.rule import correction
 
 CHUNK_BYTES = 4 * 2**20  # a third of a second at 100 Mbit/s, so that a timeout sees progress
@@ -27,6 +27,10 @@ _VARIANCE = re.compile(
     r"|\b(var_ema|nu|sum_of_squares|v_row|v_col)\b"
 )
 _WATCHED_SIZES = range(4, 2**16 + 1)  # of other arrays that may be variances
+
+
+Types = list[tuple[tuple[int, ...], np.dtype]]
+"""The shape and dtype of each leaf."""
 
 
 class NonFiniteError(ArithmeticError):
@@ -69,7 +73,7 @@ class Placement(NamedTuple):
 class Layout:
     """The exchanged leaves of a pytree: its floating-point arrays, as far as the mask selects them."""
 
-    def __init__(self, params: Any, mask: Any, wire_dtype: np.dtype | None):
+    def __init__(self, params: Any, mask: Any, wire_dtype: np.dtype | None, wire_bits: int | None):
         """Keeps the shapes and dtypes of `params`, but no reference to its arrays.
 
         Raises:
@@ -86,7 +90,7 @@ class Layout:
         if not self._indices:
             selected = "" if mask is None else " that the mask selects"
             raise ValueError(f"params has no floating-point array{selected}")
-        self.wire_dtype = wire_dtype
+        self.wire_dtype, self.wire_bits = wire_dtype, wire_bits
         self._paths = [jax.tree_util.keystr(with_paths[index][0]) for index in self._indices]
         self._types = [_shape_and_dtype(with_paths[index][1]) for index in self._indices]
         self._variances = frozenset(i for i, path in enumerate(self._paths) if _VARIANCE.search(path))
@@ -97,7 +101,7 @@ class Layout:
         dtypes = ", ".join(sorted({dtype.name for _, dtype in self._types}))
         summary = (
             f"{size:,} parameters in {len(self._types)} arrays ({dtypes}), alpha={alpha}, "
-            f"wire_dtype={self.wire_dtype}"
+            f"wire_dtype={self.wire_dtype}, wire_bits={self.wire_bits}"
         )
         leaves = [(shape, dtype.name) for shape, dtype in self._types]
         digest = hashlib.sha256(repr((summary, self._paths, leaves, CHUNK_BYTES)).encode())
@@ -151,7 +155,7 @@ class Layout:
         """Starts a copy on the device: in the wire dtype, or if `is_exact` without rounding."""
         leaves, wire_dtype = self.select(params), None if is_exact else self.wire_dtype
         copies, magnitudes = _copy(leaves, wire_dtype)
-        chunks, placements = self._chunks(wire_dtype), [Placement.of(leaf) for leaf in leaves]
+        chunks, placements = _chunks(self._types, wire_dtype), [Placement.of(leaf) for leaf in leaves]
         return Snapshot(copies, magnitudes, chunks, self._types, placements, self._variances)
 
     def placements(self, params: Any) -> list[Placement]:
@@ -160,7 +164,7 @@ class Layout:
 
     def values(self, chunks: dict[int, Any]) -> Iterator[tuple[Piece, np.ndarray]]:
         """Yields the pieces of an exact snapshot. Empties `chunks` to free memory."""
-        for piece, data in _pop_pieces(chunks, self._chunks(None)):
+        for piece, data in _pop_pieces(chunks, _chunks(self._types, None)):
             yield piece, data.view(self._types[piece.leaf][1])
 
     def assemble(
@@ -168,21 +172,6 @@ class Layout:
     ) -> list[Array]:
         """Joins all pieces into leaves, in their own dtypes."""
         return _put_leaves(values, self._types, placements)
-
-    def _chunks(self, wire_dtype: np.dtype | None) -> list[list[Piece]]:
-        """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
-        chunks: list[list[Piece]] = [[]]
-        free = CHUNK_BYTES
-        for leaf, (shape, dtype) in enumerate(self._types):
-            start, size, itemsize = 0, math.prod(shape), (wire_dtype or dtype).itemsize
-            while start < size:
-                if free < itemsize:
-                    chunks.append([])
-                    free = CHUNK_BYTES
-                stop = min(size, start + free // itemsize)
-                chunks[-1].append(Piece(leaf, slice(start, stop)))
-                start, free = stop, free - (stop - start) * itemsize
-        return chunks
 
 
 class Snapshot:
@@ -197,27 +186,26 @@ class Snapshot:
         leaves: list[Any],
         magnitudes: Array,
         chunks: list[list[Piece]],
-        types: list[tuple[tuple[int, ...], np.dtype]],
+        types: Types,
         placements: list[Placement],
         variances: frozenset[int],
     ):
         """Takes the copies, and what describes the original leaves."""
         self._leaves, self._magnitudes, self._chunks = leaves, magnitudes, chunks
-        self._types, self._placements, self._variances = types, placements, variances
+        self.types, self._placements, self.variances = types, placements, variances
         self.num_chunks = len(chunks)
 
     def magnitudes(self) -> list[float]:
         """Returns the largest absolute value of each leaf, before it was rounded for the wire."""
         return np.asarray(self._magnitudes).tolist()
 
-    def chunk(self, index: int) -> tuple[np.ndarray, ...]:
-        """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
-        return tuple(_finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
+    def needs(self, index: int) -> range:
+        """Returns the partner's chunks that must have arrived before this one is made: none."""
+        return range(0)
 
-    def message(self, sender: str, exchange: str, index: int) -> Chunk:
-        """Returns a chunk as a message."""
-        data = self.chunk(index)
-        return Chunk(sender, exchange, index, self.num_chunks, data, sum(one.nbytes for one in data))
+    def chunk(self, index: int, received: object = None) -> tuple[np.ndarray, ...]:
+        """Returns the bytes of each piece of a chunk; raises NonFiniteError if one is not finite."""
+        return tuple(finite(self._on_host(piece)).view(np.uint8) for piece in self._chunks[index])
 
     def correction(self, chunks: dict[int, Any], alpha: float) -> Correction:
         """Returns `α (other − own)` on the device, given the chunks of the other snapshot.
@@ -228,25 +216,43 @@ class Snapshot:
         Raises:
           NonFiniteError: the result is not finite.
         """
-        watched = {i for i, (shape, _) in enumerate(self._types) if math.prod(shape) in _WATCHED_SIZES}
-        watched -= self._variances
+        watched = {i for i, (shape, _) in enumerate(self.types) if math.prod(shape) in _WATCHED_SIZES}
+        watched -= self.variances
 
         def values() -> Iterator[tuple[Piece, np.ndarray]]:
             for piece, data in _pop_pieces(chunks, self._chunks):
-                own, dtype = self._on_host(piece), self._types[piece.leaf][1]
+                own, dtype = self._on_host(piece), self.types[piece.leaf][1]
                 if piece.elements.stop == self._leaves[piece.leaf].size:
                     self._leaves[piece.leaf] = None
                 other = data.view(own.dtype)
                 if piece.leaf in watched and ((own < 0).any() or (other < 0).any()):
                     watched.remove(piece.leaf)
-                if piece.leaf in self._variances:
+                if piece.leaf in self.variances:
                     own = np.zeros_like(own)
                 with np.errstate(over="ignore", invalid="ignore"):
                     value = correction(own, other, alpha, dtype)
-                yield piece, _finite(value)
+                yield piece, finite(value)
 
-        leaves = _put_leaves(values(), self._types, self._placements)
+        leaves = self.put(values())
         return Correction(leaves, sorted(watched))
+
+    def put(self, values: Iterator[tuple[Piece, np.ndarray]]) -> list[Array]:
+        """Joins all pieces into arrays that are placed like the original leaves."""
+        return _put_leaves(values, self.types, self._placements)
+
+    def subset(self, leaves: list[int]) -> "Snapshot":
+        """Moves some leaves of an exact snapshot into one of their own."""
+        copies, types = [self._leaves[i] for i in leaves], [self.types[i] for i in leaves]
+        for leaf in leaves:
+            self._leaves[leaf] = None
+        placements = [self._placements[i] for i in leaves]
+        variances = frozenset(new for new, old in enumerate(leaves) if old in self.variances)
+        return Snapshot(copies, self._magnitudes, _chunks(types, None), types, placements, variances)
+
+    def drain(self) -> Iterator[np.ndarray]:
+        """Yields each leaf flattened on the host, and keeps none."""
+        while self._leaves:
+            yield np.asarray(self._leaves.pop(0)).reshape(-1)
 
     def _on_host(self, piece: Piece) -> np.ndarray:
         if isinstance(leaf := self._leaves[piece.leaf], Array):
@@ -270,6 +276,22 @@ def _add(
     ]
 
 
+def _chunks(types: Types, wire_dtype: np.dtype | None) -> list[list[Piece]]:
+    """Splits the leaves into chunks of at most CHUNK_BYTES. Small leaves share a chunk."""
+    chunks: list[list[Piece]] = [[]]
+    free = CHUNK_BYTES
+    for leaf, (shape, dtype) in enumerate(types):
+        start, size, itemsize = 0, math.prod(shape), (wire_dtype or dtype).itemsize
+        while start < size:
+            if free < itemsize:
+                chunks.append([])
+                free = CHUNK_BYTES
+            stop = min(size, start + free // itemsize)
+            chunks[-1].append(Piece(leaf, slice(start, stop)))
+            start, free = stop, free - (stop - start) * itemsize
+    return chunks
+
+
 def _pop_pieces(
     chunks: dict[int, Any], pieces: list[list[Piece]]
 ) -> Iterator[tuple[Piece, np.ndarray]]:
@@ -279,7 +301,7 @@ def _pop_pieces(
 
 def _put_leaves(
     values: Iterator[tuple[Piece, np.ndarray]],
-    types: list[tuple[tuple[int, ...], np.dtype]],
+    types: Types,
     placements: list[Placement],
 ) -> list[Array]:
     """Joins consecutive pieces into leaves, and moves each to the device as soon as it is complete."""
@@ -293,7 +315,8 @@ def _put_leaves(
     return leaves
 
 
-def _finite(array: np.ndarray) -> np.ndarray:
+def finite(array: np.ndarray) -> np.ndarray:
+    """Returns the array; raises NonFiniteError if it holds NaN or infinity."""
     with np.errstate(invalid="ignore"):
         if not np.isfinite(array).all():
             raise NonFiniteError

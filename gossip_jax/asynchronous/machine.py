@@ -219,8 +219,8 @@ class Machine:
         has_sent = exchange.role is Role.SWAP and exchange.phase not in BEFORE_TRANSFER
         # The partner sees a non-finite snapshot too, and does not apply it either.
         self.stats.one_sided_failures += has_sent and reason is not Reason.NON_FINITE
-        is_own_delay = exchange.phase in (Phase.ACCEPTED, Phase.COPYING)
-        if reason in (Reason.TIMEOUT, Reason.UNREACHABLE) and not is_own_delay:
+        # In ACCEPTED, the exchange was waiting for this peer's own step.
+        if reason in (Reason.TIMEOUT, Reason.UNREACHABLE) and exchange.phase is not Phase.ACCEPTED:
             self._avoid(exchange.partner)
             self._report_silent(exchange.partner)
         if reason is Reason.NON_FINITE:
@@ -312,8 +312,7 @@ class Machine:
 
     def _take_snapshot(self, exchange: Exchange) -> TakeSnapshot:
         exchange.phase, exchange.snapshot_step = Phase.COPYING, self.stats.steps
-        exchange.own = self.summary()
-        self._extend(exchange)
+        exchange.own, exchange.deadline = self.summary(), math.inf  # the copy is local
         self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
         return TakeSnapshot(exchange)
 

@@ -1,6 +1,7 @@
 """A worker's handle on its group: runs the state machine with real threads and arrays."""
 
 import dataclasses
+import functools
 import random
 import threading
 import time
@@ -9,11 +10,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
 from gossip_jax.asynchronous.averaging import Averager, Replica
+from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.dispatch import DispatchLimit
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event
 from gossip_jax.asynchronous.exchange import (
-    BEFORE_TRANSFER,
     Action,
     Apply,
     Exchange,
@@ -25,7 +26,7 @@ from gossip_jax.asynchronous.exchange import (
 )
 from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
 from gossip_jax.asynchronous.machine import Machine, logger
-from gossip_jax.asynchronous.messages import Reason
+from gossip_jax.asynchronous.messages import Chunk, Reason
 from gossip_jax.asynchronous.stats import Stats
 
 Params = TypeVar("Params")
@@ -219,9 +220,10 @@ class Peer:
             case Replace(leaves):
                 self._layout.select(params)
                 return self._layout.replace(params, leaves)
+            case TakeSnapshot(exchange) if exchange.role is Role.SERVE:
+                self._start(self._transfer, exchange, self._layout.snapshot(params, is_exact=True))
             case TakeSnapshot(exchange):
-                snapshot = self._layout.snapshot(params, is_exact=exchange.role is Role.SERVE)
-                self._start(self._transfer, exchange, snapshot)
+                self._start(self._transfer, exchange, for_exchange(self._layout, params, exchange.id))
             case Receive(exchange):
                 self._start(self._assemble, exchange, self._layout.placements(params))
         return params
@@ -311,11 +313,9 @@ class Peer:
 
         threading.Thread(target=run, daemon=True).start()
 
-    def _transfer(self, exchange: Exchange, snapshot: Snapshot) -> None:
+    def _transfer(self, exchange: Exchange, snapshot: Snapshot | CodedSnapshot) -> None:
         """Runs one exchange from the snapshot to the correction."""
         self._notify(self._machine.copied, exchange, snapshot.magnitudes())
-        with self._changed:
-            self._changed.wait_for(lambda: exchange.phase not in BEFORE_TRANSFER)
         self._send(exchange, snapshot)
         if chunks := self._await_chunks(exchange):
             self._notify(self._machine.combined, exchange, snapshot.correction(chunks, self._alpha))
@@ -331,11 +331,17 @@ class Peer:
             self._changed.wait_for(lambda: exchange.phase in (Phase.RECEIVED, Phase.CLOSED))
             return exchange.chunks
 
-    def _send(self, exchange: Exchange, snapshot: Snapshot) -> None:
+    def _send(self, exchange: Exchange, snapshot: Snapshot | CodedSnapshot) -> None:
         for index in range(snapshot.num_chunks):
-            if exchange.phase is Phase.CLOSED:
-                return
-            chunk = snapshot.message(self.name, exchange.id, index)
+            with self._changed:
+                self._changed.wait_for(
+                    functools.partial(exchange.is_done_waiting, snapshot.needs(index))
+                )
+                if exchange.phase is Phase.CLOSED:
+                    return
+                received = exchange.chunks
+            data = snapshot.chunk(index, received)
+            chunk = Chunk.of(self.name, exchange.id, index, snapshot.num_chunks, data)
             self._endpoint.send(exchange.partner, chunk, self._timeout)
             self._notify(self._machine.sent, exchange, chunk)
 

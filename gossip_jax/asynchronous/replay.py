@@ -5,8 +5,9 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from gossip_jax import checks
+from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.events import Event
-from gossip_jax.asynchronous.layout import Layout
+from gossip_jax.asynchronous.layout import Layout, Snapshot
 
 
 def replay(
@@ -16,6 +17,7 @@ def replay(
     alpha: float = 0.5,
     *,
     wire_dtype: Any = None,
+    wire_bits: int | None = None,
     mask: Any = None,
 ) -> dict[str, Any]:
     """Repeats a run's steps and exchanges deterministically, without threads or a group.
@@ -30,6 +32,7 @@ def replay(
         returns the new parameters. It keeps any other state, such as the optimizer's, by name.
       alpha: as given to `join`.
       wire_dtype: as given to `join`.
+      wire_bits: as given to `join`.
       mask: as given to `join`.
 
     Returns:
@@ -40,12 +43,14 @@ def replay(
     """
     alpha = checks.in_range("replay", "alpha", alpha, "(0, 1]")
     wire_dtype = checks.wire_dtype("replay", wire_dtype)
+    wire_bits = checks.wire_bits("replay", wire_bits, wire_dtype)
     by_peer: dict[str, list[Event]] = collections.defaultdict(list)
     for event in events:
         by_peer[event.peer].append(event)
     ends = [e for log in by_peer.values() for e in log if e.kind in ("apply", "fetch")]
-    applied, needed = {(e.exchange, e.peer) for e in ends}, {(e.exchange, e.partner) for e in ends}
-    sent: dict[tuple[str | None, str | None], dict[int, Any]] = {}  # chunks, by exchange and sender
+    completed = {event.exchange for event in ends}
+    snapshots: dict[str | None, dict[str, Snapshot | CodedSnapshot]] = collections.defaultdict(dict)
+    arrived: dict[tuple[str | None, str], dict[int, Any]] = {}  # chunks, by exchange and receiver
     replicas: dict[str, Any] = {}
 
     def run(name: str) -> Iterator[Event | None]:
@@ -53,30 +58,38 @@ def replay(
         if by_peer[name][0].kind != "join":
             raise ValueError(f"replay: the log of {name} does not start with its join")
         params = init(name)
-        layout, steps, own = Layout(params, mask, wire_dtype), 0, None
+        layout, steps, own = Layout(params, mask, wire_dtype, wire_bits), 0, None
         for number, event in enumerate(by_peer[name]):
             if event.kind == "join" and number:  # the name was used again
                 params, steps = init(name), 0
             for index in range(steps, event.step):
                 params = step(name, index, params)
             steps, key = event.step, (event.exchange, name)
-            if event.kind in ("snapshot", "serve") and (key in needed or key in applied):
-                own = layout.snapshot(params, is_exact=event.kind == "serve")
-                if key in needed:
-                    sent[key] = {index: own.chunk(index) for index in range(own.num_chunks)}
+            if event.kind == "serve" and event.exchange in completed:
+                exact = layout.snapshot(params, is_exact=True)
+                arrived[event.exchange, str(event.partner)] = {
+                    i: exact.chunk(i) for i in range(exact.num_chunks)
+                }
+            elif event.kind == "snapshot" and event.exchange in completed:
+                own = snapshots[event.exchange][name] = for_exchange(
+                    layout, params, str(event.exchange)
+                )
+                if len(snapshots[event.exchange]) == 2:
+                    for receiver, chunks in _swap(snapshots.pop(event.exchange)).items():
+                        arrived[event.exchange, receiver] = chunks
+            elif event.kind == "apply" and own is None:
+                raise ValueError(f"replay: the log of {name} lacks its snapshot for {event.exchange}")
             elif event.kind in ("apply", "fetch"):
-                while (event.exchange, event.partner) not in sent:
+                while key not in arrived:
                     yield event
-                chunks = sent.pop((event.exchange, event.partner))
-                if event.kind == "fetch":
-                    leaves = layout.assemble(layout.values(chunks), layout.placements(params))
-                    params = layout.replace(params, leaves)
-                elif own is None:
-                    raise ValueError(
-                        f"replay: the log of {name} lacks its snapshot for {event.exchange}"
+                if own and event.kind == "apply":
+                    params, own = (
+                        layout.add(params, own.correction(arrived.pop(key), alpha), alpha),
+                        None,
                     )
                 else:
-                    params, own = layout.add(params, own.correction(chunks, alpha), alpha), None
+                    leaves = layout.assemble(layout.values(arrived.pop(key)), layout.placements(params))
+                    params = layout.replace(params, leaves)
             yield None
         replicas[name] = params
 
@@ -90,3 +103,13 @@ def replay(
             )
         running = {name: peer for name, peer in running.items() if name not in replicas}
     return {name: replicas[name] for name in by_peer}
+
+
+def _swap(snapshots: dict[str, Snapshot | CodedSnapshot]) -> dict[str, dict[int, Any]]:
+    """Returns the chunks that each of two peers receives from the other."""
+    first, second = snapshots
+    received: dict[str, dict[int, Any]] = {first: {}, second: {}}
+    for index in range(snapshots[first].num_chunks):
+        for sender, receiver in ((first, second), (second, first)):
+            received[receiver][index] = snapshots[sender].chunk(index, received[sender])
+    return received

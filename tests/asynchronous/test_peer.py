@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +17,8 @@ import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import asynchronous
-from gossip_jax.asynchronous import LocalGroup, elastic_update, layout
+from gossip_jax.asynchronous import LocalGroup, elastic_update, layout, machine
+from gossip_jax.asynchronous.exchange import Phase
 
 
 @pytest.fixture(autouse=True)
@@ -44,6 +46,7 @@ def step_until(is_done, peers, replicas, step=lambda params: params):
     return replicas
 
 
+@mock.patch.object(machine, "_PATIENCE_STEPS", 10**9)  # no second attempt on a busy computer
 def exchange_once(first, second, step=lambda params: params, **options):
     """Returns both replicas after exactly one exchange, and the peers."""
     group = LocalGroup()
@@ -147,21 +150,15 @@ def test_variances_stay_positive_and_another_array_that_turns_negative_is_named(
             "other": full,
         }
 
-    group, events = LocalGroup(), []
-    with (
-        group.join(replica(9.0), p=1, log=events.append) as first,
-        group.join(replica(1.0), p=0) as second,
-    ):
-        second.exchange(replica(1.0))
-        params = [replica(9.0), replica(1.0)]
-        while not first.stats.exchanges:  # the value falls from 9 to 1 while the snapshots travel
-            last = [e.kind for e in events if e.kind in ("snapshot", "refusal")][-1:]
-            params = [
-                first.exchange(replica(1.0 if last == ["snapshot"] else 9.0)),
-                second.exchange(params[1]),
-            ]
+    group = LocalGroup()
+    with group.join(replica(9.0), p=1) as first, group.join(replica(1.0), p=0) as second:
+        while not first.stats.exchanges:
+            second.exchange(replica(1.0))
+            with first._changed:  # the value falls from 9 to 1 between snapshot and correction
+                is_due = first._machine.open and first._machine.open.phase is Phase.READY
+                params = first.exchange(replica(1.0 if is_due else 9.0))
             time.sleep(0.001)
-    assert_equal(params[0], replica(1.0) | {"other": np.full(4, -3, np.float32)})
+    assert_equal(params, replica(1.0) | {"other": np.full(4, -3, np.float32)})
     assert [record.args[1] for record in caplog.records if "negative" in record.message] == [
         "['other']"
     ]
@@ -174,6 +171,7 @@ def test_variances_stay_positive_and_another_array_that_turns_negative_is_named(
         ({name.upper(): leaf for name, leaf in model(1).items()}, {}),
         (model(1, jnp.bfloat16), {}),
         (model(1), {"alpha": 0.25}),
+        (model(1), {"wire_bits": 4}),
         (model(1), {"wire_dtype": "bfloat16"}),
     ],
 )
@@ -311,6 +309,8 @@ def test_run_raises_the_error_of_a_worker():
         ({"timeout": float("nan")}, "timeout must"),
         ({"wire_dtype": "int8"}, "wire_dtype must"),
         ({"mask": {"v": True}}, "mask must"),
+        ({"wire_bits": 2}, "wire_bits must"),
+        ({"wire_bits": 4, "wire_dtype": "bfloat16"}, "leave out wire_dtype"),
         ({"mask": False}, "no floating-point array"),
         ({"step": 1.5}, "step must"),
         ({"step": -1}, "step must"),

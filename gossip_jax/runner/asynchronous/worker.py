@@ -207,6 +207,7 @@ class Worker:
             config["p"],
             config["alpha"],
             wire_dtype=config["wire_dtype"],
+            wire_bits=config["wire_bits"],
             seed=config.training.seed + self._steps,  # a resumed run draws new contacts
             timeout=config.asynchrony.exchange_timeout,
             name=f"worker-{self._index}",

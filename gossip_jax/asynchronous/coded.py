@@ -1,0 +1,162 @@
+"""A snapshot whose large leaves are sent with a few bits an entry: `join(wire_bits=...)`.
+
+Its chunks hold the probes of the large leaves, then the other leaves as they are, then the codes. Codes
+depend on the partner's probes, which arrive while the other leaves are sent.
+"""
+
+import collections
+import contextlib
+import functools
+import math
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import Array
+
+from gossip_jax.asynchronous import layout
+from gossip_jax.asynchronous.layout import Correction, Layout, Piece, Snapshot
+from gossip_jax.exchange import _lattice
+from gossip_jax.exchange._lattice import BLOCK, PROBES
+
+_BLOCKS_PER_GROUP = 256  # coded in one call, so that only two shapes are compiled
+
+
+class CodedSnapshot:
+    """Has the methods of the exact `Snapshot` that it wraps. It codes on the host."""
+
+    def __init__(self, exact: Snapshot, bits: int, exchange: str):
+        """Derives the noise that both sides share from the ID of the exchange."""
+        self._bits, self._seed = bits, np.uint32(zlib.crc32(exchange.encode()))
+        large = {
+            i for i, kind in enumerate(exact.types) if _lattice.is_coded(jax.ShapeDtypeStruct(*kind))
+        }
+        self._coded = sorted(large - exact.variances)
+        self._plain = sorted({*range(len(exact.types))} - {*self._coded})
+        self._large, self._small = exact.subset(self._coded), exact.subset(self._plain)
+        self._blocks = sum(-(-math.prod(shape) // BLOCK) for shape, _ in self._large.types)
+        groups = -(-self._blocks // _BLOCKS_PER_GROUP)
+        self._probe_chunks = _split(groups, 4 * PROBES)
+        self._code_chunks = _split(groups, BLOCK * bits // 8)
+        self._first_codes = len(self._probe_chunks) + self._small.num_chunks
+        self.num_chunks = self._first_codes + len(self._code_chunks)
+        self.magnitudes = exact.magnitudes
+        self._unrotated = self._groups()
+        self._rotated = collections.deque[tuple[Array, Array]]()  # the blocks and probes of each group
+        self._encoded = collections.deque[tuple[Array, Array]]()  # its codes and step sizes
+
+    def needs(self, index: int) -> range:
+        """Returns the partner's chunks that must have arrived before this one is made."""
+        return range(len(self._probe_chunks) if index >= self._first_codes else 0)
+
+    def chunk(self, index: int, received: Mapping[int, Any]) -> tuple[np.ndarray, ...]:
+        """Returns the bytes of a chunk. Call it once for each, in order."""
+        if index < len(self._probe_chunks):
+            return tuple(self._probe() for _ in self._probe_chunks[index])
+        if index < self._first_codes:
+            return self._small.chunk(index - len(self._probe_chunks))
+        probes = [group for needed in self.needs(index) for group in received[needed]]
+        return tuple(
+            self._encode(probes[group]) for group in self._code_chunks[index - self._first_codes]
+        )
+
+    def correction(self, chunks: dict[int, Any], alpha: float) -> Correction:
+        """See `Snapshot.correction`. The difference of the large leaves is an estimate."""
+        plain = {i: chunks.pop(len(self._probe_chunks) + i) for i in range(self._small.num_chunks)}
+        small = self._small.correction(plain, alpha)
+        codes = (group for i in range(self._first_codes, self.num_chunks) for group in chunks.pop(i))
+        large = self._large.put(self._pieces(codes, alpha))
+        values = dict(zip(self._plain + self._coded, small.values + large, strict=True))
+        return Correction(
+            [values[i] for i in sorted(values)], [self._plain[i] for i in small.nonnegative]
+        )
+
+    def compile(self) -> None:
+        """Compiles the coding, by using it on zeros."""
+        sizes = {min(self._blocks, _BLOCKS_PER_GROUP), self._blocks % _BLOCKS_PER_GROUP}
+        for size in sizes - {0}:
+            blocks, probes = _rotate(_on_cpu(np.zeros((size, BLOCK), np.float32)), self._seed)
+            codes, step = _encode(blocks, probes, np.asarray(probes), self._seed, self._bits)
+            _decode(codes, np.asarray(codes), step, self._seed, self._bits)
+
+    def _groups(self) -> Iterator[np.ndarray]:
+        """Yields the large leaves as groups of blocks. No block holds entries of two leaves."""
+        blocks = (
+            block
+            for flat in self._large.drain()
+            for block in np.split(flat, range(BLOCK, flat.size, BLOCK))
+        )
+        for first in range(0, self._blocks, _BLOCKS_PER_GROUP):
+            group = np.zeros((min(_BLOCKS_PER_GROUP, self._blocks - first), BLOCK), np.float32)
+            for row, block in zip(group, blocks, strict=False):
+                row[: block.size] = block
+            yield layout.finite(group)
+
+    def _probe(self) -> np.ndarray:
+        self._rotated.append(_rotate(_on_cpu(next(self._unrotated)), self._seed))
+        return np.asarray(self._rotated[-1][1])
+
+    def _encode(self, their_probes: np.ndarray) -> np.ndarray:
+        self._encoded.append(_encode(*self._rotated.popleft(), their_probes, self._seed, self._bits))
+        return np.asarray(self._encoded[-1][0])
+
+    def _pieces(
+        self, their_codes: Iterator[np.ndarray], alpha: float
+    ) -> Iterator[tuple[Piece, np.ndarray]]:
+        def blocks() -> Iterator[np.ndarray]:
+            for theirs in their_codes:
+                codes, step = self._encoded.popleft()
+                difference = np.asarray(_decode(codes, theirs, step, self._seed, self._bits))
+                yield from layout.finite(difference) * np.float32(alpha)
+
+        remaining = blocks()
+        for leaf, (shape, _) in enumerate(self._large.types):
+            for start in range(0, size := math.prod(shape), BLOCK):
+                yield (
+                    Piece(leaf, slice(start, min(start + BLOCK, size))),
+                    next(remaining)[: size - start],
+                )
+
+
+def for_exchange(of: Layout, params: Any, exchange: str) -> Snapshot | CodedSnapshot:
+    """Starts the snapshot for an exchange, in the format that the layout has on the wire."""
+    snapshot = of.snapshot(params)
+    return CodedSnapshot(snapshot, of.wire_bits, exchange) if of.wire_bits else snapshot
+
+
+def _split(groups: int, bytes_per_block: int) -> Sequence[range]:
+    """Returns the groups of each chunk."""
+    count = max(layout.CHUNK_BYTES // (bytes_per_block * _BLOCKS_PER_GROUP), 1)
+    return [range(first, min(first + count, groups)) for first in range(0, groups, count)]
+
+
+def _on_cpu(array: np.ndarray) -> Array:
+    """On an accelerator, each call would wait behind a training step."""
+    with contextlib.suppress(RuntimeError):  # JAX_PLATFORMS leaves out the CPU
+        return jax.device_put(array, jax.local_devices(backend="cpu")[-1])
+    return jax.device_put(array)
+
+
+def _noise(seed: Array) -> _lattice.Noise:
+    return _lattice.draw_noise(jax.random.key(seed, impl="threefry2x32"))
+
+
+@jax.jit
+def _rotate(group: Array, seed: Array) -> tuple[Array, Array]:
+    noise = _noise(seed)
+    blocks = _lattice.rotate(group, noise)
+    return blocks, _lattice.probe(blocks, noise)
+
+
+@functools.partial(jax.jit, static_argnums=4)
+def _encode(blocks: Array, own: Array, theirs: Array, seed: Array, bits: int) -> tuple[Array, Array]:
+    step = _lattice.step_size(own, theirs, bits)
+    return _lattice.encode(blocks, step, _noise(seed), bits), step
+
+
+@functools.partial(jax.jit, static_argnums=4)
+def _decode(own: Array, theirs: Array, step: Array, seed: Array, bits: int) -> Array:
+    blocks = _lattice.decode(own, theirs, step, bits)
+    return _lattice.unrotate(blocks, _noise(seed), blocks.shape)
