@@ -97,6 +97,19 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path):
         assert loss == pytest.approx(finished.scores["worker_loss"][i], rel=1e-4)
 
 
+def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
+    join, bits = asynchronous.LocalGroup.join, []
+
+    def noting(*arguments, **options):
+        bits.append(options["wire_bits"])
+        return join(*arguments, **options)
+
+    monkeypatch.setattr(asynchronous.LocalGroup, "join", noting)
+    config = Config(asynchronous=True, workers=2, batch_size=8, epochs=1, wire_bits=4)
+    runner.train(TASK, config.replace(out=tmp_path / "run"), quiet=True)
+    assert bits == [4, 4]
+
+
 def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps():
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
     setup = run.set_up(config.replace(backend="vmap"), config.checked().load())
