@@ -44,9 +44,11 @@ def test_every_mode_of_a_format_gives_the_picture(suffix):
     for mode in MODES[suffix]:
         expected = np.uint8(255) * (RAMP > 99) if mode == "1" else RAMP
         image = Image.fromarray(expected).convert("RGB" if mode == "LAB" else "L").convert(mode)
+        # Older versions of Pillow refuse YCbCr that is not compressed.
+        options = {"compression": "tiff_lzw"} if mode == "YCbCr" else {}
         tolerance = 4 if suffix in LOSSY or mode in ("LAB", "YCbCr") else 0
         np.testing.assert_allclose(
-            read(suffix, image)[0], expected.astype(int), 0, tolerance, err_msg=mode
+            read(suffix, image, **options)[0], expected.astype(int), 0, tolerance, err_msg=mode
         )
 
 
