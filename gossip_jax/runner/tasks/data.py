@@ -26,8 +26,8 @@ class Dataset:
       validation: a validation set, used instead of holding examples out. `train` must then be in
         random order, because `--train-examples` takes its first examples.
       about: JSON values that describe the data. They are stored with a run, which refuses to resume
-        if they have changed. If there is a key "sha256", only that is compared. Default: a checksum
-        of the arrays.
+        if they have changed. If there is a key "sha256", only that is compared; otherwise, so is a
+        checksum of the arrays.
     """
 
     train: Any

@@ -24,7 +24,7 @@ class Learner(NamedTuple):
     """(params, model_state, examples) -> a scalar for each metric, by name"""
     write: Callable[[Any, Any, Array], Array | str] | None = None
     """(params, model_state, key) -> generated text, a string or uint8 [n]; called on the host"""
-    count: Callable[[Any], Array] | None = None
+    count: Callable[[Any], Array] | None = None  # pyright: ignore[reportIncompatibleMethodOverride]
     """examples -> float32, the number of units that `loss` and `score` average over; None: examples"""
 
 
