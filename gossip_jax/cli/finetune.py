@@ -61,7 +61,7 @@ class _Training(TrainingConfig):
     """The workers, the length of the run, and evaluation."""
 
     workers: int = 2
-    """Number of workers, W."""
+    """Number of workers, W, or auto: one for each device, and at least two."""
 
     steps: int | None = None
     """Number of training steps. Default: 1000."""

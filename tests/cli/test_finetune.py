@@ -3,6 +3,8 @@
 import functools
 import json
 import math
+import os
+import re
 
 import jax
 import numpy as np
@@ -14,10 +16,12 @@ from gossip_jax.cli import export, finetune
 from gossip_jax.runner import load_model, resume
 from gossip_jax.runner.tasks.pretrained import llama, loss
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
-from tests.support import tiny_llama, transformers_oracle
+from tests.support import chats, tiny_llama, transformers_oracle
 
 SMALL = ["--context", 16, "--eval-sequences", 2, "--learning-rate", 0.01, "--warmup", 0]
 LORA = [*SMALL, "--lora-rank", 2, "--protocol", "diloco", "--period", 3, "--eval-every", 2]
+TEMPLATE = ["--chat-template", "template.jinja"]
+CHATS = ["model", "--text-file", "chats.jsonl", "--context", 64, "--eval-sequences", 2, *TEMPLATE]
 
 
 @pytest.fixture
@@ -26,6 +30,8 @@ def command(called, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     tiny_llama.write(tmp_path / "model")
     (tmp_path / "text.txt").write_text(tiny_llama.text(100))
+    (tmp_path / "template.jinja").write_text(chats.TEMPLATES["bracketed"])
+    chats.write_lines(tmp_path / "chats.jsonl", chats.questions(60))
     with jax.numpy_dtype_promotion("standard"):  # Adam and bfloat16 attention need it
         yield functools.partial(called, finetune.main)
 
@@ -123,6 +129,28 @@ def test_full_fine_tuning_in_bfloat16_with_fsdp_and_accumulation_exports_its_mod
         (["model", "--text-file", "text.txt", "--lora-rank", -1], "--lora-rank must be"),
         (["model", "--text-file", "text.txt", *SMALL, "--lora-targets", "q"], "q_proj"),
         (["model", "--text-file", "text.txt", *SMALL, "--steps", 0], "--steps"),
+        (["model", "--text-file", "text.txt", *SMALL, "--epochs", 0], "--epochs must be"),
+        (["model", "--text-file", "text.txt", "--epochs", 1, "--steps", 1], "not both"),
+        (
+            ["model", "--text-file", "text.txt", *SMALL, "--eval-file", "text.txt"],
+            "training data itself",
+        ),
+        (
+            [
+                "model",
+                "--text-file",
+                "text.txt",
+                "--context",
+                64,
+                "--eval-file",
+                "chats.jsonl",
+                *TEMPLATE,
+            ],
+            "same kind",
+        ),
+        (["model", "--text-file", "chats.jsonl", *SMALL], "line 1: the model has no chat template"),
+        (["model", "--text-file", "chats.jsonl", *SMALL, "--chat-template", "absent"], "No such file"),
+        (["model", "--text-file", "chats.jsonl", "--context", 4, *TEMPLATE], "exceed --context 4"),
     ],
 )
 def test_bad_input_gives_one_line_and_no_run_directory(command, tmp_path, arguments, expected):
@@ -154,3 +182,98 @@ def test_pretrained_weights_are_loaded_and_exported_in_their_own_dtype(trained, 
     for found in (load_model(run)["frozen"]["norm"]["weight"], in_file):
         assert found.dtype == expected.dtype == jax.numpy.bfloat16
         assert found.tobytes() == expected.tobytes()
+
+
+def test_a_dry_run_shows_what_was_read_and_needs_no_weights(command, tmp_path):
+    (tmp_path / "model" / "model.safetensors").unlink()
+    odd = [chats.turns("a", "long " * 99), chats.turns("a"), []]
+    records = [{"messages": chats.turns("the \x1b[2J", "peer")}] * 60 + [
+        {"messages": one} for one in odd
+    ]
+    chats.write_lines(
+        tmp_path / "chats.jsonl", [*records, records[0] | {"tools": chats.TOOLS, "id": 1}]
+    )
+    code, printed, error = command(*CHATS, "--out", "run", "--dry-run")
+    assert (code, error) == (0, "")
+    for expected in (
+        "files: chats.jsonl\nformat: chat, from 'messages', 'tools', ignoring 'id'",
+        "records: 64, 1 empty, 61 used",
+        "<s>[Q] the \\x1b[2J [/Q]⟦ peer </s>⟧",
+        "longer than --context 64 and are left out; the longest, chats.jsonl, line 61",
+        "1 of the 64 records of chats.jsonl have no answer",
+        "1 of the 64 records of chats.jsonl have tools",
+    ):
+        assert expected in printed
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.fixture
+def configured(command, monkeypatch):
+    """Returns the settings with which the command would train, and what it printed."""
+
+    def configure(*arguments):
+        given = []
+        monkeypatch.setattr(finetune.train, "run", lambda config, processes: given.append(config))
+        code, printed, error = command(*arguments)
+        assert code == 0, error
+        return given[0], printed
+
+    return configure
+
+
+def test_epochs_are_passes_of_all_workers_together(configured):
+    config, printed = configured(*CHATS, "--epochs", 2.5, "--batch-size", 4)
+    num_sequences = config.load().train.num_sequences
+    assert config.training.steps == math.ceil(2.5 * num_sequences / 4)
+    assert re.search(
+        rf"sequences: {num_sequences} .*steps: {config.training.steps} ", printed, re.DOTALL
+    )
+
+
+def test_a_pipe_that_was_shown_can_still_be_trained_on(configured):
+    output, input = os.pipe()
+    with open(output, "rb"):
+        with open(input, "w") as stream:
+            stream.write(tiny_llama.text(100))
+        config, _ = configured("model", "--text-file", f"/dev/fd/{output}", *SMALL)
+        piped = config.load().about["sha256"]
+    assert piped == configured("model", "--text-file", "text.txt", *SMALL)[0].load().about["sha256"]
+
+
+@pytest.mark.slow
+def test_chats_train_alike_in_micro_batches_and_resume_and_export_with_their_template(
+    command, exported, tmp_path
+):
+    flags = [
+        *CHATS,
+        "--protocol",
+        "all_reduce",
+        "--learning-rate",
+        0.01,
+        "--warmup",
+        0,
+        "--eval-every",
+        1,
+    ]
+    code, printed, error = command(
+        *flags, "--epochs", 2, "--out", "whole", "--prompt", "a peer", "--sample-tokens", 2
+    )
+    assert code == 0, error
+    assert "\n[Q] a peer [/Q]" in printed
+    code, _, error = command(
+        *flags, "--epochs", 1, "--out", "parts", "--accumulate", 4, "--sample-tokens", 0
+    )
+    assert code == 0, error
+    (tmp_path / "template.jinja").unlink()
+    code, _, error = command("--resume", "parts", "--epochs", 2)
+    assert code == 0, error
+
+    whole, parts = scores_of(tmp_path / "whole"), scores_of(tmp_path / "parts")
+    assert whole["aggregate_loss"] < whole["aggregate_initial_loss"] - 0.1
+    assert parts["aggregate_loss"] == pytest.approx(whole["aggregate_loss"], abs=1e-4)
+    folder = exported(tmp_path / "parts", "merged", "--merge")
+    assert (folder / "chat_template.jinja").read_text() == chats.TEMPLATES["bracketed"]
+    base = Pretrained(str(folder))
+    mean = jax.jit(functools.partial(loss.mean_loss, llama.Llama(base.architecture)))
+    exact = float(mean({"params": base.checkpoint.load()}, held_out_of(tmp_path / "parts")))
+    assert exact == pytest.approx(parts["aggregate_loss"], abs=1e-4)

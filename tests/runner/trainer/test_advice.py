@@ -134,3 +134,15 @@ def test_a_run_warns_which_groups_unequal_pace_disconnects(digits):
         "with --pace 1 1 2 2, the groups of workers (0 1) and (2 3) never learn from each other"
     )
     assert first_warning(run.set_up(whole, digits)) is None
+
+
+def test_diloco_warns_of_its_outer_momentum_only_with_few_synchronisations(digits):
+    def said(steps: int, **settings: Any) -> str | None:
+        config = dataclasses.replace(
+            SMALL, protocol="diloco", alpha=None, period=5, steps=steps, **settings
+        )
+        return first_warning(run.set_up(config, digits))
+
+    assert "only 4 synchronisation(s), an outer momentum of 0.9 overshoots" in (said(20) or "")
+    assert said(20, outer_momentum=0.0) is None
+    assert said(100) is None

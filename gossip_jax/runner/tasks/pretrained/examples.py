@@ -1,5 +1,6 @@
 """Turns chats and completions into tokens, and marks those that count in the loss."""
 
+import contextlib
 import dataclasses
 import itertools
 import os
@@ -84,7 +85,7 @@ class Encoder:
                 tally.kept += 1
                 if isinstance(record, Chat):
                     tally.chats += 1
-                    tally.tools_dropped += self._drops_tools(record)
+                    tally.tools_dropped += self._drops_tools(record, text)
                 yield Example(np.array(tokens), counts)
 
     def _text(self, record: Chat | Completion) -> str:
@@ -130,9 +131,13 @@ class Encoder:
         if not indices:
             return
         header, end = self._header(chat._replace(messages=chat.messages[: indices[0]])), 0
-        _, closing = self._around(chat._replace(messages=chat.messages[: indices[-1] + 1]), indices[-1])
+        marker = _MARKER
+        while marker in text:
+            marker += "9"
+        last = indices[-1]
+        _, closing = self._around(chat._replace(messages=chat.messages[: last + 1]), last, marker)
         for index in indices:
-            before, after = self._around(chat, index)
+            before, after = self._around(chat, index, marker)
             start = len(os.path.commonprefix([before, text]))  # noqa: RUF071
             # The model also writes what follows the generation prompt, such as an empty <think> block.
             if header and (found := text.rfind(header, end, start)) >= 0:
@@ -153,12 +158,9 @@ class Encoder:
         plain, prompted = self._render(asked), self._render(asked, to_answer=True)
         return prompted[len(os.path.commonprefix([plain, prompted])) :]  # noqa: RUF071
 
-    def _around(self, chat: Chat, index: int) -> tuple[str, str]:
+    def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
         """The text before and after the answer at an index."""
         messages = [*chat.messages]
-        marker = _MARKER
-        while marker in repr(chat):
-            marker += "9"
         messages[index] = {"role": "assistant", "content": marker}
         before, found, after = self._render(chat._replace(messages=messages)).partition(marker)
         if not found:
@@ -173,9 +175,15 @@ class Encoder:
             return token.end()
         return len(os.path.commonprefix([after, closing]))  # noqa: RUF071
 
-    def _drops_tools(self, chat: Chat) -> bool:
-        source = self.template.source(chat.variables)
-        has_calls = any("tool_calls" in turn for turn in chat.messages)
-        return (has_calls and "tool_calls" not in source) or (
-            bool(chat.variables.get("tools")) and "tools" not in source
+    def _drops_tools(self, chat: Chat, text: str) -> bool:
+        """Whether the text would be the same without the chat's tools, or without its tool calls."""
+        no_calls = [
+            {key: one for key, one in turn.items() if key != "tool_calls"} for turn in chat.messages
+        ]
+        reduced = (
+            chat._replace(messages=no_calls),
+            chat._replace(variables={**chat.variables, "tools": None}),
         )
+        with contextlib.suppress(ValueError):  # a template that needs them does not drop them
+            return any(other != chat and self._render(other) == text for other in reduced)
+        return False

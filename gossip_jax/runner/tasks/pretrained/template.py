@@ -61,13 +61,6 @@ class ChatTemplate:
         """JSON values that determine what is rendered."""
         return [self.sources, self.date, self._tokens]
 
-    def source(self, variables: Mapping[str, object]) -> str:
-        """The template for a chat with these variables; raises ValueError if the model has none."""
-        name = "tool_use" if variables.get("tools") and "tool_use" in self.sources else "default"
-        if name not in self.sources:
-            raise ValueError("the model has no chat template; give one with --chat-template FILE")
-        return self.sources[name]
-
     def render(
         self, messages: Sequence[Message], variables: Mapping[str, object], to_answer: bool = False
     ) -> str:
@@ -76,7 +69,10 @@ class ChatTemplate:
         Raises:
           ValueError: there is no template, or it fails.
         """
-        source, pieces, length = self.source(variables), list[str](), 0
+        name = "tool_use" if variables.get("tools") and "tool_use" in self.sources else "default"
+        if name not in self.sources:
+            raise ValueError("the model has no chat template; give one with --chat-template FILE")
+        source, pieces, length = self.sources[name], list[str](), 0
         given = {"tools": None, "documents": None, **self._tokens, **variables}
         self._sandbox.steps = 0
         try:

@@ -26,6 +26,7 @@ from gossip_jax.runner.util import cache
 
 _FORMAT = 2  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
+_QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end
 
 _uncached: dict[str, "Tokens"] = {}  # for the life of the process, since a pipe can be read only once
@@ -136,7 +137,8 @@ def _write(source: Source, encoder: Encoder, file: BinaryIO) -> Tokens:
         packed = None if is_plain else packing.unpack(piece)
         total += len(piece) if packed is None else int(np.count_nonzero(packed.segments))
         counted += len(piece) if packed is None else int(packed.counts.sum())
-        report(f"tokenising: {reading.records:,} records, {total:,} tokens")
+        if total > _QUIET_TOKENS:
+            report(f"tokenising: {reading.records:,} records, {total:,} tokens")
     about = {
         "sha256": digest.hexdigest(),
         "total": total,

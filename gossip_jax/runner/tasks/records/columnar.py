@@ -42,7 +42,7 @@ def records(member: containers.Member) -> Iterator[tuple[str, object]]:
                         f"{member.name}, record {number}",
                         dict(zip(batch.schema.names, row, strict=True)),
                     )
-        except (pa.ArrowException, OSError, UnicodeError, json.JSONDecodeError) as error:
+        except (pa.ArrowException, OSError, UnicodeError, OverflowError, json.JSONDecodeError) as error:
             raise ValueError(
                 f"{member.name} is damaged or incomplete from record {number + 1} on: {brief(error)}"
             ) from error

@@ -21,15 +21,15 @@ _SAMPLE_CHARACTERS = 2**16
 _MAX_TITLE_ROWS = 20
 _BLOCK_BYTES = 2**18  # pyarrow reads many blocks ahead
 _END = "\x1e"  # fills a row that is added last: an unclosed quote swallows it
+_COLUMN_NAME = re.compile(r"([^\W\d][\w-]*( \w+){0,2})?")
 
 
 class _Dialect(NamedTuple):
     delimiter: str
-    is_quoted: bool
     header: list[str]
     header_row: int  # from 1
     start: int  # the character after the header
-    merit: tuple[bool, float, bool]
+    merit: tuple[bool, float]  # whether it has a known column, and the share of rows that fit
 
 
 def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterator[tuple[str, object]]:
@@ -57,7 +57,7 @@ def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterato
         copy.write("\n" * (last[-1] != "\n") + dialect.delimiter.join(_END * len(dialect.header)))
         copy.flush()
         for number, row in _rows(copy.name, name, dialect):
-            if any(map(str.strip, row)) and list(row) != dialect.header:
+            if "".join(row).strip(f" \n{_DELIMITERS}") and list(row) != dialect.header:
                 yield f"{name}, row {number}", dict(zip(dialect.header, row, strict=True))
 
 
@@ -76,21 +76,10 @@ def _sniff(sample: str, name: str, known: Collection[str]) -> _Dialect:
 
 def _dialect(sample: str, delimiter: str, known: Collection[str]) -> _Dialect | None:
     """Finds the header, and how well the rows fit it, if this is the delimiter."""
-    stream, is_quoted = io.StringIO(sample), True
-    try:
-        collections.deque(csv.reader(stream, delimiter=delimiter, strict=True), maxlen=0)
-    except csv.Error:  # many TSV files have no quoting, and cells that start with a quotation mark
-        is_quoted = delimiter != "\t" or stream.tell() == _SAMPLE_CHARACTERS
-    stream.seek(0)
-    quoting = csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE
+    stream = io.StringIO(sample.replace("\r", " "))
     rows = [
         (number, [cell.strip() for cell in row], stream.tell())
-        for number, row in enumerate(
-            csv.reader(
-                (line.replace("\r", " ") for line in stream), delimiter=delimiter, quoting=quoting
-            ),
-            1,
-        )
+        for number, row in enumerate(csv.reader(stream, delimiter=delimiter), 1)
         if any(map(str.strip, row))
     ]
     widths = collections.Counter(len(cells) for _, cells, _ in reversed(rows))
@@ -99,13 +88,25 @@ def _dialect(sample: str, delimiter: str, known: Collection[str]) -> _Dialect | 
     # A spreadsheet pads its title with empty cells; a data frame's index column has no name.
     full = [row for row in top if len(row[1]) == usual and (usual == 1 or any(row[1][1:]))]
     named = [row for row in top if any(cell.lower() in known for cell in row[1])]
-    if named and usual > 1 and named[0] in full[2:]:  # far down, it is a value
-        named = []
+    if named and named[0] in full[1:] and not all(map(_COLUMN_NAME.fullmatch, named[0][1])):
+        named = []  # a row of data in which a value resembles a column's name
     if not (named or full):
         return None
     number, header, start = (named or full)[0]
     fit = widths[len(header)] / len(rows) if len(header) > 1 else 0.5
-    return _Dialect(delimiter, is_quoted, header, number, start, (bool(named), fit, is_quoted))
+    return _Dialect(delimiter, header, number, start, (bool(named), fit))
+
+
+def _is_quoted(path: str, delimiter: str) -> bool:
+    """Many TSV files have no quoting, and cells that start with a quotation mark."""
+    if delimiter != "\t":
+        return True
+    with open(path, encoding="utf-8", newline="") as file:
+        try:
+            collections.deque(csv.reader(file, delimiter=delimiter, strict=True), maxlen=0)
+        except csv.Error as error:
+            return "field limit" in str(error)  # which says nothing about quotes
+    return True
 
 
 def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[int, tuple[str, ...]]]:
@@ -163,7 +164,7 @@ def _parse(
         pyarrow.csv.ReadOptions(use_threads=False, block_size=block, column_names=columns),
         pyarrow.csv.ParseOptions(
             delimiter=dialect.delimiter,
-            quote_char='"' if dialect.is_quoted else False,
+            quote_char='"' if _is_quoted(path, dialect.delimiter) else False,
             newlines_in_values=True,
             ignore_empty_lines=False,
             invalid_row_handler=note,

@@ -23,6 +23,7 @@ _OPTIONAL = {
     "tools": ("tools",),
     "options": ("chat_template_kwargs",),
 }
+_OF_CHATS = ("system", "tools", "options")
 _NAMED_PARTS = ("user", "assistant", "system", "input")
 _LABEL_FIELD = re.compile(r"|(.*[_ ])?(id|uuid|idx|index|url|label|source)|unnamed: \d+", re.IGNORECASE)
 _NUMBER = re.compile(r"[-+\d.,eE\s]*")
@@ -60,13 +61,23 @@ class Format(NamedTuple):
 
     name: str
     fields: Mapping[str, str]
+    optional: tuple[str, ...] = ()  # parts that any record may have, under their usual names
 
-    def __str__(self) -> str:
-        fields = ", ".join(map(repr, self.fields.values()))
+    def fields_among(self, keys: Iterable[str]) -> dict[str, str]:
+        """The field of each part in records with these keys."""
+        others = [key for key in keys if key not in self.fields.values()]
+        found = {part: key for part in self.optional if (key := _first(_OPTIONAL[part], others))}
+        return {**self.fields, **found}
+
+    def describe(self, rows: Sequence[tuple[str, object]]) -> str:
+        """Names the format, the fields of these rows that it uses, and those that it ignores."""
+        keys = dict.fromkeys(key for _, row in rows if isinstance(row, dict) for key in row)
+        used = self.fields_among(keys).values()
+        ignored = [key for key in keys if key not in used]
         return (
-            f"{self.name}, from the field{'s' * (len(self.fields) > 1)} {fields}"
-            if fields
-            else self.name
+            self.name
+            + f", from {_listed(used)}" * bool(used)
+            + f", ignoring {_listed(ignored)}" * bool(ignored)
         )
 
 
@@ -142,7 +153,8 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     for part, key in format.fields.items():
         if key not in row and (format.name == TEXT or part not in _OPTIONAL):
             raise ValueError(f"{place} has no field {key!r}; it has {_listed(row)}")
-    parts = {part: row[key] for part, key in format.fields.items() if row.get(key) is not None}
+    fields = format.fields_among(row)
+    parts = {part: row[key] for part, key in fields.items() if row.get(key) is not None}
     if format.name == TEXT:
         if not (format.fields and all(isinstance(value, str) for value in parts.values())):
             raise ValueError(f"{place}: the field {','.join(format.fields)!r} must hold a string")
@@ -155,7 +167,7 @@ def convert(format: Format, place: str, row: object) -> Record | None:
     def text(part: str) -> str:
         value = parts.get(part, "")
         if type(value) not in (str, int, float):
-            raise ValueError(f"{place}: the field {format.fields[part]!r} must hold a string")
+            raise ValueError(f"{place}: the field {fields[part]!r} must hold a string")
         return str(value)
 
     def chat(part: str, role: str) -> list[Message]:
@@ -184,22 +196,23 @@ def _dialogue(columns: Mapping[str, list[object]], chats: list[str], has_text: b
     if messages is None and len(chats) == 1 and not (has_text or is_pair):
         messages = chats[0]
     if messages is not None:
-        return _with_optional(CHAT, {"messages": messages}, columns)
-    if question is None or answer is None:
+        return Format(CHAT, {"messages": messages}, _OF_CHATS)
+    rivals = [key for key in filled if key.lower() in {*_QUESTIONS, *_ANSWERS} - {"input"}]
+    if question is None or answer is None or {*rivals} - {question, answer}:
         return None
     fields = {"user": question, "assistant": answer}
     if question in chats or answer in chats:
-        return _with_optional(CHAT, fields, columns)
+        return Format(CHAT, fields, _OF_CHATS)
     if (question.lower(), answer.lower()) == ("prompt", "completion"):
         return Format(COMPLETION, fields)
     if has_text and question.lower() != "instruction":  # Alpaca's text only repeats its other fields
         return None
-    return _with_optional(INSTRUCTION, fields, columns)
+    return Format(INSTRUCTION, fields, tuple(_OPTIONAL))
 
 
 def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> Format:
     if field in chats:
-        return _with_optional(CHAT, {"messages": field}, columns)
+        return Format(CHAT, {"messages": field}, _OF_CHATS)
     if field in columns or "=" not in field:
         return Format(TEXT, {key: key for key in ([field] if field in columns else field.split(","))})
     fields = {
@@ -213,14 +226,6 @@ def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> F
     if missing := [key for key in fields.values() if key not in columns]:
         raise ValueError(f"--text-field names {missing[0]!r}, but the fields are {_listed(columns)}")
     return Format(CHAT if {*chats} & {*fields.values()} else INSTRUCTION, fields)
-
-
-def _with_optional(name: str, fields: dict[str, str], columns: Mapping[str, object]) -> Format:
-    others = [key for key in columns if key not in fields.values()]
-    parts = [part for part in _OPTIONAL if name == INSTRUCTION or part not in ("input", "history")]
-    return Format(
-        name, fields | {part: key for part in parts if (key := _first(_OPTIONAL[part], others))}
-    )
 
 
 def _history(parts: Mapping[str, object], place: str) -> list[Message]:

@@ -78,22 +78,22 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
             reading.other_splits.setdefault(member.split, []).append(member.name)
             continue
         try:
-            format, records = _open(member, source)
+            kind, description, records = _open(member, source)
         except decoding.NotTextError:
             if member.is_alone or layout.suffix(member.name) in layout.RECORD_SUFFIXES:
                 raise
             binary.append(member.name)
             continue
-        if format is None:
+        if kind is None:
             continue
-        first.setdefault(format.name == formats.TEXT, member.name)
+        first.setdefault(kind == formats.TEXT, member.name)
         if len(first) > 1:
             raise ValueError(
                 f"{first[True]} holds plain text and {first[False]} examples with answers, which "
                 f"cannot be mixed; give files of one kind"
             )
         reading.files.append(member.name)
-        reading.formats = [*dict.fromkeys([*reading.formats, str(format)])]
+        reading.formats = [*dict.fromkeys([*reading.formats, description])]
         for record in records:
             reading.records += 1
             if record is None:
@@ -157,8 +157,8 @@ def _identity(file: Path) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def _open(member: Member, source: Source) -> tuple[formats.Format | None, Iterator[Record | None]]:
-    """Returns the format of a file, None if it is empty, and its records."""
+def _open(member: Member, source: Source) -> tuple[str | None, str, Iterator[Record | None]]:
+    """Returns the format of a file (None if it is empty), its description, and its records."""
     name, chunks = member.name, _with_errors_named(member.chunks)
     start = next(chunks, b"")
     chunks = itertools.chain([start], chunks)
@@ -184,11 +184,12 @@ def _open(member: Member, source: Source) -> tuple[formats.Format | None, Iterat
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
         else:
-            return formats.Format(formats.TEXT, {}) if head else None, iter([Document(pieces, False)])
+            return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
     if not (sample := formats.sample(rows)):
-        return None, iter(())
+        return None, "", iter(())
     format = formats.detect(sample, source.field, source.only_text or source.is_legacy)
-    return format, (formats.convert(format, *row) for row in itertools.chain(sample, rows))
+    records = (formats.convert(format, *row) for row in itertools.chain(sample, rows))
+    return format.name, format.describe(sample), records
 
 
 def _is_columnar(name: str, head: bytes) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 Message = dict[str, object]
 
+_MAX_LITERAL = 2**20  # characters; Python's parser takes far more memory than JSON's
 _SPEAKERS = (("role", "content"), ("from", "value"))
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
@@ -20,7 +21,7 @@ def parsed(value: object) -> object:
     """A list or dict that a table holds as JSON or as Python prints it; any other value as it is."""
     if not (isinstance(value, str) and value.lstrip().startswith(("[", "{"))):
         return value
-    for parse in (json.loads, ast.literal_eval):
+    for parse in (json.loads, ast.literal_eval)[: 1 + (len(value) <= _MAX_LITERAL)]:
         try:
             with warnings.catch_warnings(action="ignore"):
                 return parse(value)
