@@ -17,6 +17,15 @@ def require_arrays(tree: PyTree, what: str) -> None:
             ) from None
 
 
+def require_frozen(frozen: PyTree, what: str) -> None:
+    """As `require_arrays`, but allows other libraries' arrays, which placing converts."""
+
+    def unless_convertible(leaf: object) -> object:
+        return None if hasattr(leaf, "__array__") or hasattr(leaf, "__jax_array__") else leaf
+
+    require_arrays(jax.tree.map(unless_convertible, frozen), what)
+
+
 def require_parameters(params: PyTree) -> None:
     """Raises ValueError unless there is at least one parameter, and all are floating-point arrays."""
     require_arrays(params, "the task's init function")

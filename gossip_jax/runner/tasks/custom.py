@@ -173,7 +173,7 @@ def _load_frozen(source: Source) -> Any:
     frozen = source.load().frozen
     with user_code(f"the frozen function of {source.reference}"):
         frozen = frozen() if callable(frozen) else frozen
-    checks.require_arrays(frozen, f"the frozen function of {source.reference}")
+    checks.require_frozen(frozen, f"the frozen function of {source.reference}")
     return frozen
 
 

@@ -97,6 +97,15 @@ def test_the_checksum_follows_the_values_of_every_split_but_not_their_memory_lay
     assert checksum(X, X, about={"sha256": "mine"}) == "mine"
 
 
+def test_frozen_parameters_may_be_arrays_of_another_library():
+    class Tensor:
+        def __array__(self, dtype=None, copy=None):
+            return X
+
+    config = with_task(dataclasses.replace(SLOPE, frozen=lambda: {"base": Tensor()})).checked()
+    np.testing.assert_array_equal(run.set_up(config, config.load()).program.frozen["base"], X)
+
+
 def with_state(change):
     return {
         "init": lambda key: (jnp.zeros(()), {"mean": jnp.zeros(2)}),
