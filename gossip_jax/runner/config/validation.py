@@ -115,6 +115,9 @@ def check_compatible(config: "Config") -> None:
 
 def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
     """Raises ValueError if one of these settings has no effect because of one that it depends on."""
+    bits, spec = config.options.wire_bits, config.spec
+    # Not a warning: the run would send several times the bytes that the user expects.
+    _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other)} {needed}"

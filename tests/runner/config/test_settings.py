@@ -215,3 +215,9 @@ def test_settings_are_checked_before_jax_initialises_its_devices():
     here = {name: value for name, value in os.environ.items() if name not in of_tests}
     command = [sys.executable, "-c", BEFORE_DEVICES]
     subprocess.run(command, cwd=Path(__file__).parents[3], env=here, check=True, timeout=300)
+
+
+def test_wire_bits_are_refused_with_a_protocol_that_would_ignore_them():
+    Config(protocol="elastic_gossip", wire_bits=4).checked().require_effect()
+    with pytest.raises(ValueError, match="--wire-bits must be left out with diloco"):
+        Config(protocol="diloco", wire_bits=4).checked().require_effect()
