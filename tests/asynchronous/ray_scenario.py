@@ -55,7 +55,8 @@ class Worker:
     def leave(self, mean=False):
         self.stop.set()
         self.thread.join()
-        return np.asarray(self.peer.leave(self.params, mean=mean)["w"]), self.events
+        self.params = self.peer.leave(self.params, mean=mean)
+        return np.asarray(self.params["w"]), self.events
 
     def sees(self, name):
         return self.peer.stats.steps and name in self.peer.others
