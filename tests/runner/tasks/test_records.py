@@ -248,6 +248,8 @@ def test_a_binary_file_is_no_text_in_any_encoding(read):
             "dataset_dict.json": None,
         },
         {"a.jsonl.gz": "train", "dev.csv": "validation", "load.py": None, "LICENSE.txt": None},
+        {f"{n}.md": "train" for n in range(5)} | {"table.csv": "train"},
+        {"train/a-test.txt": "train", "test/a-train.txt": "test"},
         {"wiki.train.raw": "train", "wiki.valid.raw": "validation", "wiki.test.raw": "test"},
         {"the-train.txt": "train", "contest.txt": "train", "a.md": "train", "weights.npz": None},
         {"the-test.txt": "train", "valid.txt": "validation", "train.py": "train", "test_a.py": "train"},

@@ -11,6 +11,7 @@ RECORD_SUFFIXES = ("jsonl", "ndjson", "json", "csv", "tsv", "parquet", "pq", "ar
 TEXT_SUFFIXES = ("txt", "text", "raw", "tokens")
 PACKED_SUFFIXES = ("gz", "bz2", "xz", "lzma", "zst", "zstd", "zip", "tar", "tgz")
 
+_NOTE_SUFFIXES = ("md", "rst", "tex", "html", "py")
 _BINARY_SUFFIXES = ("bin", "npy", "npz", "pkl", "pt", "safetensors", "idx", "db", "sqlite")
 _SPLIT_WORDS = {
     **dict.fromkeys(("train", "training"), TRAIN),
@@ -37,8 +38,8 @@ def suffix(name: str) -> str:
 def splits(names: Sequence[str]) -> dict[str, str]:
     """Returns the split of each file that holds data.
 
-    Cards, licences and metadata are left out. So are scripts and notes beside files of records, and
-    files of no split beside those that are named as training files.
+    Cards, licences and metadata are left out. So are a few scripts and notes beside files of records,
+    and files of no split beside those that are named as training files.
 
     Args:
       names: paths relative to the folder or archive, with forward slashes.
@@ -56,7 +57,8 @@ def splits(names: Sequence[str]) -> dict[str, str]:
         for name, split in named.items()
         if name in records or PurePosixPath(name).name.lower().partition(".")[0] in _SPLIT_WORDS
     }
-    return {name: held_out.get(name, TRAIN) for name in names if not records or _may_be_data(name)}
+    is_prose = not records or sum(suffix(name) in _NOTE_SUFFIXES for name in names) > len(records) + 3
+    return {name: held_out.get(name, TRAIN) for name in names if is_prose or _may_be_data(name)}
 
 
 def declared_splits(names: Sequence[str], patterns: Sequence[tuple[str, str]]) -> dict[str, str]:
@@ -91,8 +93,9 @@ def _may_be_data(name: str) -> bool:
 
 
 def _named_split(name: str) -> str | None:
-    """The split that the file's name gives, or else the nearest folder's. Held-out splits win a tie."""
-    for part in reversed(PurePosixPath(name).parts):
+    """The split of a folder such as test/, or else of the last part of the path that names one."""
+    parts = PurePosixPath(name).parts
+    for part in (*(one for one in parts if one.lower() in _SPLIT_WORDS), *reversed(parts)):
         found = {_SPLIT_WORDS.get(word) for word in re.split(r"[^a-z]+", part.lower())}
         if split := next((one for one in (TEST, VALIDATION, TRAIN) if one in found), None):
             return split
