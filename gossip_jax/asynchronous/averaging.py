@@ -185,8 +185,10 @@ class Averager:
         self._endpoint.post(request.sender, Abort(*about, reason) if reason else Accept(*about))
 
     def _send(self, request: Collect, replica: Replica) -> None:
+        # At the end, a worker's step is low if it was the first to finish.
+        is_stale = not request.is_final and replica.summary.is_stale(request.summary)
         try:
-            if replica.summary.is_untrained:
+            if is_stale or replica.summary.is_untrained:
                 self._reply(request, Reason.STALE)
             elif replica.measured().has_diverged(request.summary, is_copy=False):
                 self._reply(request, Reason.DIVERGED)

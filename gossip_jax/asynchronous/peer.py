@@ -96,7 +96,7 @@ class Peer:
 
     @property
     def step(self) -> int:
-        """The steps behind this replica, for a learning-rate schedule that the whole group shares.
+        """How many steps this replica has been trained, for a schedule that the whole group shares.
 
         Each call of `exchange` adds one. A fetch sets it to the donor's, and an exchange raises it to
         the partner's. `stats.steps` counts this worker's own steps.
@@ -131,7 +131,12 @@ class Peer:
         with self._changed:
             self._machine.set_members(self._endpoint.members())
             action = self._machine.step()
-        params = self._perform(action, params)
+        try:
+            params = self._perform(action, params)
+        except BaseException:  # an exchange without its snapshot would stay open for ever
+            if isinstance(action, TakeSnapshot | Receive):
+                self._notify(self._machine.fail, action.exchange, Reason.ERROR)
+            raise
         self._averager.serve(lambda: self._replica(params))
         return params
 
@@ -161,9 +166,9 @@ class Peer:
         """Returns the mean of the group's current replicas, for evaluation or a checkpoint.
 
         Each other member sends an exact copy at its next step boundary and continues. No replica
-        changes. A member that has diverged, has not started or is silent for the timeout is left out,
-        with a warning. Leaves that are not exchanged come from `params`. For the mean at the end of
-        training, use `leave(params, mean=True)`.
+        changes. A member that has diverged, has not started, is stale or is silent for the timeout is
+        left out, with a warning. Leaves that are not exchanged come from `params`. For the mean at the
+        end of training, use `leave(params, mean=True)`.
         """
         self._check_open()
         leaves = self._averager.mean(self._replica(params), self._layout.placements(params))

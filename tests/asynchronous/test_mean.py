@@ -53,8 +53,11 @@ def test_unusable_members_are_left_out_by_name(caplog):
         "huge": replica(1e12),
         "other": jnp.zeros(2),
     }
-    others = [(group.join(params, p=0, name=name), params) for name, params in replicas.items()]
-    with group.join(replica(0), p=0) as asker, group.join(replica(50), name="new"):
+    others = [
+        (group.join(params, p=0, name=name, step=10**9), params) for name, params in replicas.items()
+    ]
+    others.append((group.join(replica(70), p=0, name="behind"), replica(70)))
+    with group.join(replica(0), p=0, step=10**9) as asker, group.join(replica(50), name="new"):
         mean = mean_while_stepping(asker, replica(0), others)
     np.testing.assert_array_equal(mean["w"], replica(1)["w"])
     left_out = {r.args[1]: r.args[2] for r in caplog.records if "left out" in r.message}
@@ -63,6 +66,7 @@ def test_unusable_members_are_left_out_by_name(caplog):
         "huge": "diverged",
         "other": "incompatible",
         "new": "inactive",
+        "behind": "stale",
     }
     for peer, _ in others:
         peer.close()

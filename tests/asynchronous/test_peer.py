@@ -327,6 +327,16 @@ def test_join_names_a_bad_argument(options, named):
         assert peer.others == []
 
 
+def test_a_snapshot_that_raises_leaves_no_exchange_open():
+    group = LocalGroup()
+    with group.join(model(0), p=1) as peer, group.join(model(1), p=0) as other:
+        peer._is_compiled = True  # so that the snapshot is the first to see the mistake
+        with pytest.raises(ValueError, match="joined as"):
+            peer.exchange(model(0) | {"b": jnp.zeros(4)})
+        step_until(lambda: peer.stats.exchanges, [peer, other], [model(0), model(1)])
+    assert peer.stats.failures == 1
+
+
 def test_misuse_of_a_peer_is_named():
     with LocalGroup().join(model(0)) as peer:
         with pytest.raises(ValueError, match=r"params\['b'\] is float32\[4\]"):
