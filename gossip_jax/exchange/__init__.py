@@ -15,7 +15,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax import axis, keys, wire
+from gossip_jax import axis, wire
 from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite
 from gossip_jax.axis import AxisName
@@ -107,9 +107,7 @@ def receive(
             if wire_bits is None:
                 mine, theirs = transport.swap(sent, route)
             else:
-                with jax.threefry_partitionable(True):
-                    key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round.step)
-                mine, theirs = transport.swap_coded(sent, route, key, wire_bits)
+                mine, theirs = transport.swap_coded(sent, route, round.step, wire_bits)
             for i, own, received in zip(part, mine, theirs, strict=True):
                 totals[i] = combine(totals[i], own, received, route)
         return totals

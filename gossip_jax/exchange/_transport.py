@@ -9,7 +9,7 @@ import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
 
-from gossip_jax import axis, wire
+from gossip_jax import axis, keys, wire
 from gossip_jax._util import _buckets
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax.axis import Axis, stack_replicas
@@ -48,7 +48,7 @@ class Transport:
         return [wire.round_to(leaf, dtype) for leaf in own], theirs
 
     def swap_coded(
-        self, leaves: list[Array], route: ArrayLike, key: Array, bits: int
+        self, leaves: list[Array], route: ArrayLike, round_step: Array, bits: int
     ) -> tuple[list[Array], list[Array]]:
         """Like `swap` on a matching, but a coded leaf gives 0 and the estimate of `theirs - mine`."""
         coded = [index for index, leaf in enumerate(leaves) if _lattice.is_coded(leaf)]
@@ -69,6 +69,8 @@ class Transport:
                 theirs[i] = _lattice.unrotate(difference, noise, leaves[i].shape)
             return theirs
 
+        with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
+            key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
         theirs = with_auto_axes(estimate, (leaves, route, key), like=leaves)
         mine = [jnp.zeros_like(theirs[i]) if i in coded else leaf for i, leaf in enumerate(leaves)]
         return mine, theirs
