@@ -150,7 +150,7 @@ _SHOWN = {
 
 def markdown() -> str:
     """The table as it appears in docs/optax.md."""
-    lines = ["| wrapper | written as | | |", "| --- | --- | --- | --- |"]
+    lines = ["| wrapper | written as | outcome | remark |", "| --- | --- | --- | --- |"]
     for row in ROWS:
         lines.append(f"| {row.wrapper} | `{row.expression}` | {_SHOWN[row.outcome]} | {row.remark} |")
     return "\n".join(lines) + "\n"
