@@ -61,6 +61,7 @@ nav:
       - own-task.md
       - data.md
       - finetune.md
+      - models.md
       - export.md
       - reliability.md
       - two-machines.md
@@ -85,6 +86,7 @@ nav:
       - Report: report.md
       - thesis.md
       - speed.md
+      - gpu.md
       - slow-networks.md
   - Reference:
       - commands.md
