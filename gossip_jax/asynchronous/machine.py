@@ -144,14 +144,13 @@ class Machine:
             return self._take_snapshot(exchange)
         if not (exchange and exchange.other and exchange.phase is Phase.READY):
             return None
-        result = exchange.result
-        self.progress.count_transfer()
+        result, staleness = exchange.result, self.stats.steps - exchange.snapshot_step
+        self.progress.count_transfer(staleness)
         if exchange.role is Role.FETCH:
             self.stats.fetches += 1
             self.progress.step, self._missed_donors = exchange.other.step, frozenset()
             self._close(exchange, "fetch")
             return Replace(result)
-        staleness = self.stats.steps - exchange.snapshot_step
         self.stats.exchanges += 1
         self.stats.total_staleness += staleness
         self.stats.max_staleness = max(self.stats.max_staleness, staleness)
@@ -176,6 +175,7 @@ class Machine:
         """Asks a peer for its replica, given those of the own. There must be no open exchange."""
         exchange = self._open(next(self._ids), donor, Role.FETCH, is_initiator=True)
         exchange.phase, exchange.is_sent = Phase.COPYING, True
+        exchange.snapshot_step = self.stats.steps
         self.copied(exchange, magnitudes)
         return exchange
 
@@ -405,7 +405,7 @@ class Machine:
         self._extend(exchange)
         if exchange.phase is Phase.TRANSFERRING and exchange.is_sent:
             if exchange.role is Role.SERVE:
-                self.progress.count_transfer()
+                self.progress.count_transfer(0)
                 self._close(exchange)
             elif exchange.is_received:
                 exchange.phase, exchange.deadline = Phase.RECEIVED, math.inf  # the rest is local

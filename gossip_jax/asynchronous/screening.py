@@ -81,10 +81,10 @@ class Progress:
         self._durations.append(now - self._last_step_at)
         self._last_step_at = now
 
-    def count_transfer(self) -> None:
-        """Notes that the replica was mixed, replaced or passed on."""
+    def count_transfer(self, staleness: int) -> None:
+        """Notes that the replica was mixed, replaced or passed on, as of `staleness` steps ago."""
         self._gaps.append(self._gap)
-        self._gap = 0
+        self._gap = staleness
 
     def summary(self, is_untrained: bool) -> Summary:
         """Returns the summary of a snapshot taken now, without its magnitudes."""

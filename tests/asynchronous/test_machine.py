@@ -399,3 +399,20 @@ def test_a_peer_warns_only_if_it_exchanges_far_less_than_p_implies(caplog):
     assert not caplog.records
     World(0, workers=2, p=1, max_delay=15).run(300)
     assert "where p=1 implies" in caplog.text
+
+
+def test_one_long_transfer_does_not_make_a_slow_worker_stale():
+    world = World(0, workers=2, p=1 / 8, max_delay=0.1, max_lag=20)
+    slow = world.workers["w1"]
+    slow.speed /= 3
+    for worker in world.workers.values():
+        worker.machine.timeout = 1e4
+    while slow.machine.stats.exchanges < 10 or not any(
+        isinstance(m, Chunk) for *_, m in world.in_flight
+    ):
+        world.run(1)
+    world.in_flight = [(at + 1500 * isinstance(m, Chunk), to, m) for at, to, m in world.in_flight]
+    fetches = slow.machine.stats.fetches
+    world.run(1800)
+    assert slow.machine.stats.max_staleness > 200
+    assert slow.machine.stats.fetches == fetches
