@@ -1,6 +1,7 @@
 """`make gpu-compile`: `python -m experiments.bench.gpu --help`."""
 
 import dataclasses
+import itertools
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,7 +16,6 @@ import gossip_jax as gj
 from experiments.bench.gpu import hlo, programs, target
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import brief
-from gossip_jax.runner.util.grids import Grid
 
 Figures = dict[str, float]
 
@@ -65,21 +65,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
     with reported(ValueError, OSError):
         selected = _selected(options.only)
         with target.described(options.gpu) as devices:
-            for number, case in enumerate(selected, 1):
-                print(f"compiling {number} of {len(selected)}: {case.name}", file=sys.stderr)
-                try:
-                    found[case.name] = figures(case.build(devices))
-                except jax.errors.JaxRuntimeError as error:
-                    failures.append(f"{case.name} does not compile: {brief(error)}")
-                else:
-                    failures += exceeded(case, found)
-                jax.clear_caches()
-    print(f"Compiled, not run: {target.COUNT} x {options.gpu.upper()}, jax {jax.__version__}")
-    for table, columns in COLUMNS.items():
-        names = [case.name for case in selected if case.table == table and case.name in found]
-        lines = tuple((name, *(f"{found[name][column]:g}" for column in columns)) for name in names)
-        if lines:
-            print(f"\n{Grid(table, (table, *columns), lines).markdown()}")
+            print(f"Compiled, not run: {len(devices)} x {options.gpu.upper()}, jax {jax.__version__}")
+            for table, group in itertools.groupby(selected, lambda case: case.table):
+                columns = COLUMNS[table]
+                print(f"\n| {table} | {' | '.join(columns)} |\n| --- |{' ---: |' * len(columns)}")
+                for case in group:
+                    try:
+                        found[case.name] = figures(case.build(devices))
+                    except jax.errors.JaxRuntimeError as error:
+                        cells = "failed"
+                        failures.append(f"{case.name} does not compile: {brief(error)}")
+                    else:
+                        cells = " | ".join(f"{found[case.name][column]:g}" for column in columns)
+                        failures += exceeded(case, found)
+                    print(f"| {case.name} | {cells} |", flush=True)  # at once, since all take minutes
+                    jax.clear_caches()
     if failures:
         sys.exit("\n".join(f"error: {failure}" for failure in failures))
 
