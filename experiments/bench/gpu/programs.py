@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +24,7 @@ from gossip_jax.runner.tasks.pretrained import llama
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.tasks.pretrained.task import Finetuning
-from gossip_jax.runner.trainer import fsdp
+from gossip_jax.runner.trainer import capacity, fsdp
 from gossip_jax.runner.trainer.program import FROZEN, Program
 
 _STEPS = 32  # in an epoch
@@ -166,7 +167,9 @@ def _epoch(
         )
         compiled = score.lower(*states[:2], _shared(placement, shard), frozen).compile()
     else:
-        compiled = program.compile_epoch(states, _stacked(placement, shard), rounds, key, traced, None)
+        shards = _stacked(placement, shard)
+        with mock.patch.object(capacity, "require_epoch_fits"):  # absent devices report no memory
+            compiled = program.compile_epoch(states, shards, rounds, key, traced, None)
     return Built(compiled, traffic.num_bytes(state.params))
 
 
