@@ -92,6 +92,9 @@ class DataConfig:
     """The field of each record that holds the text, or several, as in prompt,completion. Default:
     text, content or body, or else the only string."""
 
+    legacy_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=PLACE)
+    """Read --text-file as version 0.3 did, so that its runs continue on the same bytes."""
+
     text_bytes: int = field(default=200_000, metadata=RESULT | ADDED)
     """Bytes of text to train on, sampled from the whole text. A shorter text is used whole."""
 

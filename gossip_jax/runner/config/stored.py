@@ -39,6 +39,8 @@ def from_stored(settings: dict[str, Any]) -> Config:
     found = completed(settings)
     if "backend" in settings and "text_encoding" not in settings and found["text_file"] is not None:
         found["text_encoding"] = "raw"  # a config.json of 0.2.0, whose run continues on the same bytes
+    if "backend" in settings and found["text_file"] is not None and found["task"] is None:
+        found.setdefault("legacy_reader", True)  # likewise for one of 0.3.0
     names = [name for name in _STORED if name in found or "result" in FIELDS[name].metadata["of"]]
     return Config(**{name: typed(name, found[name]) for name in names})
 

@@ -17,7 +17,7 @@ import tensorflow_datasets as tfds
 
 from gossip_jax import keys
 from gossip_jax.runner import training
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, from_stored, to_stored
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
@@ -246,3 +246,14 @@ def test_processes_that_read_different_texts_get_an_error():
 def test_unprintable_bytes_are_shown_as_question_marks():
     assert corpus.as_text(b"a\tb\n\x1b[31m\x00") == "a\tb\n?[31m?"
     assert corpus.as_text(b"\xff") == "\N{REPLACEMENT CHARACTER}"
+
+
+def test_a_run_of_0_3_continues_on_the_bytes_that_it_read_then(tmp_path):
+    content = b"id,text\n" + b"".join(b"%d,the replicas come together\n" % row for row in range(3000))
+    (tmp_path / "data.csv").write_bytes(content)
+    table = Config(dataset="text", text_file=tmp_path / "data.csv", context=16).checked()
+    stored = to_stored(table)
+    assert from_stored(stored).load().about["sha256"] != hashlib.sha256(content).hexdigest()
+    del stored["legacy_reader"]
+    resumed = from_stored(to_stored(from_stored(stored)))
+    assert resumed.load().about["sha256"] == hashlib.sha256(content).hexdigest()

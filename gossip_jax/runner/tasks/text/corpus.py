@@ -1,5 +1,6 @@
 """The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
+import functools
 import hashlib
 import platform
 import sysconfig
@@ -45,7 +46,9 @@ def from_bytes(name: str, content: bytes) -> Corpus:
     return Corpus(name, len(content), pieces, hashlib.sha256(content).hexdigest())
 
 
-def from_path(path: Path, encoding: str | None = None, field: str | None = None) -> Corpus:
+def from_path(
+    path: Path, encoding: str | None = None, field: str | None = None, is_legacy: bool = False
+) -> Corpus:
     """Returns a user's text, in any form that `reader.read` takes.
 
     A long plain file is read only where it is used. Any other long text is streamed twice: to measure
@@ -56,24 +59,25 @@ def from_path(path: Path, encoding: str | None = None, field: str | None = None)
       OSError: it cannot be read.
     """
     path = hub.locate(path)
+    read = functools.partial(reader.read, path, encoding, field, is_legacy)
     with errors_named():
         size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
         if encoding == RAW:
             return _raw(path, is_pipe)
         may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
-        if may_seek and reader.is_plain(path):
+        if may_seek and reader.is_plain(path, is_legacy):
             return Corpus(path.name, size, _seeking(path), None)
     if is_pipe:
-        return from_bytes(path.name, _piped(path, reader.read(path, encoding, field)))
+        return from_bytes(path.name, _piped(path, read()))
     kept, size = list[bytes](), 0
-    for chunk in _with_progress(reader.read(path, encoding, field), "measuring the text"):
+    for chunk in _with_progress(read(), "measuring the text"):
         size += len(chunk)
         kept.append(chunk)
         if size > MAX_WHOLE_BYTES:
             kept.clear()
     if size <= MAX_WHOLE_BYTES:
         return from_bytes(path.name, b"".join(kept))
-    return Corpus(path.name, size, _streaming(lambda: reader.read(path, encoding, field)), None)
+    return Corpus(path.name, size, _streaming(read), None)
 
 
 def standard_library() -> Corpus:

@@ -83,10 +83,11 @@ def _load_text(
     text_field: str | None,
     text_bytes: int,
     context: int,
+    legacy_reader: bool = False,
 ) -> Dataset:
     if text_file is None:
         return windows.to_dataset(corpus.standard_library(), text_bytes, context)
-    text = corpus.from_path(text_file, text_encoding, text_field)
+    text = corpus.from_path(text_file, text_encoding, text_field, legacy_reader)
     return windows.to_dataset(text, text_bytes, context)
 
 
@@ -118,7 +119,12 @@ def _task(
 
 
 TASKS = (
-    _task("text", _load_text, ("text_file", "text_encoding", "text_field"), uses_data_dir=False),
+    _task(
+        "text",
+        _load_text,
+        ("text_file", "text_encoding", "text_field", "legacy_reader"),
+        uses_data_dir=False,
+    ),
     _task("tiny_shakespeare", _load_shakespeare, (), uses_data_dir=True),
 )
 """A user's text (by default, the source of Python's standard library), and Shakespeare."""

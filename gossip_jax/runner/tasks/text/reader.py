@@ -12,14 +12,17 @@ _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
 
 
-def read(path: Path, encoding: str | None = None, field: str | None = None) -> Iterator[bytes]:
+def read(
+    path: Path, encoding: str | None = None, field: str | None = None, is_legacy: bool = False
+) -> Iterator[bytes]:
     """Yields the training documents as UTF-8, in chunks of whole characters of about 1 MiB.
 
     Each document starts on a new line, and each record ends with a newline. The arguments and errors
     are those of `records.reader`.
     """
     pending, size, last, reading = list[str](), 0, "\n", reader.Reading()
-    for record in reader.read(reader.Source(path, encoding, field, only_text=True), reading):
+    source = reader.Source(path, encoding, field, only_text=True, is_legacy=is_legacy)
+    for record in reader.read(source, reading):
         if not isinstance(record, Document):
             raise ValueError(f"--text-field {field} makes chats; use gossip-jax finetune for those")
         pieces, is_record = record
@@ -40,7 +43,7 @@ def read(path: Path, encoding: str | None = None, field: str | None = None) -> I
         yield "".join(pending).encode()
 
 
-def is_plain(path: Path) -> bool:
+def is_plain(path: Path, is_legacy: bool = False) -> bool:
     """Whether a file needs no conversion, so that it can be read at any offset.
 
     It looks at 16 pieces of 64 KiB, spread over the file.
@@ -54,7 +57,8 @@ def is_plain(path: Path) -> bool:
     with path.open("rb") as stream:
         head = stream.read(_PROBE_BYTES)
         is_json = json_lines.is_json(path.name, head.decode(errors="replace"))
-        if is_json or containers.is_container(head) or reader.is_table(path.name, head):
+        is_table = not is_legacy and reader.is_table(path.name, head)
+        if is_json or is_table or containers.is_container(head):
             return False
         probes = [head]
         for number in range(1, _NUM_PROBES):
