@@ -46,7 +46,8 @@ _STEP_EVENT_SECONDS, _STEP_EVENT_SHARE = 0.1, 0.002
 # After a refusal, a peer contacts nobody for a random time of up to this many round trips. Otherwise,
 # if steps are much quicker than messages, all peers always wait for answers and refuse each other.
 _BACKOFF_ROUND_TRIPS = 4
-_RETRIES = 2  # of a contact that a busy peer refused; each costs a snapshot
+_RETRIES = 3  # of a contact that a busy peer refused; each costs a snapshot and doubles that time
+_MAX_DUE_CONTACTS = 3  # that wait until the peer is free
 # An initiator withdraws after this many of its own steps, but waits at least these times for Accept
 # and for Start. Both times grow with the delays that it observes.
 _PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
@@ -90,7 +91,7 @@ class Machine:
         self.others: Set[str] = frozenset()
         self.pongs: dict[str, bool] = {}  # whether each peer that answered a ping is training
         self.is_training = False
-        self._is_contact_due, self._retries = False, 0
+        self._due_contacts = self._retries = 0
         self._missed_donors: Set[str] = frozenset()  # members whose replica a fetch did not get
         self._donor: tuple[str, Sequence[float]] | None = None  # to copy from, and the own magnitudes
         self._avoided: dict[str, float] = {}  # peers that are not stepping, and when to ping again
@@ -130,7 +131,7 @@ class Machine:
         if has_partners and (low_rate := self._rate.count_step(self.stats, self.p)):
             self._warn(self.name, Reason.BUSY, low_rate)
         if self.rng.random() < self.p:
-            self._is_contact_due, self._retries = True, _RETRIES
+            self._add_contact()
         if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
             step, time = exchange.patience
             if self.stats.steps >= step and now >= time:
@@ -181,7 +182,9 @@ class Machine:
 
     def miss(self, donors: Set[str]) -> None:
         """Notes a failed fetch: the replica is untrained for as long as one of `donors` is a member."""
-        self._missed_donors, self._is_contact_due = frozenset(donors), bool(donors)
+        self._missed_donors = frozenset(donors)
+        if donors:
+            self._add_contact()
 
     # Events of a transfer. They have no effect on an exchange that was closed meanwhile.
 
@@ -261,8 +264,7 @@ class Machine:
     def receive(self, message: Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
         if isinstance(message, Abort) and message.reason is Reason.AWAY:
-            # It makes up for the contact that it missed, so that a slow peer still mixes.
-            self._is_contact_due, self._retries = True, _RETRIES
+            self._add_contact()  # makes up for the missed one, so that a slow peer still mixes
         match message:
             case Request() if message.exchange in self._aborted:
                 pass
@@ -289,17 +291,21 @@ class Machine:
         about = (exchange.id, exchange.partner, exchange.reason) if exchange else ()
         self.log(Event(kind, self.name, self.stats.steps, self.clock(), *about))
 
+    def _add_contact(self) -> None:
+        self._due_contacts = min(self._due_contacts + 1, _MAX_DUE_CONTACTS)
+
     def _initiate(self, now: float) -> Action:
-        if not (self._is_contact_due or self._donor):
+        if not (self._due_contacts or self._donor):
             return None
         if now < max(self._backoff_until, self._reserved_until):
             return None
         candidates = sorted(self.others - self._avoided.keys() - self._incompatible)
         if self._donor and self._donor[0] in candidates:
             return Receive(self.fetch(*self._donor))
-        if not (self._is_contact_due and candidates):
+        if not (self._due_contacts and candidates):
             return None
-        self._is_contact_due, partner = False, self.rng.choice(candidates)
+        self._due_contacts -= 1
+        partner = self.rng.choice(candidates)
         return self._take_snapshot(self._open(next(self._ids), partner, Role.SWAP, is_initiator=True))
 
     def _open(self, id: str, partner: str, role: Role, is_initiator: bool) -> Exchange:
@@ -377,7 +383,7 @@ class Machine:
                 self._warn(self.name, Reason.STALE, f"is {state}, and copies {exchange.partner}")
             self._close(exchange, "refusal", Reason.STALE)
         else:
-            exchange.phase, self._donor = Phase.TRANSFERRING, None
+            exchange.phase, self._donor, self._retries = Phase.TRANSFERRING, None, 0
             self._advance(exchange)
 
     def _end(self, exchange: Exchange, message: Refuse | Abort) -> None:
@@ -385,13 +391,14 @@ class Machine:
         if isinstance(message, Refuse) and reason is Reason.INCOMPATIBLE:
             self._note_incompatible(message.sender, message.signature)
         if isinstance(message, Refuse) and reason is Reason.BUSY:
-            longest = min(_BACKOFF_ROUND_TRIPS * (self.clock() - exchange.opened_at), self.timeout)
-            self._backoff_until = self.clock() + self.rng.uniform(0, longest)
+            longest = _BACKOFF_ROUND_TRIPS * 2**self._retries * (self.clock() - exchange.opened_at)
+            self._backoff_until = self.clock() + self.rng.uniform(0, min(longest, self.timeout))
+            self._retries = (self._retries + 1) % (_RETRIES + 1)
             if self._retries:
-                self._is_contact_due, self._retries = True, self._retries - 1
+                self._add_contact()
         if exchange.is_initiator and reason in (Reason.AWAY, Reason.INACTIVE):
             self._avoid(message.sender)
-            self._is_contact_due = True
+            self._add_contact()
         if reason is Reason.NON_FINITE:
             self._warn(message.sender, reason, "has non-finite parameters and is ignored")
         is_refusal = isinstance(message, Refuse) or reason in (
