@@ -17,7 +17,7 @@ import tensorflow_datasets as tfds
 
 from gossip_jax import keys
 from gossip_jax.runner import training
-from gossip_jax.runner.config import Config, from_stored, to_stored
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
