@@ -98,9 +98,7 @@ class RayPool:
         needed = self._needed = resources.with_defaults(stated, ray.cluster_resources())
         self._say, self._pending = say, set(setup.workers)
         say(f"each worker takes {resources.describe(needed, needed)} (--worker-resources)")
-        nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-        room = resources.capacity(needed, nodes, ray.available_resources())
-        if room < len(setup.workers):
+        if (room := self._room()) < len(setup.workers):
             say(
                 f"warning: only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}"
             )
@@ -154,6 +152,10 @@ class RayPool:
     def _is_head_lost(self) -> bool:
         return time.monotonic() - self._head_answered > _HEAD_SECONDS
 
+    def _room(self) -> float:
+        nodes = [node["Resources"] for node in self._ray.nodes() if node["Alive"]]
+        return resources.capacity(self._needed, nodes, self._ray.available_resources())
+
     def _waiting(self) -> str:
         free, names = self._ray.available_resources(), self._needed
         return (
@@ -170,7 +172,8 @@ class RayPool:
                 now = self._head_answered = time.monotonic()
                 if now > reminded + _PENDING_SECONDS and (pending := sorted(self._pending)):
                     reminded = now
-                    self._say(f"not started: worker {', '.join(map(str, pending))}. {self._waiting()}")
+                    why = "Ray has room, but is slow to start them" if self._room() else self._waiting()
+                    self._say(f"not started: worker {', '.join(map(str, pending))}. {why}")
 
 
 def _exit_without_ray() -> None:
