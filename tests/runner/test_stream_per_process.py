@@ -1,11 +1,15 @@
 """A streamed task whose processes read different files."""
 
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 
 from gossip_jax import runner
 from gossip_jax.cli import train
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.trainer import run
 from tests.support.forked import forking
 
 TASK = """
@@ -29,7 +33,7 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
     (tmp_path / "task.py").write_text(TASK)
     out = str(tmp_path / "run")
 
-    def run(texts, *flags):
+    def launch(texts, *flags):
         place = ["--coordinator", f"localhost:{free_port()}", "--num-processes", "2"]
         processes = []
         for number, text in enumerate(texts):
@@ -40,7 +44,7 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
 
     with forking(tmp_path) as fork:
         new = ["--task", f"{tmp_path}/task.py:task", "--workers", "2", "--protocol", "all_reduce"]
-        codes, output = run(["1", "20"], *new, "--steps", "2", "--out", out)
+        codes, output = launch(["1", "20"], *new, "--steps", "2", "--out", out)
         assert codes == [0, 0], output
         # Each scores on its own held-out examples: one 1, and two 20s.
         x, result = (
@@ -50,8 +54,15 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
         losses = [(x - 1) ** 2, (x - 20) ** 2]
         assert result.scores["worker_loss"] == pytest.approx(losses)
         assert result.scores["aggregate_loss"] == pytest.approx((losses[0] + 2 * losses[1]) / 3)
-        codes, output = run(["1", "30"], "--resume", out, "--steps", "4")
+        codes, output = launch(["1", "30"], "--resume", out, "--steps", "4")
         assert 0 not in codes
         assert "other data" in output
-        codes, output = run(["1", "20"], "--resume", out, "--steps", "4")
+        codes, output = launch(["1", "20"], "--resume", out, "--steps", "4")
         assert codes == [0, 0], output
+
+
+def test_processes_with_different_kinds_of_examples_are_refused():
+    group = SimpleNamespace(all_gather=lambda kind, name: [kind, "int32[5]"])
+    run._require_same_kind(np.zeros((3, 5), np.int32), group)
+    with pytest.raises(ValueError, match=r"different kinds of data.*int32\[5\], int32\[5\] in another"):
+        run._require_same_kind([np.zeros((2, 5), np.int32)] * 2, group)

@@ -181,6 +181,7 @@ def set_up(
     shards = None if parts.stream is not None else parts.shards
     about = dataset.about
     if parts.shards is None:  # each process may have read its own file
+        _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
     if len(workers) < settings.workers:
         shards = jax.tree.map(lambda leaf: leaf[list(workers)], shards)
@@ -267,6 +268,16 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
     if settings.train_examples is None and total > workers:
         train = data.first(train, total - total % workers)
     return train, validation
+
+
+def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
+    """Raises ValueError unless the examples of all processes fit one compiled program."""
+    kind = ", ".join(f"{leaf.dtype}{[*leaf.shape[1:]]}" for leaf in jax.tree.leaves(examples))
+    if len(kinds := {*group.all_gather(kind, "the kind of the data")}) > 1:
+        raise ValueError(
+            f"the processes have read different kinds of data, such as plain text and chats: an example "
+            f"is {' in one and '.join(sorted(kinds)[:2])} in another"
+        )
 
 
 def _with_data_by_worker(
