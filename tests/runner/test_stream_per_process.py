@@ -62,7 +62,7 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
 
 
 def test_processes_with_different_kinds_of_examples_are_refused():
-    group = SimpleNamespace(all_gather=lambda kind, name: [kind, "int32[5]"])
+    group = SimpleNamespace(all_gather=lambda kind, name: [kind, 1])
     run._require_same_kind(np.zeros((3, 5), np.int32), group)
-    with pytest.raises(ValueError, match=r"different kinds of data.*int32\[5\], int32\[5\] in another"):
+    with pytest.raises(ValueError, match="different kinds of data"):
         run._require_same_kind([np.zeros((2, 5), np.int32)] * 2, group)

@@ -271,12 +271,11 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
 
 
 def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
-    """Raises ValueError unless the examples of all processes fit one compiled program."""
-    kind = ", ".join(f"{leaf.dtype}{[*leaf.shape[1:]]}" for leaf in jax.tree.leaves(examples))
-    if len(kinds := {*group.all_gather(kind, "the kind of the data")}) > 1:
+    """Raises ValueError unless the examples of all processes consist of equally many arrays."""
+    if len({*group.all_gather(len(jax.tree.leaves(examples)), "the kind of the data")}) > 1:
         raise ValueError(
-            f"the processes have read different kinds of data, such as plain text and chats: an example "
-            f"is {' in one and '.join(sorted(kinds)[:2])} in another"
+            "the processes have read different kinds of data, such as plain text and chats: give all "
+            "the same kind"
         )
 
 
