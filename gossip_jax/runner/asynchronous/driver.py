@@ -25,9 +25,10 @@ from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
-from gossip_jax.traffic import Traffic, num_bytes
+from gossip_jax.traffic import Traffic
 
 COUNTERS = "worker_counters"
 """The key, in a run's provenance, of each worker's steps, exchanges, failures, bytes and staleness."""

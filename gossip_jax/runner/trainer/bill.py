@@ -5,7 +5,8 @@ import math
 
 import jax
 
-from gossip_jax.traffic import Traffic, num_bytes
+from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.traffic import Traffic
 from gossip_jax.training import WorkerState
 
 MEAN_SHARE = 0.1

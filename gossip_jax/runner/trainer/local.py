@@ -4,6 +4,7 @@ import dataclasses
 from typing import Any
 
 import jax
+import numpy as np
 from jax.sharding import Mesh, NamedSharding
 
 import gossip_jax as gj
@@ -24,7 +25,7 @@ def placement_of_process(placement: gj.Placement) -> gj.Placement:
     )
 
 
-def view(tree: Any, source: gj.Placement, target: gj.Placement) -> Any:
+def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool = True) -> Any:
     """Returns this process's shards of placed arrays as arrays of another placement, without a copy.
 
     One placement is the `placement_of_process` of the other. Stacked arrays then have the rows of the
@@ -37,8 +38,10 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement) -> Any:
     def moved(leaf: jax.Array) -> jax.Array:
         assert isinstance(leaf.sharding, NamedSharding)
         spec, shape = leaf.sharding.spec, leaf.shape
-        if spec[:1] == (source.mesh_axis,):
+        if is_stacked:
             shape = target.num_workers, *shape[1:]
+            if not leaf.size:  # JAX replicates empty results
+                return target.scatter(np.empty(shape, leaf.dtype))
         shards = [shard.data for shard in leaf.addressable_shards]
         return jax.make_array_from_single_device_arrays(shape, NamedSharding(mesh, spec), shards)
 

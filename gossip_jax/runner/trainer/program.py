@@ -85,15 +85,15 @@ class Program:
 
     def score(self, params: Any, model_state: Any, examples: Any) -> dict[str, Array]:
         """Returns the task's scores of this process's workers, given the stacked replicas of all."""
-        params, model_state, frozen = self.to_local((params, model_state, self.frozen))
-        return self._score_all(params, model_state, examples, frozen)
+        frozen = local.view(self.frozen, self.placement, self.local, is_stacked=False)
+        return self._score_all(*self.to_local((params, model_state)), examples, frozen)
 
     def count(self, examples: Any) -> float:
         """Returns the number of units, such as examples or tokens, that scores average over."""
         return float((self._learner.count or number_of)(examples))
 
     def to_local(self, tree: Any) -> Any:
-        """Returns this process's part of placed arrays, as arrays of the placement `local`."""
+        """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
         return local.view(tree, self.placement, self.local)
 
     def from_local(self, tree: Any) -> Any:

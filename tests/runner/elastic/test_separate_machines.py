@@ -122,3 +122,29 @@ def test_after_the_coordinators_machine_is_lost_the_survivor_saves_and_continues
     record = json.loads((tmp_path / "1" / RUN / "result.json").read_text())
     assert record["provenance"][-1]["lost"] == {"0": 19}
     assert [line["epoch"] for line in record["metrics"]] == [1, 2, 3, 4]
+
+
+TASK = """
+import jax, jax.numpy as jnp, numpy as np
+from gossip_jax.runner import Dataset, Task
+
+x = np.random.default_rng(0).normal(size=(96, 4)).astype("f4")
+task = Task(
+    data=Dataset(train=x[:64], test=x[64:]),
+    init=lambda key: ({"w": jnp.ones(4), "none": jnp.ones((0, 3))}, {"mean": jnp.zeros(4), "key": key}),
+    loss=lambda params, x, state: (jnp.mean((x @ params["w"]) ** 2), state | {"mean": x.mean(0)}),
+)
+"""
+
+
+def test_the_mean_on_every_machine_has_worker_0s_state_with_keys_and_empty_arrays(fork, tmp_path):
+    (source := tmp_path / "mine.py").write_text(TASK)
+    flags = f"--task {source}:task --workers 2 --batch-size 16 --epochs 2 --p 0.5"
+    Run(fork, flags, RUN, *machines(tmp_path, {}, {})).finish(0, 0)
+    mean, own = (runner.load_model(tmp_path / "1" / RUN, worker=worker) for worker in (None, 1))
+    first = runner.load_model(tmp_path / "0" / RUN, worker=0)
+    np.testing.assert_array_equal(mean["state"]["mean"], first["state"]["mean"])
+    assert not np.array_equal(mean["state"]["mean"], own["state"]["mean"])
+    np.testing.assert_allclose(
+        mean["params"]["w"], (first["params"]["w"] + own["params"]["w"]) / 2, 1e-6
+    )
