@@ -1,6 +1,5 @@
 """The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
-import functools
 import hashlib
 import platform
 import sysconfig
@@ -59,7 +58,10 @@ def from_path(
       OSError: it cannot be read.
     """
     path = hub.locate(path)
-    read = functools.partial(reader.read, path, encoding, field, is_legacy)
+
+    def read() -> Iterator[bytes]:
+        return reader.read(path, encoding, field, is_legacy)
+
     with errors_named():
         size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
         if encoding == RAW:
