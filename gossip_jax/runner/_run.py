@@ -168,7 +168,7 @@ class Run:
         Raises:
           OSError: a file cannot be written.
         """
-        if self.setup.program.placement.has_several_processes:
+        if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
         records = [
@@ -189,7 +189,8 @@ class Run:
         self.progress = [progress._replace(mean=evaluation.mean_replica(self.setup, progress))]
         if self.setup.config.output.checkpoint_every == 0:
             return
-        self.save()  # not yet done if the processes have changed since the last epoch
+        # It has no mean if the workers have changed since the last validation.
+        self._saver.save_now(self.progress, again=progress.mean is None)
         best = journal.best_epoch(journal.checkpoints.epochs())
         for epoch in (self.epoch, None if best == self.epoch else best):
             parts.collect_replicas(self.setup, journal.checkpoints, epoch)

@@ -353,6 +353,7 @@ class _Coordinator:
         assert first.ready is not None
         port, names = first.ready.port, [self._members[process].hello.name for process in processes]
         endpoints = _endpoints([self._members[process] for process in processes])
+        with_coordinator = tuple(one for one in processes if not self._members[one].hello.route)
         for process, member in self._members.items():
             member.ready, member.is_training, member.generation = None, True, latest + 1
             member.is_on_probation = bool(holders) and process not in holders
@@ -362,6 +363,7 @@ class _Coordinator:
                 processes=processes,
                 names=names,
                 endpoints=endpoints,
+                with_coordinator=with_coordinator,
                 joining=[process for process in processes if process not in holders],
                 epoch=epoch,
                 has_trained=self._has_trained,

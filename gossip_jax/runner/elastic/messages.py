@@ -174,6 +174,7 @@ class Start(_Message, frozen=True, kw_only=True):
     pool_rank: _Count  # the receiver's position among the processes of its GPU pool
     pool_size: _Count
     reason: str  # why there is a new generation
+    with_coordinator: tuple[_Count, ...] = ()  # the members on the coordinator's machine
 
 
 class Released(_Message, frozen=True):

@@ -276,8 +276,9 @@ class Supervisor:
         process = self._hello.process
         if process == start.processes[0] and (text := _describe(start, self._hello.num_processes)):
             announce(text)
-        route, members = self._coordinator.route, zip(start.processes, start.endpoints, strict=True)
-        self._survivors = {one: at.host for one, at in members if not route or at.host != route.remote}
+        at_risk = () if process in start.with_coordinator else start.with_coordinator
+        members = zip(start.processes, start.endpoints, strict=True)
+        self._survivors = {one: at.host for one, at in members if one not in at_risk}
         self._is_rescued = False
         # Later snapshots belong to a history that the run has abandoned.
         self._snapshots.discard_after(None if process in start.joining else start.epoch)

@@ -14,7 +14,7 @@ from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.trainer.run import Progress, Setup
 from gossip_jax.runner.util.files import brief
 
 Say = Callable[[str], object]
@@ -27,6 +27,7 @@ class _Found(NamedTuple):
     here: dict[int, Checkpoint]  # the parts that this process can read, by worker
     holders: dict[int, int]  # the rank of the process that reads each worker's part
     missing: list[int]  # the workers whose parts nobody has, although they were not lost
+    has_parts: bool  # whether any process has any part, even one of no use here
 
 
 def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
@@ -46,7 +47,7 @@ def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
     # The runs may have been stopped when only some of them had saved.
     for epoch in sorted(set.intersection(*map(_epochs, journals)), reverse=True):
         found = [_find(journal, epoch, say) for journal in journals]
-        incomplete += [one for one in found if one.holders and one.missing]
+        incomplete += [one for one in found if one.has_parts and one.missing]
         if not any(one.missing for one in found):
             for one in incomplete[:1]:
                 say(f"warning: {_describe(journals[0], one)}; resuming from epoch {epoch}")
@@ -54,13 +55,19 @@ def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
             for warning in journals[0].warnings():
                 say(f"warning: {warning}")
             return restored
-    if incomplete and incomplete[0].epoch > 1:  # the first checkpoint may have been cut short
+    if incomplete and not is_cut_short(journals[0].setup, [one.epoch for one in incomplete]):
         raise ValueError(
             f"{_describe(journals[0], incomplete[0])}, and no earlier one is complete. Copy the run's "
             f"folders from all machines together, or resume on those machines; name the processes "
             f"that are gone with --without. Nothing was changed"
         )
     return [journal.start() for journal in journals]
+
+
+def is_cut_short(setup: Setup, incomplete: list[int]) -> bool:
+    """Returns whether these epochs are no more than a first checkpoint that a kill interrupted."""
+    first = setup.config.output.checkpoint_every or 1
+    return incomplete == [first] and setup.are_all_there and setup.group.size > 1
 
 
 def before(journal: Journal, epoch: int) -> Progress:
@@ -90,8 +97,9 @@ def _find(journal: Journal, epoch: int, say: Say) -> _Found:
     for worker, part in here.items():
         lost = [*map(int, part.notes.get("lost", {}))]
         offer.setdefault(parts.origin(part), {"workers": [], "lost": lost})["workers"].append(worker)
-    offers = setup.group.barrier(f"the parts of epoch {epoch}", offer)
-    found = [_Found(epoch, {}, {}, [*setup.workers])]
+    own = offer, any(part != WHOLE for part in journal.checkpoints.parts(epoch))
+    offers, have_parts = zip(*setup.group.barrier(f"the parts of epoch {epoch}", own), strict=True)
+    found = [_Found(epoch, {}, {}, [*setup.workers], any(have_parts))]
     for origin in sorted({origin for offer in offers for origin in offer}):
         holders, lost = dict[int, int](), set[int]()
         for rank, offer in enumerate(offers):
@@ -100,7 +108,7 @@ def _find(journal: Journal, epoch: int, say: Say) -> _Found:
                     holders[worker] = rank
             lost.update(offer.get(origin, {}).get("lost", ()))
         missing = [worker for worker in setup.workers if worker not in {*holders, *lost}]
-        found.append(_Found(epoch, here, holders, missing))
+        found.append(_Found(epoch, here, holders, missing, any(have_parts)))
     return min(found, key=lambda one: (len(one.missing), -len(one.holders)))
 
 

@@ -88,7 +88,7 @@ class Checkpoints:
     def __init__(self, path: Path, is_owner: bool = True):
         self.path, self.is_owner = path.absolute(), is_owner
         self.seconds = 0.0
-        self._damaged: set[str] = set()  # the names of folders that failed verification
+        self._damaged: dict[str, int] = {}  # the inodes of folders that failed verification, by name
         self._thread = ThreadPoolExecutor(1)
         self._writing: Future[None] | None = None
 
@@ -191,7 +191,7 @@ class Checkpoints:
         except OSError as error:
             raise _unreadable(path, error) from error
         except ValueError as error:
-            self._damaged.add(path.name)
+            self._damaged[path.name] = _inode(path)
             message = f"the checkpoint {path} is damaged: {brief(error)}"
             raise DamagedCheckpointError(message, epoch) from error
         if number > FORMAT:
@@ -246,7 +246,7 @@ class Checkpoints:
             raise OSError(f"the checkpoint {path} cannot be written: {brief(error)}") from error
         if replaced is not None and name not in self._damaged:
             self._delete(replaced)
-        self._damaged.discard(name)
+        self._damaged.pop(name, None)
 
     def _prune(self, epoch: int, is_whole: bool, spared: Collection[int]) -> None:
         """Keeps the latest checkpoints up to `epoch`, and the spared ones.
@@ -263,8 +263,9 @@ class Checkpoints:
                 self._delete(self.path / name)
 
     def _set_damaged_aside(self) -> None:
-        for name in sorted(self._damaged):
-            self._set_aside(name, "damaged")
+        for name, inode in sorted(self._damaged.items()):
+            if _inode(self.path / name) == inode:  # else another process has written it anew
+                self._set_aside(name, "damaged")
         self._damaged.clear()
 
     def _set_aside(self, name: str, suffix: str) -> Path | None:
@@ -289,6 +290,13 @@ class Checkpoints:
         for path in self.path.glob(f"{prefix}*"):
             if but is None or not path.name.startswith(but):
                 shutil.rmtree(path, ignore_errors=True)
+
+
+def _inode(path: Path) -> int:
+    try:
+        return path.stat().st_ino
+    except FileNotFoundError:
+        return 0
 
 
 def _name(epoch: int, part: str) -> str:

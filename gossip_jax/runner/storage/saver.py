@@ -72,9 +72,9 @@ class Saver:
                 self.confirm()
                 self._on_saved()
 
-    def save_now(self, runs: Sequence[Progress]) -> None:
-        """Saves this epoch, if that has not been done, and confirms it."""
-        if runs[0].epoch != self._saved_epoch:
+    def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
+        """Saves this epoch, if that has not been done or is wanted `again`, and confirms it."""
+        if again or runs[0].epoch != self._saved_epoch:
             self._start_save(runs, time.monotonic())
         self.confirm()
 

@@ -25,6 +25,7 @@ from gossip_jax.runner.elastic.exit_codes import PEER_LOST
 from gossip_jax.runner.elastic.group import DistributedGroup
 from gossip_jax.runner.elastic.messages import Route
 from gossip_jax.runner.elastic.supervisor import Supervisor
+from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop, run
 from tests.support.commands import PATIENCE, ROOT, wait_for
@@ -40,6 +41,7 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
 
     Faults:
       "kill", "crash": an epoch in which the process, or only its first trainer, is killed.
+      "kill_at_save": an epoch whose snapshot the process takes before it is killed.
       "sleep": an epoch in which the trainer is 35 s late.
       "signal": an epoch, and a signal that the process gets in it.
       "pause": an epoch, and a file that the trainer waits for before it.
@@ -85,6 +87,16 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
         Supervisor._handle = handle_and_tell
     if "reversed" in faults:
         jax.distributed.initialize = initialize_reversed
+    if "kill_at_save" in faults:
+        start_save = Journal.start_save
+
+        def die_or_save(journal: Journal, progress: run.Progress) -> None:
+            if progress.epoch == faults["kill_at_save"]:
+                os.kill(os.getppid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.SIGKILL)
+            start_save(journal, progress)
+
+        Journal.start_save = die_or_save
     if "route" in faults:
         Connection.route = Route(*faults["route"])
     for name, value in faults.get("jax", {}).items():

@@ -148,3 +148,12 @@ def test_the_mean_on_every_machine_has_worker_0s_state_with_keys_and_empty_array
     np.testing.assert_allclose(
         mean["params"]["w"], (first["params"]["w"] + own["params"]["w"]) / 2, 1e-6
     )
+
+
+def test_a_survivor_that_restarts_after_the_last_epoch_still_saves_its_model(fork, tmp_path):
+    flags = "--workers 2 --width 8 --epochs 2 --p 0.3 --checkpoint-every 2"
+    processes = Run(fork, flags, RUN, *machines(tmp_path, {}, {"kill_at_save": 2}))
+    processes.finish(0, KILLED)
+    with pytest.warns(UserWarning, match="worker 1 is not in the mean replica"):
+        mean = runner.load_model(tmp_path / "0" / RUN)
+    assert_same(mean, runner.load_model(tmp_path / "0" / RUN, worker=0))

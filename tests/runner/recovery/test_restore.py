@@ -1,6 +1,7 @@
 """Which parts make up the checkpoint that a run resumes from."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import jax
 import numpy as np
@@ -9,7 +10,7 @@ import pytest
 from gossip_jax.runner.config import Config, moved_task_args, portable
 from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage import leaves, parts, states
-from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.tasks.pretrained.settings import TASK
 from gossip_jax.runner.trainer import run
@@ -59,12 +60,36 @@ def test_a_worker_that_was_lost_copies_another_and_not_its_abandoned_part(journa
     assert resumed(journal) == ([31, 31], [])
 
 
-def test_only_an_incomplete_first_checkpoint_lets_the_run_begin_again(journal):
+@pytest.mark.parametrize("part", ["worker-0", "worker-7", "mean"])
+def test_a_run_does_not_begin_again_over_parts_that_it_cannot_use(part, journal):
     write(journal, 1, 0)
-    assert restore.latest([journal], pytest.fail)[0].epoch == 0
-    write(journal, 2, 0)
-    with pytest.raises(ValueError, match=r"epoch 2 .* lacks worker 1, and no earlier one is complete"):
+    (journal.checkpoints.path / "1.worker-0").rename(journal.checkpoints.path / f"1.{part}")
+    with pytest.raises(
+        ValueError, match=r"epoch 1 .* lacks worker.* 1, and no earlier one is complete"
+    ):
         restore.latest([journal], pytest.fail)
+
+
+def test_all_processes_together_begin_again_if_their_first_save_was_interrupted(setup):
+    group, config = SimpleNamespace(size=2), setup.config.replace(checkpoint_every=5)
+    together = setup._replace(group=group, config=config)
+    assert restore.is_cut_short(together, [5])
+    assert not restore.is_cut_short(together, [10])
+    assert not restore.is_cut_short(together, [10, 5])
+    assert not restore.is_cut_short(together._replace(workers=(0,)), [5])
+
+
+def test_a_damaged_part_that_its_process_has_written_anew_is_not_set_aside(journal, setup, tmp_path):
+    guest = Journal(setup, Checkpoints(tmp_path, is_owner=False))
+    write(guest, 3, 1)
+    (tmp_path / "3.worker-1" / "_METADATA").write_text("torn")
+    for one in (journal, guest):
+        with pytest.raises(DamagedCheckpointError):
+            one.checkpoints.open(3, "worker-1")
+    write(guest, 3, 1)
+    write(journal, 3, 0, spared=())
+    assert resumed(journal) == ([30, 31], [])
+    assert (tmp_path / "3.worker-1.damaged").exists()
 
 
 def test_only_the_owner_of_a_disk_deletes_parts_and_it_deletes_whole_epochs(journal, setup, tmp_path):
