@@ -3,12 +3,13 @@
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import jax
 from jax.core import Tracer
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
+P = ParamSpec("P")
 R = TypeVar("R")
 
 
@@ -19,13 +20,13 @@ def mesh_of(tree: Any) -> AbstractMesh:
     return next((mesh for mesh in meshes if not mesh.empty), jax.sharding.get_abstract_mesh())
 
 
-def on_own_mesh(function: Callable[..., R]) -> Callable[..., R]:
+def on_own_mesh(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
     """Runs a function of a tree on the mesh of its arrays, even if `jax.set_mesh` set another."""
 
     @functools.wraps(function)
-    def called(tree: Any, *others: Any) -> R:
+    def called(tree: Any, *others: P.args, **keywords: P.kwargs) -> R:
         with jax.sharding.use_abstract_mesh(mesh_of(tree)):
-            return function(tree, *others)
+            return function(tree, *others, **keywords)
 
     return called
 
