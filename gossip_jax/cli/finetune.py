@@ -253,7 +253,7 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
 
 def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
     """Returns a stored run's task arguments with the `given` paths in place of its own."""
-    stored = {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
+    stored = settings.by_name(arguments)
     for name in settings.PATHS:
         if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
             stored[name] = given[name]

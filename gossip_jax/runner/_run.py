@@ -6,7 +6,7 @@ from types import TracebackType
 
 from gossip_jax.runner.asynchronous import driver
 from gossip_jax.runner.recovery import restore, snapshots
-from gossip_jax.runner.recovery.nonfinite import NanRecovery
+from gossip_jax.runner.recovery.nonfinite import NanRecovery, Say
 from gossip_jax.runner.storage import parts
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
@@ -17,7 +17,6 @@ from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.run import Epoch, Setup
 from gossip_jax.runner.util.interrupts import Interrupts
 
-Say = Callable[[str], object]
 OnPhase = Callable[[str], object]
 """Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
 

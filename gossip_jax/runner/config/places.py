@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.tasks.pretrained.settings import PATHS
+from gossip_jax.runner.tasks.pretrained.settings import PATHS, by_name
 from gossip_jax.runner.tasks.pretrained.settings import TASK as FINETUNING
 from gossip_jax.runner.tasks.registry import TASKS
 
@@ -18,9 +18,9 @@ def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(task := found.get("task"), str):
         found["task"] = os.path.basename(task)
     if task == FINETUNING:
-        arguments = (argument.partition("=") for argument in found.get("task_args", ()))
+        arguments = by_name(found.get("task_args", ())).items()
         found["task_args"] = [
-            f"{name}={'(a path)' if _is_path(name, text) else text}" for name, _, text in arguments
+            f"{name}={'(a path)' if _is_path(name, text) else text}" for name, text in arguments
         ]
     return found
 
@@ -38,7 +38,7 @@ def moved_task_args(
             text = str(there) if there.exists() else text
         return f"{name}={text}"
 
-    return tuple(moved(name, text) for name, _, text in (one.partition("=") for one in arguments))
+    return tuple(moved(name, text) for name, text in by_name(arguments).items())
 
 
 def _is_path(name: str, text: str) -> bool:

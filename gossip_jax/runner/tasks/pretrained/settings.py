@@ -129,9 +129,14 @@ def to_task_args(model: str, config: FinetuneConfig) -> tuple[str, ...]:
     return tuple(f"{name}={value}" for name, value in {"model": model, **vars(config)}.items())
 
 
+def by_name(arguments: Sequence[str]) -> dict[str, str]:
+    """Returns the text of each of a run's `--task-args`."""
+    return {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
+
+
 def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     """Inverts `to_task_args`."""
-    given = {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
+    given = by_name(arguments)
     values = {
         name: given[name] if isinstance(default, str) else keywords.parse_value(given[name])
         for name, default in vars(FinetuneConfig()).items()
