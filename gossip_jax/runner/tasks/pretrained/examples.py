@@ -68,8 +68,8 @@ class Encoder:
         rendered = ((record, self._text(record)) for record in records)
         limit = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
         while batch := [(record, text[:limit]) for record, text in itertools.islice(rendered, _BATCH)]:
-            encoded = self.tokenizer.encode_with_offsets([text for _, text in batch])
-            for (record, text), (tokens, offsets) in zip(batch, encoded, strict=True):
+            encoded = self.tokenizer.encode_all([text for _, text in batch])
+            for (record, text), tokens in zip(batch, encoded, strict=True):
                 if isinstance(record, Completion):
                     tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
                 if len(tokens) > self.context + 1 or len(text) == limit:
@@ -77,7 +77,7 @@ class Encoder:
                     if len(tokens) > tally.longest:
                         tally.longest, tally.longest_place = len(tokens), record.place
                     continue
-                counts = self._counted(record, text, tokens, offsets)
+                counts = self._counted(record, text, tokens)
                 counts[:1] = False
                 if not counts.any():
                     tally.unanswered += 1
@@ -99,22 +99,17 @@ class Encoder:
         except ValueError as error:
             raise ValueError(f"{chat.place}: {error}") from error
 
-    def _counted(
-        self, record: Chat | Completion, text: str, tokens: list[int], offsets: list[tuple[int, int]]
-    ) -> np.ndarray:
+    def _counted(self, record: Chat | Completion, text: str, tokens: list[int]) -> np.ndarray:
         """Which tokens count, bool [n]. One that spans the end of the prompt does, as in TRL."""
         if self.counts_all:
             return np.ones(len(tokens), bool)
         if isinstance(record, Completion):
             prompt = self.tokenizer.started(self.tokenizer.encode(text[: len(record.prompt)]))
-            same = itertools.takewhile(
-                lambda pair: pair[0] == pair[1], zip(prompt, tokens, strict=False)
-            )
-            return np.arange(len(tokens)) >= len([*same])
-        begins, ends = np.array(offsets, int).reshape(-1, 2).T
+            return np.arange(len(tokens)) >= _common_length(prompt, tokens)
         counts = np.zeros(len(tokens), bool)
         for start, end in self._answers(record, text):
-            counts |= (ends > start) & ((begins < end) | (ends == end))  # offsets may omit spaces
+            prompt, answered = self.tokenizer.encode_all([text[:start], text[:end]])
+            counts[_common_length(prompt, tokens) : len(answered)] = True
         return counts
 
     def _answers(self, chat: Chat, text: str) -> Iterator[tuple[int, int]]:
@@ -187,3 +182,9 @@ class Encoder:
         with contextlib.suppress(ValueError):  # a template that needs them does not drop them
             return any(other != chat and self._render(other) == text for other in reduced)
         return False
+
+
+def _common_length(first: list[int], second: list[int]) -> int:
+    """The number of tokens with which both lists begin."""
+    pairs = zip(first, second, strict=False)
+    return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))

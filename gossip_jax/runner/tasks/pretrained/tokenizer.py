@@ -75,10 +75,11 @@ class Tokenizer:
         """The tokens of a short text, without `start` and `end`."""
         return self._checked(self._tokenizer.encode(text, add_special_tokens=False).ids)
 
-    def encode_with_offsets(self, texts: list[str]) -> list[tuple[list[int], list[tuple[int, int]]]]:
-        """Like `encode`, and also where in its text each token starts and ends."""
-        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
-        return [(self._checked(encoding.ids), encoding.offsets) for encoding in encodings]
+    def encode_all(self, texts: list[str]) -> list[list[int]]:
+        """Like `encode`, for several texts in parallel."""
+        # tokenizers 0.x skips the computation of offsets only in encode_batch_fast; 1.x has none.
+        encode = getattr(self._tokenizer, "encode_batch_fast", self._tokenizer.encode_batch)
+        return [self._checked(encoding.ids) for encoding in encode(texts, add_special_tokens=False)]
 
     def decode(self, tokens: Sequence[int], keep_special: bool = False) -> str:
         """The text of tokens, by default without special tokens."""
@@ -119,14 +120,11 @@ class Tokenizer:
         """
         pieces = itertools.chain.from_iterable(map(_pieces, documents))
         lead = len(self.encode(_LEAD))
-        # tokenizers 0.x skips the computation of offsets only in encode_batch_fast.
-        encode = getattr(self._tokenizer, "encode_batch_fast", self._tokenizer.encode_batch)
         while batch := list(itertools.islice(pieces, _BATCH)):
             texts = [_LEAD * piece.needs_lead + piece.text for piece in batch]
-            encodings = encode(texts, add_special_tokens=False)
             tokens = []
-            for piece, encoding in zip(batch, encodings, strict=True):
-                own = encoding.ids[lead * piece.needs_lead :]
+            for piece, encoded in zip(batch, self.encode_all(texts), strict=True):
+                own = encoded[lead * piece.needs_lead :]
                 if piece.is_first:
                     own = self.start + own if always_enclose else self.started(own)
                 if piece.is_last:
