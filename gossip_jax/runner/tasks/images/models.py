@@ -12,6 +12,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
+from gossip_jax.runner.tasks.images.batch_norm import normalise
 from gossip_jax.runner.tasks.images.convolution import convolve
 from gossip_jax.runner.tasks.images.dense import multiply
 
@@ -136,8 +137,7 @@ class EvoNormS0(nn.Module):
 
 
 def _normed_relu(x: Array, train: bool) -> Array:
-    # Unlike in PyTorch, the running variance is not corrected by n / (n - 1).
-    return nn.relu(nn.BatchNorm(use_running_average=not train, momentum=0.9, epsilon=1e-5)(x))
+    return nn.relu(normalise(x, train))
 
 
 def _evonorm(x: Array, train: bool) -> Array:
