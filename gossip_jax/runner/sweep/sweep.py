@@ -23,6 +23,7 @@ from gossip_jax.runner.trainer import advice, run
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.progress import EpochProgress
 from gossip_jax.runner.trainer.run import Epoch, Setup
+from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.files import lock_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.stopwatch import Stopwatch
@@ -182,7 +183,7 @@ def _train(
     """Trains seeds of a row to their records, or until `should_stop(batch, seconds of the epoch)`."""
     label, checkpoints = _label(batch), [job.checkpoints(results) for job in batch]
     seeds = Run(setups, checkpoints, lambda text: console.print(f"{label}: {text}", soft_wrap=True))
-    epoch_began, watch = time.monotonic(), Stopwatch("compiling")
+    epoch_began, watch = awake.seconds(), Stopwatch("compiling")
     shown = EpochProgress(console, label, seeds.setup, seeds.epoch)
 
     def show(phase: str) -> None:
@@ -196,7 +197,7 @@ def _train(
                 records.write(job.record_path(results), record)
                 saved.delete()
         shown.update(after)
-        seconds, epoch_began = time.monotonic() - epoch_began, time.monotonic()
+        seconds, epoch_began = awake.seconds() - epoch_began, awake.seconds()
         is_stopping = True  # also if `should_stop` raises
         try:
             is_stopping = should_stop(batch, seconds)

@@ -1,7 +1,6 @@
 """The synchronous training loop."""
 
 import contextlib
-import time
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
@@ -18,6 +17,7 @@ from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer import evaluation, run
 from gossip_jax.runner.trainer.program import WORKERS
 from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
+from gossip_jax.runner.util import awake
 
 
 def epochs(
@@ -141,11 +141,11 @@ def _train_epoch(
     compiled = program.compile_epoch(*inputs)  # ahead of time, so that it is not timed as training
     on_phase("training")
     with setups[0].group.synchronised_epoch(compiled, schedule, f"epoch {runs[0].epoch + 1}"):
-        before = time.perf_counter()
+        before = awake.seconds()
         states, losses, first_nonfinite = outputs = compiled(*inputs)
         # The waiting gets the thread, since a user's stream may be bound to the one that made it.
         with ThreadPoolExecutor(1) as waiter:
-            finished = waiter.submit(lambda: (jax.block_until_ready(outputs), time.perf_counter())[1])
+            finished = waiter.submit(lambda: (jax.block_until_ready(outputs), awake.seconds())[1])
             meanwhile()
         seconds = (finished.result() - before) / len(setups)
     after = [

@@ -2,7 +2,7 @@
 
 import datetime
 import math
-import time
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
@@ -15,9 +15,11 @@ from rich.progress import Progress as Bar
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import Result
 from gossip_jax.runner.trainer.run import Epoch, Setup
+from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.grids import Grid, megabytes, percent
 
 _SECONDS_BETWEEN_LINES = 2.0
+_LONGEST_SILENCE = 60.0  # seconds, after which a log gets a line within an epoch
 _TIME_BETWEEN_LINES = 0.01  # minimum, as a share of the elapsed time: keeps long logs short
 _MOST_OF_AN_EPOCH = 0.99  # the largest share shown before an epoch has ended
 
@@ -49,11 +51,16 @@ class EpochProgress:
         self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
         self._last_line = -_SECONDS_BETWEEN_LINES
         self._score, self._phase = "", ""
-        self._began = self._entered = time.monotonic()
+        self._began = self._entered = awake.seconds()
         self._settled = 0.0  # the end of the first epoch, after which everything is compiled
         self._has_bar = console.is_terminal and not console.is_dumb_terminal
         self._done, self._epoch_began, self._epoch_took = done, self._began, math.inf
         self._status = ""
+        self._has_ended, self._reminder = (
+            threading.Event(),
+            threading.Thread(target=self._remind, daemon=True),
+        )
+        self._printed = self._began
         self._bar = _Bar(
             SpinnerColumn(),
             TextColumn(f"{{task.description}}, {self._unit}", markup=False),
@@ -69,6 +76,8 @@ class EpochProgress:
 
     def __enter__(self) -> "EpochProgress":
         self._bar.start()
+        if not self._has_bar:
+            self._reminder.start()
         if self._first:
             self._print(f"resumed at {self._unit} {self._position(self._first)} of {self._total}")
         return self
@@ -77,12 +86,15 @@ class EpochProgress:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._bar.stop()
+        self._has_ended.set()
+        if not self._has_bar:
+            self._reminder.join()
 
     def enter(self, phase: str) -> None:
         """Shows the current phase: "compiling", "training", "scoring", "saving"."""
         if phase == self._phase:
             return
-        now = time.monotonic()
+        now = awake.seconds()
         if self._phase == "compiling":
             self._epoch_began = now
         self._phase, self._entered = phase, now
@@ -97,7 +109,7 @@ class EpochProgress:
             score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
             self._score = f", validation {score}"
         updates = self._setup.steps_after(progress.epoch)
-        now = time.monotonic()
+        now = awake.seconds()
         if epochs := progress.epoch - self._first - 1:
             # This includes evaluation and checkpoints.
             of_epoch = (now - self._settled) / epochs
@@ -115,9 +127,18 @@ class EpochProgress:
             self._last_line = now
             self._print(f"{self._unit} {self._position(progress.epoch)}/{self._total}, {self._status}")
 
+    def _remind(self) -> None:
+        """Prints the bar's text whenever a log has been silent for long."""
+        while not self._has_ended.wait(_LONGEST_SILENCE / 10):
+            now = awake.seconds()
+            if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
+                self._print(
+                    f"{self._unit} {self._position(self._done)}/{self._total}, {self._now()[1]}"
+                )
+
     def _now(self) -> tuple[float, str]:
         """Returns the position, including the current epoch's share, and the text beside the bar."""
-        now = time.monotonic()
+        now = awake.seconds()
         part = min((now - self._epoch_began) / self._epoch_took, _MOST_OF_AN_EPOCH)
         seconds = datetime.timedelta(seconds=round(now - self._entered))
         phase = f"{self._phase} {seconds}" if self._phase else ""
@@ -128,6 +149,7 @@ class EpochProgress:
         return epoch if self._unit == "epoch" else self._setup.steps_after(epoch)
 
     def _print(self, line: str) -> None:
+        self._printed = awake.seconds()
         self._console.print(f"{self._label}, {line}", soft_wrap=True)
 
 

@@ -4,6 +4,8 @@ import os
 import time
 from pathlib import Path
 
+from gossip_jax.runner.util import awake
+
 STARTING = "starting"
 """The phase before the stopwatch exists, mostly imports."""
 
@@ -14,11 +16,11 @@ class Stopwatch:
     def __init__(self, phase: str, seconds_before: float = 0.0):
         """Starts in a phase. `seconds_before` are counted as `STARTING`."""
         self._spent = {STARTING: seconds_before} if seconds_before else {}
-        self._phase, self._since = phase, time.monotonic()
+        self._phase, self._since = phase, awake.seconds()
 
     def enter(self, phase: str) -> None:
         """Switches to another phase."""
-        now = time.monotonic()
+        now = awake.seconds()
         self._spent[self._phase] = self._spent.get(self._phase, 0.0) + now - self._since
         self._phase, self._since = phase, now
 

@@ -208,6 +208,7 @@ def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
 
     monkeypatch.setattr(sweep.EpochProgress, "update", update)
     monkeypatch.setattr(sweep, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr(sweep, "awake", SimpleNamespace(seconds=lambda: now[0]))
     console = Console(file=io.StringIO())
     assert not sweep.run_missing([job], tmp_path, console, deadline=0)
     assert job.checkpoints(tmp_path).epochs() == []

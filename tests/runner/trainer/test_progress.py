@@ -2,6 +2,7 @@
 
 import io
 import re
+import threading
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,13 +20,13 @@ from gossip_jax.runner.trainer.run import Epoch
 class Clock:
     now = 100.0
 
-    def monotonic(self) -> float:
+    def seconds(self) -> float:
         return self.now
 
 
 def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypatch):
     clock, terminal = Clock(), io.StringIO()
-    monkeypatch.setattr(console, "time", clock)
+    monkeypatch.setattr(console, "awake", clock)
     setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
     shown = EpochProgress(
         Console(file=terminal, force_terminal=True, width=120), "elastic_gossip", setup
@@ -58,7 +59,7 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
 
 def test_the_remaining_time_excludes_compilation(monkeypatch):
     clock, log = Clock(), io.StringIO()
-    monkeypatch.setattr(console, "time", clock)
+    monkeypatch.setattr(console, "awake", clock)
     setup: Any = SimpleNamespace(config=Config(epochs=300), steps_after=lambda epoch: 10 * epoch)
     with EpochProgress(Console(file=log, width=120), "dpsgd", setup, done=100) as shown:
         shown.enter("compiling")
@@ -70,6 +71,25 @@ def test_the_remaining_time_excludes_compilation(monkeypatch):
             shown.update([Epoch(progress, None)])
     left = [line.rpartition(" ")[2] for line in log.getvalue().splitlines() if "left" in line]
     assert left == ["0:13:16", "0:09:54", "0:09:51"]
+
+
+def test_a_log_gets_lines_during_a_long_evaluation(monkeypatch):
+    clock, printed = Clock(), threading.Event()
+    monkeypatch.setattr(console, "awake", clock)
+    monkeypatch.setattr(console, "_LONGEST_SILENCE", 0.1)
+
+    class Log(io.StringIO):
+        def flush(self):
+            if self.getvalue():
+                printed.set()
+
+    log = Log()
+    setup: Any = SimpleNamespace(config=Config(epochs=4), steps_after=lambda epoch: 10 * epoch)
+    with EpochProgress(Console(file=log, width=120), "dpsgd", setup) as shown:
+        shown.enter("scoring")
+        clock.now += 90
+        assert printed.wait(60)
+    assert log.getvalue() == "dpsgd, epoch 0/4, scoring 0:01:30\n"
 
 
 @pytest.mark.parametrize("command", ["train", "table"])

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[3]
 
 def test_the_stopwatch_reports_the_time_of_each_phase(monkeypatch):
     now = [10.0]
-    monkeypatch.setattr(stopwatch.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(stopwatch.awake, "seconds", lambda: now[0])
     watch = Stopwatch("reading", seconds_before=2.0)
     for seconds, phase in ((1.0, "training"), (4.0, "scoring"), (0.5, "training"), (2.0, "saving")):
         now[0] += seconds
