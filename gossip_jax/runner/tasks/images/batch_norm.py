@@ -19,7 +19,7 @@ def normalise(x: Array, train: bool) -> Array:
 
 
 class BatchNorm(nn.Module):
-    """`flax.linen.BatchNorm` in training. It has the same name, so that its variables have the same paths.
+    """`flax.linen.BatchNorm` in training. The same name gives its variables the same paths.
 
     XLA's CPU backend does not vectorise a sum over leading axes. Here each such sum, also in the
     gradient, is a product with a vector of ones, which takes a seventh of the time.
