@@ -1,26 +1,17 @@
 """Fine-tunes with two processes behind a slow link: `python -m experiments.finetune_links --help`."""
 
 import dataclasses
-import os
 import shlex
-import subprocess
 import tempfile
-import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 import tyro
 
-from experiments.links.namespaces import (
-    DEVICE,
-    address,
-    bits_per_second,
-    inside,
-    network,
-    require_tools,
-)
+from experiments.links import hosts
+from experiments.links.namespaces import bits_per_second, require_tools
 from gossip_jax import checks
 from gossip_jax.runner.elastic import launcher
 from gossip_jax.runner.storage import records
@@ -30,10 +21,9 @@ from gossip_jax.runner.util.grids import Grid, fraction
 
 _PROGRAM = "python -m experiments.finetune_links"
 _PROCESSES = 2
-_PORT = 29_400  # of the coordinator: no other process is in its namespace
 _MEASUREMENT = "link.json"  # in a run's directory
 
-Protocol = Literal["all_reduce", "diloco", "elastic_gossip"]
+Protocol = Literal["all_reduce", "diloco", "elastic_gossip", "elastic_gossip_4bit"]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,8 +49,8 @@ class Options:
     rate: str = "10mbit"
     """Rate of the link, in each direction: a number with kbit, mbit or gbit, or "unlimited"."""
 
-    protocols: tuple[Protocol, ...] = ("all_reduce", "diloco", "elastic_gossip")
-    """Protocols to compare."""
+    protocols: tuple[Protocol, ...] = get_args(Protocol)
+    """Protocols to compare. Elastic Gossip has the same rounds in float32 and in 4 bits."""
 
     period: int = 8
     """DiLoCo's steps between synchronisations."""
@@ -93,11 +83,13 @@ class Options:
     def arguments(self, folder: Path, protocol: Protocol) -> list[str]:
         """Returns the arguments of `gossip-jax finetune` that determine a run."""
         own = {
-            "diloco": f"--period {self.period} --outer-momentum {self.outer_momentum}",
-            "elastic_gossip": f"--p {self.p}",
+            "all_reduce": "all_reduce",
+            "diloco": f"diloco --period {self.period} --outer-momentum {self.outer_momentum}",
+            "elastic_gossip": f"elastic_gossip --p {self.p}",
+            "elastic_gossip_4bit": f"elastic_gossip --p {self.p} --wire-bits 4",
         }
         flags = (
-            f"--protocol {protocol} {own.get(protocol, '')} --workers {_PROCESSES} "
+            f"--protocol {own[protocol]} --workers {_PROCESSES} "
             f"--steps {self.steps} --eval-every {self.steps} --eval-sequences {self.eval_sequences} "
             f"--learning-rate {self.learning_rate} --warmup 0 --lora-rank 8 --context 64 "
             f"--batch-size 4 --no-remat --sample-tokens 0 --checkpoint-every 0"
@@ -164,29 +156,13 @@ def _read_measurement(run: Path) -> Measurement:
 
 def _run(run: Path, arguments: list[str], rate: str) -> None:
     """Trains in a temporary directory, which becomes `run` once the measurement is complete."""
-    with (
-        tempfile.TemporaryDirectory(prefix=f".{run.name}-", dir=run.parent) as temporary,
-        network(_PROCESSES, rate) as namespaces,
-    ):
+    with tempfile.TemporaryDirectory(prefix=f".{run.name}-", dir=run.parent) as temporary:
         out = Path(temporary, "run").absolute()
-        group = f"--coordinator {address(0)}:{_PORT} --num-processes {_PROCESSES} --on-lost stop"
-        command = launcher.module_command("gossip_jax", "finetune", *arguments, *group.split())
-        commands = [
-            inside(name, [*command, "--out", str(out), "--process-id", str(number)])
-            for number, name in enumerate(namespaces)
-        ]
-        before = time.perf_counter()
-        if code := launcher.run(commands, os.environ | {"JAX_PLATFORMS": "cpu"}):
-            raise SystemExit(code)
-        seconds = time.perf_counter() - before
-        measurement = Measurement(arguments, rate, seconds, [*map(_bytes_sent, namespaces)])
+        command = launcher.module_command("gossip_jax", "finetune", *arguments, "--out", str(out))
+        outcome = hosts.run([[*command, *hosts.member(i, _PROCESSES)] for i in range(_PROCESSES)], rate)
+        measurement = Measurement(arguments, rate, outcome.seconds, outcome.bytes_sent)
         (out / _MEASUREMENT).write_bytes(msgspec.json.encode(measurement))
         out.rename(run)
-
-
-def _bytes_sent(namespace: str) -> int:
-    counter = f"/sys/class/net/{DEVICE}/statistics/tx_bytes"
-    return int(subprocess.check_output(inside(namespace, ["cat", counter])))
 
 
 def _table(options: Options) -> Grid:
@@ -194,6 +170,7 @@ def _table(options: Options) -> Grid:
         "all_reduce": "All-reduce",
         "diloco": f"DiLoCo, τ = {options.period}",
         "elastic_gossip": f"Elastic Gossip, p = {fraction(options.p)}",
+        "elastic_gossip_4bit": f"Elastic Gossip, p = {fraction(options.p)}, 4 bits",
     }
     lines = []
     for protocol in options.protocols:

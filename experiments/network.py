@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import json
-import os
 import shlex
 import signal
 from pathlib import Path
@@ -12,9 +11,10 @@ from types import FrameType
 import tyro
 
 from experiments import tables
+from experiments.links import hosts
 from experiments.links import records as link_records
 from experiments.links import report as link_report
-from experiments.links.namespaces import UNLIMITED, bits_per_second, inside, network, require_tools
+from experiments.links.namespaces import UNLIMITED, bits_per_second, require_tools
 from experiments.links.worker import Job
 from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
 from gossip_jax.runner.elastic import launcher
@@ -26,8 +26,6 @@ from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
-
-_PORT = 29_400  # of the coordinator: no other process is in its namespace
 
 
 @dataclasses.dataclass(frozen=True)
@@ -162,9 +160,7 @@ def main() -> None:
         for rate, runs in missing.items():
             if runs:
                 console.print(f"{len(runs)} runs over links of {rate}")
-                code = _run(options, rate, runs)
-                if code:
-                    raise SystemExit(code)
+                _run(options, rate, runs)
         records = link_records.read_all(options.out)
         for title, group in link_report.groups(records).items():
             console.print(link_report.measured(group, title).rich(console.width))
@@ -199,7 +195,6 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
         runs={path: config.settings() for path, config in runs.items()},
         rate=rate,
         workers=first.training.workers,
-        port=_PORT,
         accuracy=options.accuracy,
         straggler=options.straggler,
         seconds=options.seconds,
@@ -209,14 +204,10 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
     )
 
 
-def _run(options: Options, rate: str, runs: dict[str, Config]) -> int:
-    """Starts the workers, and returns their exit code."""
+def _run(options: Options, rate: str, runs: dict[str, Config]) -> None:
     job = _job(options, rate, runs)
     worker = launcher.module_command("experiments.links.worker", json.dumps(dataclasses.asdict(job)))
-    with network(job.workers, rate) as namespaces:
-        commands = [inside(name, [*worker, str(i)]) for i, name in enumerate(namespaces)]
-        environment = os.environ | {"JAX_PLATFORMS": "cpu"}
-        return launcher.run(commands, environment, straggler=options.straggler)
+    hosts.run([[*worker, str(i)] for i in range(job.workers)], rate, straggler=options.straggler)
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:

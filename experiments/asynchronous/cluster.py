@@ -17,7 +17,6 @@ from typing import Any
 
 from experiments.links import namespaces
 
-ROOT = Path(__file__).parents[2]
 ADDRESS = f"{namespaces.address(0)}:6379"
 """The address of the head node, which is host 0."""
 # With 0, Ray does not look for a route to a public address to learn its own. Only `ray start` on the
@@ -103,7 +102,7 @@ def ray_cluster(num_hosts: int = 1, cpus: int = 4) -> Iterator[Cluster]:
         Path(home, "ray_bootstrap_config.yaml").write_text("cluster_name: local\n")
         environment = os.environ | {
             "HOME": home,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": str(namespaces.ROOT),
             _MULTI_NODE: "0",
             "RAY_ADDRESS": ADDRESS,
             "RAY_AUTH_MODE": "token",

@@ -23,6 +23,8 @@ from pathlib import Path
 UNLIMITED = "unlimited"
 DEVICE = "eth0"
 """The network device of a worker, as seen in its namespace."""
+ROOT = Path(__file__).parents[2]
+"""The checkout, which other processes need on their path."""
 
 _PREFIX = "gossip"
 _HOSTS = Path("/etc/netns")  # `ip netns exec` mounts the files in NAMESPACE/ there over those in /etc/
@@ -56,9 +58,9 @@ def require_tools() -> None:
 
 
 @contextlib.contextmanager
-def network(num_workers: int, rate: str) -> Iterator[list[str]]:
+def network(num_workers: int, rate: str, round_trip_ms: float = 0) -> Iterator[list[str]]:
     """Creates a namespace for each worker, all on one bridge, with each link limited in both
-    directions.
+    directions. A round trip between two workers takes `round_trip_ms` more than it would.
 
     Yields:
       The names of the namespaces, for `inside`. Worker i has the address `address(i)`, and the host's
@@ -73,14 +75,16 @@ def network(num_workers: int, rate: str) -> Iterator[list[str]]:
     owner = os.getpid()
     janitor = subprocess.Popen(
         [sys.executable, "-m", "experiments.links.namespaces", str(owner)],
+        cwd=ROOT,
         stdin=subprocess.PIPE,
         start_new_session=True,  # not reached by a terminal's interrupt
     )
-    try:
-        _create(owner, num_workers, rate)
-        yield [_name(owner, worker) for worker in range(num_workers)]
-    finally:
-        janitor.communicate()  # closes its standard input
+    with contextlib.ExitStack() as cables:
+        try:
+            _create(owner, num_workers, rate, round_trip_ms, cables)
+            yield [_name(owner, worker) for worker in range(num_workers)]
+        finally:
+            janitor.communicate()  # closes its standard input
 
 
 def inside(namespace: str, command: Sequence[str]) -> list[str]:
@@ -134,19 +138,31 @@ def remove(owner: int) -> None:
             shutil.rmtree(_HOSTS / name, ignore_errors=True)
 
 
-def _create(owner: int, num_workers: int, rate: str) -> None:
+def _create(
+    owner: int, num_workers: int, rate: str, round_trip_ms: float, cables: contextlib.ExitStack
+) -> None:
     hub = _name(owner, "hub")
     _run("ip", "netns", "add", hub)
     _run("ip", "-n", hub, "link", "add", "bridge", "type", "bridge")
     _run("ip", "-n", hub, "link", "set", "bridge", "up")
+    if round_trip_ms:  # it crosses two cables twice
+        ends = [f"{end}{worker}" for worker in range(num_workers) for end in ("host", "link")]
+        relay = [sys.executable, "-m", "experiments.links.delay", str(round_trip_ms / 4_000), *ends]
+        process = subprocess.Popen(
+            inside(hub, relay), cwd=ROOT, stdout=subprocess.PIPE, start_new_session=True
+        )
+        output = cables.enter_context(process).stdout  # the janitor ends it
+        if not (output and output.readline()):
+            raise OSError("a link with a delay needs tap devices (/dev/net/tun)")
     for worker in range(num_workers):
         name, link = _name(owner, worker), f"link{worker}"
         _run("ip", "netns", "add", name)
         hosts = _HOSTS / name / "hosts"
         hosts.parent.mkdir(parents=True, exist_ok=True)  # a restart of the host leaves it behind
         hosts.write_text(f"127.0.0.1 localhost\n{address(worker)} {socket.gethostname()}\n")
-        ends = ("name", DEVICE, "type", "veth", "peer", "name", link, "netns", hub)
-        _run("ip", "-n", name, "link", "add", *ends)
+        if not round_trip_ms:
+            _run("ip", "-n", hub, "link", "add", link, "type", "veth", "peer", "name", f"host{worker}")
+        _run("ip", "-n", hub, "link", "set", f"host{worker}", "netns", name, "name", DEVICE)
         _run("ip", "-n", name, "address", "add", f"{address(worker)}/16", "dev", DEVICE)
         _run("ip", "-n", hub, "link", "set", link, "master", "bridge")
         for namespace, device in ((name, "lo"), (name, DEVICE), (hub, link)):

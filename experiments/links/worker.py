@@ -16,7 +16,8 @@ import jax
 import numpy as np
 
 from experiments.links import records as link_records
-from experiments.links.namespaces import DEVICE, UNLIMITED, address, bits_per_second
+from experiments.links.hosts import BYTES_SENT, COORDINATOR
+from experiments.links.namespaces import DEVICE, UNLIMITED, bits_per_second
 from experiments.links.records import LinkRecord
 from gossip_jax import training
 from gossip_jax.runner.config import Config, typed
@@ -48,7 +49,6 @@ class Job:
     runs: dict[str, dict[str, Any]]  # training settings, by the path of the record
     rate: str
     workers: int
-    port: int  # of the coordinator
     accuracy: float  # the target, on the validation examples
     straggler: float  # the slowdown factor of the last worker
     seconds: float  # to measure each run; it has at least two intervals
@@ -75,8 +75,7 @@ def main() -> None:
     make_console()  # from here on, a Ctrl-C is reported to the other processes
     job, process = Job(**json.loads(sys.argv[1])), int(sys.argv[2])
     memory.return_large_blocks()
-    coordinator = f"{address(0)}:{job.port}"
-    options = ProcessOptions(coordinator, job.workers, process, on_lost="stop", peer_timeout=_TIMEOUT)
+    options = ProcessOptions(COORDINATOR, job.workers, process, on_lost="stop", peer_timeout=_TIMEOUT)
     make_cpu_devices(1)
     with reported(OSError):
         cache.use()
@@ -171,7 +170,7 @@ def _counters() -> np.ndarray:
     The kernel hands its devices packets of up to 64 KiB, with one header each; the queue counts them as
     the packets that they become on a cable, with all their headers. An unlimited link has no queue.
     """
-    sent = int(Path(f"/sys/class/net/{DEVICE}/statistics/tx_bytes").read_text())
+    sent = int(BYTES_SENT.read_text())
     show = ["tc", "-statistics", "-json", "qdisc", "show", "dev", DEVICE]
     queues = json.loads(subprocess.run(show, check=True, capture_output=True).stdout)
     return np.array([sent, queues[0].get("bytes", 0)])

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from experiments.asynchronous.cluster import ADDRESS, ROOT, ray_cluster
+from experiments.asynchronous.cluster import ADDRESS, ray_cluster
+from experiments.links.namespaces import ROOT
 from gossip_jax.asynchronous import read_events
 from gossip_jax.runner.storage import records
 from tests.support.clusters import skip_without_isolated_ray

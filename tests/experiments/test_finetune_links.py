@@ -16,11 +16,11 @@ def study(called, monkeypatch, tmp_path):
     return lambda *flags: called(finetune_links.main, *given, *flags)
 
 
-@pytest.mark.parametrize("protocol", ["all_reduce", "diloco", "elastic_gossip"])
+@pytest.mark.parametrize("protocol", ["all_reduce", "diloco", "elastic_gossip", "elastic_gossip_4bit"])
 def test_finetune_accepts_the_arguments_and_evaluates_once(protocol, tmp_path):
     options = finetune_links.Options("model", tmp_path, tmp_path, steps=5)
     parsed = finetune._parse(options.arguments(tmp_path, protocol), finetune.Options())
-    assert parsed.communication.protocol == protocol
+    assert parsed.communication.protocol == protocol.removesuffix("_4bit")
     assert parsed.training.steps == parsed.training.eval_every == 5
 
 

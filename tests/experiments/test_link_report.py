@@ -312,7 +312,6 @@ def test_a_measurement_uses_the_slowest_worker_and_skips_the_first_part(monkeypa
         runs={},
         rate="100mbit",
         workers=2,
-        port=0,
         accuracy=0.6,
         straggler=1,
         seconds=10.0,
