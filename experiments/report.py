@@ -12,6 +12,7 @@ import tyro
 
 from experiments import tables
 from experiments.links import report as link_report
+from experiments.race import report as race_report
 from experiments.thesis import pages as thesis_pages
 from gossip_jax.cli import report
 from gossip_jax.runner.report.build import build, default_command
@@ -35,7 +36,7 @@ def main() -> None:
 
 def build_report(results: Results) -> Document:
     """Returns the general report with this project's pages."""
-    return build(results, [thesis_pages.add, link_report.add], _command)
+    return build(results, [thesis_pages.add, race_report.add, link_report.add], _command)
 
 
 def _command(table: Table) -> str:

@@ -1,0 +1,1 @@
+"""A race of whole commands over slow links: ours, PyTorch DDP and torchft's DiLoCo."""

@@ -1,0 +1,52 @@
+"""Runs an entrant's whole command on hosts with separate disks, and scores the model that it saves."""
+
+import datetime
+import importlib.metadata
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import safetensors.numpy
+
+from experiments.links import hosts
+from experiments.links.namespaces import ROOT
+from experiments.race.data import FILE, MODEL, WORKERS, Data
+from experiments.race.entrants import LINKS, Entrant
+from experiments.race.records import Heat, Trial
+from gossip_jax.runner.storage import provenance
+
+
+def run(entrant: Entrant, trial: Trial, rate: str, file: Path, longest: float) -> Heat:
+    """Trains with a trial's settings and steps. Raises like `hosts.run`."""
+    about = {
+        "began": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
+        "processor": provenance.processor(),
+        "cpus": os.cpu_count(),
+        "commit": provenance.commit(),
+        "versions": {name: importlib.metadata.version(name) for name in entrant.needs or ["jax"]},
+    }
+    with tempfile.TemporaryDirectory(dir=file.parent) as folder:
+        disks = [Path(folder, f"host{host}") for host in range(WORKERS)]
+        for disk in disks:
+            disk.mkdir()
+            (disk / FILE).hardlink_to(file)
+        commands = [entrant.command(trial.settings, trial.steps, host) for host in range(WORKERS)]
+        outcome = hosts.run(commands, rate, round_trip_ms=LINKS[rate], disks=disks, longest=longest)
+        if outcome.is_cut_off:
+            return Heat(outcome.seconds, outcome.bytes_sent, None, about)
+        seconds = outcome.seconds + (0 if entrant.needs else _export(disks[0]))
+        saved, data = safetensors.numpy.load_file(disks[0] / MODEL), Data.load(file)
+    params = {name.removeprefix("params."): array for name, array in saved.items()}
+    return Heat(seconds, outcome.bytes_sent, data.accuracy(params, data.test), about)
+
+
+def _export(disk: Path) -> float:
+    """Runs `gossip-jax export`, and returns its seconds."""
+    began = time.perf_counter()
+    command = [sys.executable, "-m", "gossip_jax", "export", "run", "--out", MODEL]
+    if code := subprocess.call(command, cwd=disk, env=os.environ | {"PYTHONPATH": str(ROOT)}):
+        raise SystemExit(code)
+    return time.perf_counter() - began

@@ -1,0 +1,88 @@
+"""The race's record: one file with the task, the tuning and the runs so far."""
+
+import dataclasses
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from experiments.links.namespaces import bits_per_second
+from experiments.race.entrants import ENTRANTS, Settings
+from gossip_jax.runner.util.files import exists, write_atomically
+
+FORMAT = 1
+"""The version of the file. Increase it if the meaning of its content changes."""
+
+FILE = "race.json"
+_STEP_SECONDS = 0.05  # about what four hosts take on two cores; it only weighs steps against bytes
+
+
+@dataclasses.dataclass(frozen=True)
+class Course:
+    """What all entrants must do."""
+
+    dataset: str
+    width: int
+    accuracy: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Trial:
+    """A run of the tuning, on one device."""
+
+    settings: Settings
+    steps: int
+    bytes_sent: float  # by a worker, on average
+    accuracy: float  # the mean replica's best on the validation set
+    has_arrived: bool
+
+    def sending_seconds(self, rate: str) -> float:
+        """The least time that a link needs for these bytes."""
+        return 8 * self.bytes_sent / bits_per_second(rate)
+
+    def estimate(self, rate: str) -> float:
+        """The seconds of training by which settings are chosen for a link."""
+        return self.steps * _STEP_SECONDS + self.sending_seconds(rate)
+
+
+@dataclasses.dataclass(frozen=True)
+class Heat:
+    """An entrant's whole command on one link."""
+
+    seconds: float
+    bytes_sent: list[int]  # by each host's interface
+    accuracy: float | None  # of the saved model on the test set; None if the run was cut off
+    provenance: dict[str, Any]
+
+
+@dataclasses.dataclass
+class Race:
+    """All that is known of a race."""
+
+    course: Course
+    trials: dict[str, list[Trial]] = dataclasses.field(default_factory=dict)  # by algorithm
+    heats: dict[str, dict[str, Heat]] = dataclasses.field(default_factory=dict)  # by rate and entrant
+    format: int = FORMAT
+
+    def chosen(self, entrant: str, rate: str) -> Trial | None:
+        """Returns the trial whose settings and steps an entrant uses; None if none has arrived."""
+        arrived = [one for one in self.trials.get(ENTRANTS[entrant].algorithm, []) if one.has_arrived]
+        return min(arrived, key=lambda trial: trial.estimate(rate), default=None)
+
+    def write(self, directory: Path) -> None:
+        """Writes the file, or raises an OSError that names it."""
+        text = msgspec.json.format(msgspec.json.encode(self), indent=1).decode()
+        write_atomically(directory / FILE, text + "\n")
+
+
+def read(directory: Path) -> Race | None:
+    """Returns the race in a results folder, if it has one. Raises ValueError if the file is damaged."""
+    if not exists(path := directory / FILE):
+        return None
+    try:
+        race = msgspec.json.decode(path.read_bytes(), type=Race)
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{path} is damaged ({error}): move it elsewhere to race again") from error
+    if race.format != FORMAT:
+        raise ValueError(f"{path} has format {race.format}, but this version reads {FORMAT}")
+    return race

@@ -1,0 +1,168 @@
+"""The report's page on the race."""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from experiments.race import records
+from experiments.race.entrants import ENTRANTS, LINKS, Settings
+from experiments.race.records import Race
+from experiments.race.tuning import DIRICHLET_ALPHA, MARGIN, MAX_STEPS
+from gossip_jax.runner.report.charts import Axis, Chart, Figure, Panel, Series, chart, distinct_colors
+from gossip_jax.runner.report.document import Document, Page
+from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.util.grids import Grid, fraction
+
+_NAME = "whole_commands"
+
+
+class Time(NamedTuple):
+    """An entrant's seconds to a model with the target accuracy."""
+
+    seconds: float
+    is_bound: bool  # whether it needs more than that
+
+
+def time_of(race: Race, entrant: str, rate: str) -> Time | None:
+    """Returns the measured time or else a lower bound; None if the link or the entrant was not tried."""
+    heat, trial = race.heats.get(rate, {}).get(entrant), race.chosen(entrant, rate)
+    if heat is not None:
+        return Time(heat.seconds, heat.accuracy is None or heat.accuracy < race.course.accuracy)
+    has_raced = any(entrant in heats for heats in race.heats.values())
+    return (
+        Time(trial.sending_seconds(rate), True) if trial and has_raced and rate in race.heats else None
+    )
+
+
+def add(document: Document, results: Results) -> None:
+    """Adds the page, if the results folder has a race."""
+    race = records.read(results.directory)
+    if race is None or not any(race.heats.values()):
+        return
+    caption = "Time from the start of the commands to a saved model; open markers are lower bounds"
+    figure = Figure(plot(race), caption, f"{_task(race)}; n = 1; open markers are lower bounds")
+    parts = [_method(race), document.add_figure(_NAME, figure), document.add_latex(_NAME, times(race))]
+    parts += ["## Runs", _runs(race).markdown(), "## Tuning", _tuning(race).markdown()]
+    document.pages[_NAME] = Page("A race of whole commands", parts)
+
+
+def describe(settings: Settings) -> str:
+    """Returns the tuned settings in a few words."""
+    tuned = {name: value for name, value in settings.items() if name not in ("protocol", "wire_bits")}
+    return ", ".join(
+        f"p = {fraction(value)}" if name == "p" else f"{name.replace('_', ' ')} {value}"
+        for name, value in tuned.items()
+    )
+
+
+def times(race: Race) -> Grid:
+    """Returns each entrant's seconds on each link."""
+
+    def cell(time: Time | None) -> str:
+        return "" if time is None else f"{'> ' * time.is_bound}{time.seconds:,.0f}"
+
+    lines = [
+        (entrant.label, *(cell(time_of(race, name, rate)) for rate in LINKS))
+        for name, entrant in ENTRANTS.items()
+    ]
+    return Grid(
+        f"Seconds to a saved model with {100 * race.course.accuracy:g}% test accuracy",
+        ("entrant", *map(_link, LINKS)),
+        tuple(lines),
+        "One run each. A lower bound (>) is the time of a run that was cut off or missed the target or, "
+        "for one that was not started, the time that its counted bytes need at the link's rate.",
+    )
+
+
+def plot(race: Race) -> Chart:
+    """Plots the seconds against the link, with a line for each entrant."""
+    series = []
+    for (name, entrant), color in zip(ENTRANTS.items(), distinct_colors(len(ENTRANTS)), strict=True):
+        points = [(x, *time) for x, rate in enumerate(LINKS) if (time := time_of(race, name, rate))]
+        if points:
+            x, y, is_bound = np.array(points, float).T
+            dash, marker = ("--", "s") if entrant.needs else ("-", "o")
+            series.append(Series(entrant.label, x, y, color, dash, marker))
+            if (bounds := is_bound == 1).any():
+                series.append(Series("", x[bounds], y[bounds], color, "", marker, is_hollow=True))
+    links = Axis("link of each of four hosts", ticks=tuple(enumerate(map(_link, LINKS))))
+    seconds = Axis(
+        f"seconds to a saved model with {100 * race.course.accuracy:g}% accuracy", is_log=True
+    )
+    return chart(links, seconds, [Panel("", series)])
+
+
+def _link(rate: str) -> str:
+    name = rate.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
+    return f"{name}, {LINKS[rate]} ms" if LINKS[rate] else name
+
+
+def _task(race: Race) -> str:
+    return f"{race.course.dataset}, Dirichlet {DIRICHLET_ALPHA}, MLP of width {race.course.width:,}"
+
+
+def _method(race: Race) -> str:
+    ran = [heat.provenance for heats in race.heats.values() for heat in heats.values()]
+    versions = {name: version for about in ran for name, version in about["versions"].items()}
+    software = ", ".join(f"{name} {version}" for name, version in versions.items())
+    return f"""`python -m experiments.race`
+
+The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
+worker. All entrants start from the same weights and see the same batches.
+
+The four hosts are network namespaces, each with its own folder and an empty compilation cache. They share
+{ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). A link's delay is that of a round trip.
+
+Our entrants are `gossip-jax train` with its defaults, and then `gossip-jax export` on host 0. They
+validate ten times, write checkpoints, and collect every worker's final and best model at host 0.
+PyTorch's entrants are a short script over gloo that validates ten times and saves one model. Every saved
+model is scored by the same NumPy function. Asynchronous gossip did not race: it needs a Ray node on each
+host, and such a node looks for a route to a public address."""
+
+
+def _runs(race: Race) -> Grid:
+    lines = [
+        (
+            _link(rate),
+            entrant.label,
+            describe(trial.settings),
+            f"{trial.steps:,}",
+            f"{trial.bytes_sent / 1e6:,.1f}",
+            f"{np.mean(heat.bytes_sent) / 1e6:,.1f}",
+            f"{heat.seconds:,.1f}",
+            "cut off" if heat.accuracy is None else f"{100 * heat.accuracy:.2f}",
+        )
+        for rate in LINKS
+        for name, entrant in ENTRANTS.items()
+        if (heat := race.heats.get(rate, {}).get(name)) and (trial := race.chosen(name, rate))
+    ]
+    return Grid(
+        "Runs",
+        ("link", "entrant", "settings", "steps", "protocol's MB", "interface's MB", "s", "test (%)"),
+        tuple(lines),
+        "MB sent by a host, on average: as counted from the protocol's rounds, and by the kernel over "
+        "the whole command.",
+    )
+
+
+def _tuning(race: Race) -> Grid:
+    lines = [
+        (
+            algorithm,
+            describe(trial.settings),
+            f"{'' if trial.has_arrived else '> '}{trial.steps:,}",
+            f"{trial.bytes_sent / 1e6:,.1f}",
+            f"{100 * trial.accuracy:.2f}",
+        )
+        for algorithm, trials in race.trials.items()
+        for trial in trials
+    ]
+    return Grid(
+        "Tuning",
+        ("algorithm", "settings", "steps", "MB", "best validation (%)"),
+        tuple(lines),
+        f"Each setting trains on one device until the mean replica is {100 * MARGIN:g} points above the "
+        f"target on the validation set. It is stopped (>) after {MAX_STEPS:,} steps, or once an earlier "
+        "one is better on every link. A link gets the setting with the least estimated time for its "
+        "steps and bytes. PyTorch's entrants take the settings of our entrant with the same algorithm.",
+    )
