@@ -12,6 +12,7 @@ import tyro
 
 import gossip_jax as gj
 from experiments.bench import (
+    coding,
     commands,
     compiling,
     exchanges,
@@ -43,7 +44,16 @@ from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 
 Section = Literal[
-    "steps", "overhead", "scaling", "peers", "compile", "exchanges", "commands", "finetune", "tpu"
+    "steps",
+    "overhead",
+    "scaling",
+    "peers",
+    "compile",
+    "exchanges",
+    "coding",
+    "commands",
+    "finetune",
+    "tpu",
 ]
 BackendName = Literal["pmap", "shard_map", "vmap"]
 _SCALED = ("all_reduce", "elastic_gossip", "diloco")
@@ -64,6 +74,7 @@ class Bench:
     workers. peers: steps a second beside PyTorch DDP and decent-dp, with four workers on the CPU and
     the first of --backends; needs pip install '.[peers]'.
     compile: the trainer's compile time for 16 workers. exchanges: communication alone.
+    coding: the arithmetic of --wire-bits, beside a copy.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
@@ -192,6 +203,9 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             ]
             if rows:  # a machine may have a single device
                 yield "exchanges", rows, tables.exchanges(rows)
+    if "coding" in bench.sections:
+        rows = coding.measure(traffic.num_bytes(steps.params(bench.width)) // 4, bench.repeats)
+        yield "coding", rows, tables.coding(rows)
     if "commands" in bench.sections:
         for name in commands.CASES:
             rows = commands.measure(name, bench.repeats)

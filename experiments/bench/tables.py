@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from experiments.bench import compiling, finetuning, loop
+from experiments.bench.coding import Coding
 from experiments.bench.commands import Command
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
@@ -136,6 +137,15 @@ def exchanges(rows: Sequence[Exchange]) -> Grid:
     ]
     header = ("what", "W", "leaves", "ms", "GB/s sent", "of copy")
     return Grid(f"Exchanges, {rows[0].backend}", header, tuple(lines))
+
+
+def coding(rows: Sequence[Coding]) -> Grid:
+    """The speed and the error of exchanges in a few bits."""
+    lines = [
+        (str(row.bits), f"{row.megabytes_per_second:,.0f}", f"{row.relative_error:.2f}") for row in rows
+    ]
+    note = f"a copy: {rows[0].copy_megabytes_per_second:,.0f} MB/s"
+    return Grid("Coding and decoding", ("bits", "MB/s", "relative error"), tuple(lines), note)
 
 
 def finetune(rows: Sequence[finetuning.Speed]) -> Grid:

@@ -53,6 +53,13 @@ def test_scaling_reports_memory_that_grows_with_the_workers(measured):
 
 
 @pytest.mark.slow
+def test_coding_times_exchanges_that_recover_the_difference(measured):
+    found, _ = measured("--sections", "coding")
+    error = {row["bits"]: row["relative_error"] for row in found["coding"]}
+    assert 0 < error[8] < error[4] < 0.3
+
+
+@pytest.mark.slow
 def test_compile_reports_the_baseline_and_elastic_gossip(measured):
     found, _ = measured("--sections", "compile")
     assert [row["program"] for row in found["compile"]] == ["floor", "elastic_gossip"]
