@@ -24,7 +24,7 @@ class Time(NamedTuple):
 
 
 def time_of(race: Race, entrant: str, rate: str) -> Time | None:
-    """Returns the measured time or else a lower bound; None if the link or the entrant was not tried."""
+    """Returns the measured time or else a lower bound; None if the link or entrant was not tried."""
     heat, trial = race.heats.get(rate, {}).get(entrant), race.chosen(entrant, rate)
     if heat is not None:
         return Time(heat.seconds, heat.accuracy is None or heat.accuracy < race.course.accuracy)
@@ -69,8 +69,8 @@ def times(race: Race) -> Grid:
         f"Seconds to a saved model with {100 * race.course.accuracy:g}% test accuracy",
         ("entrant", *map(_link, LINKS)),
         tuple(lines),
-        "One run each. A lower bound (>) is the time of a run that was cut off or missed the target or, "
-        "for one that was not started, the time that its counted bytes need at the link's rate.",
+        "One run each. A lower bound (>) is the time of a run that was cut off or missed the target "
+        "or, for one that was not started, the time that its counted bytes need at the link's rate.",
     )
 
 
@@ -110,14 +110,14 @@ def _method(race: Race) -> str:
 The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
 worker. All entrants start from the same weights and see the same batches.
 
-The four hosts are network namespaces, each with its own folder and an empty compilation cache. They share
-{ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). A link's delay is that of a round trip.
+The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
+share {ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). Delays are those of a round trip.
 
 Our entrants are `gossip-jax train` with its defaults, and then `gossip-jax export` on host 0. They
 validate ten times, write checkpoints, and collect every worker's final and best model at host 0.
-PyTorch's entrants are a short script over gloo that validates ten times and saves one model. Every saved
-model is scored by the same NumPy function. Asynchronous gossip did not race: it needs a Ray node on each
-host, and such a node looks for a route to a public address."""
+PyTorch's entrants are a short script over gloo that validates ten times and saves one model. Every
+saved model is scored by the same NumPy function. Asynchronous gossip did not race: it needs a Ray node
+on each host, and such a node looks for a route to a public address."""
 
 
 def _runs(race: Race) -> Grid:
@@ -161,8 +161,8 @@ def _tuning(race: Race) -> Grid:
         "Tuning",
         ("algorithm", "settings", "steps", "MB", "best validation (%)"),
         tuple(lines),
-        f"Each setting trains on one device until the mean replica is {100 * MARGIN:g} points above the "
-        f"target on the validation set. It is stopped (>) after {MAX_STEPS:,} steps, or once an earlier "
-        "one is better on every link. A link gets the setting with the least estimated time for its "
-        "steps and bytes. PyTorch's entrants take the settings of our entrant with the same algorithm.",
+        f"Each setting trains on one device until the mean replica is {100 * MARGIN:g} points above "
+        f"the target on the validation set. It is stopped (>) after {MAX_STEPS:,} steps, or once an "
+        "earlier one is better on every link. A link gets the setting with the least estimated time "
+        "for its steps and bytes. PyTorch's entrants take the settings of ours with their algorithm.",
     )
