@@ -232,7 +232,7 @@ def all_runs(**settings: Any) -> list[Config]:
     return list(network.Options(**settings).runs.values())
 
 
-@pytest.mark.parametrize("protocol", SPECS)
+@pytest.mark.parametrize("protocol", sorted(SPECS, key=lambda name: name != "elastic_gossip"))
 @pytest.mark.slow_but_one
 def test_a_protocol_runs_once_per_p_only_if_its_rounds_depend_on_p(protocol):
     runs = all_runs(protocols=(protocol,), p=(0.5, 0.25))

@@ -207,7 +207,11 @@ def test_it_draws_its_rounds_under_a_bare_shard_map(check_vma, params, grads):
     np.testing.assert_allclose(replicas, mapped("vmap", optimizer, params, grads), rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("further", [{}, {"model": 2}], ids=["workers", "workers and model"])
+@pytest.mark.parametrize(
+    "further",
+    [pytest.param({}, marks=pytest.mark.slow), {"model": 2}],
+    ids=["workers", "workers and model"],
+)
 @pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
 def test_every_protocol_runs_under_a_bare_shard_map(case, further):
     """shard_map requires both branches of a conditional to vary over the same axes.

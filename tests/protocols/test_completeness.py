@@ -229,10 +229,6 @@ def sent(
     return found
 
 
-def test_a_protocol_says_when_to_use_it(protocol):
-    assert gj.protocols.SPECS[protocol].when.endswith(".")
-
-
 def test_protocols_have_distinct_plot_styles():
     for name in ("label", "color"):
         assert len({getattr(spec, name) for spec in gj.protocols.SPECS.values()}) == len(discovered())

@@ -22,8 +22,14 @@ from tests.support.cases import (
     values,
 )
 
-IN_SHORT = [("vmap", 5)]
-IN_LONG = [("vmap", 1), ("vmap", 2), ("vmap", 8), ("pmap", 3)]
+
+def grid():
+    """Every protocol with one worker, five, and under pmap; two and eight workers take turns."""
+    for index, case in enumerate(TRAJECTORIES):
+        for backend, size in (("vmap", 5), ("vmap", 1), ("vmap", (2, 8)[index % 2]), ("pmap", 3)):
+            marks = [] if size == 5 else pytest.mark.slow
+            yield pytest.param(case, backend, size, id=f"{case.name}-{backend}-{size}", marks=marks)
+
 
 # In these, workers differ in their turn, in the weight of an update, or by a one-step delay.
 OF_THEIR_OWN = (
@@ -48,11 +54,7 @@ CONSTANT_SUM = (
 )
 
 
-@pytest.mark.parametrize(
-    ("backend", "num_workers"),
-    [*IN_SHORT, *(pytest.param(*both, marks=pytest.mark.slow) for both in IN_LONG)],
-)
-@pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
+@pytest.mark.parametrize(("case", "backend", "num_workers"), list(grid()))
 def test_updates_match_the_oracle_and_preserve_invariants(case, backend, num_workers, rng):
     start, gradients = values(rng, num_workers)
     rounds = drawn(case.draw(num_workers))

@@ -10,7 +10,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from tests.support import oracles, toy
+from tests.support import invariants, oracles, toy
 from tests.support.cases import (
     AXES,
     BACKENDS,
@@ -67,35 +67,60 @@ def assert_matches(case: Case, actual: Any, peer, step: int, params: Any, update
             np.testing.assert_allclose(new_center[i].astype(np.float64), every, rtol=0, atol=limit)
 
 
-def check(case: Case, backend: Any, num_workers: int, dtype: str, rng: np.random.Generator) -> None:
+def check(case: Case, backend: Any, num_workers: int, dtype: str, rng: np.random.Generator) -> Any:
+    """Compares a protocol with its oracle, and returns the compiled update."""
     dtypes, updates_dtype = DTYPES[dtype]
     placement = gj.place(num_workers, backend)
-    update = placement.map(case.one_update(), in_axes=AXES)
+    mapped = placement.map(case.one_update(), in_axes=AXES)
+
+    def update(carry, updates, round):
+        return jax.device_get(mapped(*placement.scatter((carry, updates)), round))
+
     for step, peer in enumerate(telling_peers(rng, num_workers), start=1):
         params, updates, center = (random_tree(rng, num_workers, dtypes) for _ in range(3))
         if updates_dtype is not None:
             updates = jax.tree.map(lambda leaf: leaf.astype(updates_dtype), updates)
         center = jax.tree.map(lambda leaf: np.broadcast_to(leaf[:1], leaf.shape), center)
-        carry = placement.scatter((params, case.state(center)))
-        actual = update(carry, placement.scatter(updates), gj.Round(peer, step))
-        assert_matches(case, jax.device_get(actual), peer, step, params, updates, center)
+        actual = update((params, case.state(center)), updates, gj.Round(peer, step))
+        assert_matches(case, actual, peer, step, params, updates, center)
+    return update
+
+
+def on_the_first_leaf(case: Case, update: Any, tree: Any) -> Any:
+    """Lets the program for a tree update a plain array [W, size], in place of its first leaf."""
+    (first, *rest), structure = jax.tree.flatten(tree)
+
+    def as_tree(array):
+        return structure.unflatten([np.reshape(array, first.shape), *rest])
+
+    def flat_update(carry, updates, round):
+        params, state = carry
+        center = next(iter(jax.tree.leaves(state)), params)
+        found = update((as_tree(params), case.state(as_tree(center))), as_tree(updates), round)
+        (params,), centers = (
+            [x.reshape(len(x), -1) for x in jax.tree.leaves(one)[:1]] for one in found
+        )
+        return params, centers
+
+    return flat_update
 
 
 @pytest.mark.parametrize(("backend", "num_workers"), BACKENDS_AND_WORKERS)
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_an_update_matches_the_reference(case, backend, num_workers, rng):
-    check(case, backend, num_workers, "float32 and bfloat16", rng)
+def test_an_update_matches_the_reference_and_keeps_its_invariants(case, backend, num_workers, rng):
+    update = check(case, backend, num_workers, "float32 and bfloat16", rng)
+    update = on_the_first_leaf(case, update, random_tree(rng, num_workers, (F32, BF16)))
+    for invariant in invariants.of(case) if num_workers > 1 else ():
+        invariant(case, update, num_workers, np.random.default_rng(0))
 
 
-@pytest.mark.parametrize("dtype", sorted(DTYPES.keys() - {"float32 and bfloat16"}))
 @pytest.mark.parametrize(
-    ("backend", "num_workers"),
+    ("backend", "num_workers", "dtype"),
     [
-        ("vmap", 3),
-        *(
-            pytest.param(backend, number, marks=pytest.mark.slow)
-            for backend, number in (("pmap", 3), ("pmap", 1))
-        ),
+        ("vmap", 3, "bfloat16 with float32 updates"),
+        ("pmap", 3, "bfloat16 with float32 updates"),
+        ("pmap", 3, "bfloat16"),
+        ("pmap", 1, "float32"),
     ],
 )
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
@@ -181,3 +206,22 @@ def test_the_reference_agrees_with_worked_examples():
         new, center = update(peer, 1, theta, still, np.ones(1))
         assert new.ravel().tolist() == want, name
         assert center.tolist() == ([5.5] if name == "easgd" else [1.0])  # 1 + ½ (-1 + 3 + 7)
+
+
+@pytest.mark.parametrize("backend", BACKENDS)
+def test_nan_spreads_to_the_picked_worker_by_push_but_not_by_pull(backend):
+    """Gossiping SGD is one-way, although each contact sends a replica in both directions."""
+    params = jnp.array([[jnp.nan], [1.0], [2.0]])
+    round = gj.Round([1, -1, -1])  # the non-finite worker 0 picks 1
+
+    def infected(variant):
+        protocol = gj.gossiping_sgd(variant)
+        place = gj.place(3, backend)
+        move = place.map(
+            lambda theta, round: theta + protocol.update(0 * theta, (), theta, round=round)[0],
+            (0, None),
+        )
+        return np.isnan(np.asarray(move(params, round))).ravel().tolist()
+
+    assert infected("pull") == [True, False, False]
+    assert infected("push") == [True, True, False]
