@@ -130,6 +130,7 @@ def _race(options: Options, race: Race, file: Path, console: Console) -> None:
                 )
                 done[name] = heats.run(ENTRANTS[name], trial, rate, file, options.longest)
                 race.write(options.out)
+    race.write(options.out)  # also the links on which every entrant was hopeless
 
 
 if __name__ == "__main__":
