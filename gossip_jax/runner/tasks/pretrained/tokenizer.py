@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import tokenizers
@@ -60,8 +60,8 @@ class Tokenizer:
         # Some files were saved with truncation or padding switched on.
         content = json.dumps(hub.read_json(path) | {"truncation": None, "padding": None})
         try:
-            self._tokenizer = _compile(content)
-        except Exception as error:  # tokenizers 0.x raises plain Exception
+            self._tokenizer = tokenizers.Tokenizer.from_str(content)
+        except Exception as error:  # tokenizers raises plain Exception
             raise ValueError(f"{path} is damaged: {brief(error)}") from error
         self._path, self._vocab_size = path, architecture.vocab_size
         marked, plain = self._tokenizer.encode(_LEAD).ids, self.encode(_LEAD)
@@ -77,9 +77,8 @@ class Tokenizer:
 
     def encode_all(self, texts: list[str]) -> list[list[int]]:
         """Like `encode`, for several texts in parallel."""
-        # tokenizers 0.x skips the computation of offsets only in encode_batch_fast; 1.x has none.
-        encode = getattr(self._tokenizer, "encode_batch_fast", self._tokenizer.encode_batch)
-        return [self._checked(encoding.ids) for encoding in encode(texts, add_special_tokens=False)]
+        encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
+        return [self._checked(encoding.ids) for encoding in encodings]
 
     def decode(self, tokens: Sequence[int], keep_special: bool = False) -> str:
         """The text of tokens, by default without special tokens."""
@@ -147,12 +146,6 @@ class Tokenizer:
         token = token.get("content") if isinstance(token, dict) else token
         found = self._tokenizer.token_to_id(token) if isinstance(token, str) else None
         return [] if found is None else [found]
-
-
-def _compile(content: str) -> Any:
-    """Loads a `tokenizer.json`. Version 1.x of tokenizers needs it compiled; 0.x does not."""
-    loaded: Any = tokenizers.Tokenizer.from_str(content)
-    return loaded.compile() if hasattr(loaded, "compile") else loaded
 
 
 def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:

@@ -40,6 +40,12 @@ def as_list(tokens):
     return tokens.sequences(np.array(0), tokens.total - 1).tolist()
 
 
+def test_every_load_of_a_tokenizer_gives_the_same_tokens(tiny_model):
+    """The vocabulary has a line break twice: as it is, and in the byte-level alphabet."""
+    expected = [tiny_llama.tokenizer()["model"]["vocab"]["Ċ"]]
+    assert all(Pretrained(str(tiny_model)).tokenizer.encode("\n") == expected for _ in range(20))
+
+
 def test_a_text_is_tokenised_once_and_again_after_an_edit_or_damage(tmp_path, tokenizer, cached):
     path = written(tmp_path / "text.txt", tiny_llama.text(20))
     expected = [0, *tokenizer.encode(path.read_text()), 1]
