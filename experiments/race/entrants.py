@@ -34,6 +34,7 @@ GRIDS = {
     ),
     "diloco": _grid("diloco", period=(16, 32), learning_rate=_RATES),
     "sparse_loco": _grid("sparse_loco", period=(16, 32), learning_rate=_RATES),
+    "sparse_loco_2bit": _grid("sparse_loco", value_bits=(2,), period=(8, 16), learning_rate=_RATES),
     ALONE: _grid(ALONE, learning_rate=_RATES),  # no entrant: it shows that the task needs communication
 }
 """Four settings for each algorithm. All others keep their defaults."""
@@ -66,6 +67,7 @@ ENTRANTS = {
     "elastic_gossip_4bit": Entrant("Elastic Gossip, 4 bits", "elastic_gossip_4bit"),
     "diloco": Entrant("DiLoCo", "diloco"),
     "sparse_loco": Entrant("SparseLoCo", "sparse_loco"),
+    "sparse_loco_2bit": Entrant("SparseLoCo, 2 bits", "sparse_loco_2bit"),
     "ddp": Entrant("PyTorch DDP", "all_reduce", ("torch",)),
     "torchft": Entrant("torchft DiLoCo", "diloco", ("torch", "torchft")),
 }

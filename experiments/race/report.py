@@ -48,7 +48,8 @@ def add(document: Document, results: Results) -> None:
 
 def describe(settings: Settings) -> str:
     """Returns the tuned settings in a few words."""
-    tuned = {name: value for name, value in settings.items() if name not in ("protocol", "wire_bits")}
+    fixed = "protocol", "wire_bits", "value_bits"
+    tuned = {name: value for name, value in settings.items() if name not in fixed}
     return ", ".join(
         f"p = {fraction(value)}" if name == "p" else f"{name.replace('_', ' ')} {value}"
         for name, value in tuned.items()
