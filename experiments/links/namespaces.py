@@ -160,6 +160,8 @@ def _create(
         hosts = _HOSTS / name / "hosts"
         hosts.parent.mkdir(parents=True, exist_ok=True)  # a restart of the host leaves it behind
         hosts.write_text(f"127.0.0.1 localhost\n{address(worker)} {socket.gethostname()}\n")
+        # No name server is asked.
+        hosts.with_name("nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
         if not round_trip_ms:
             _run("ip", "-n", hub, "link", "add", link, "type", "veth", "peer", "name", f"host{worker}")
         _run("ip", "-n", hub, "link", "set", f"host{worker}", "netns", name, "name", DEVICE)

@@ -124,11 +124,14 @@ def _race(options: Options, race: Race, file: Path, console: Console) -> None:
             trial, heat = race.chosen(name, rate), done.get(name)
             if trial is None or trial.sending_seconds(rate) > options.longest:
                 continue
-            if heat is None or (heat.accuracy is None and heat.seconds < options.longest):
-                console.print(
-                    f"{name} at {rate}: {trial.steps} steps, {report.describe(trial.settings)}"
-                )
-                done[name] = heats.run(ENTRANTS[name], trial, rate, file, options.longest)
+            if heat is not None and heat.accuracy is None and heat.seconds < options.longest:
+                heat = None  # it was cut off at a lower limit
+            while heat is None or race.has_missed(heat):
+                if (steps := race.steps(name, trial)) > tuning.MAX_STEPS:
+                    break
+                console.print(f"{name} at {rate}: {steps} steps, {report.describe(trial.settings)}")
+                heat = heats.run(ENTRANTS[name], trial.settings, steps, rate, file, options.longest)
+                done[name] = heat
                 race.write(options.out)
     race.write(options.out)  # also the links on which every entrant was hopeless
 

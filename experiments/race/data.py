@@ -1,7 +1,7 @@
 """The file that every entrant trains from. It needs only NumPy, so PyTorch's entrants can read it.
 
-All start from the same weights and see the same batches. The model has no dropout, so two programs of
-one algorithm differ only by rounding.
+All start from the same weights and see the same examples. Our trainer shuffles those of an interval
+between evaluations, so two programs of one algorithm differ as two seeds would.
 """
 
 import dataclasses

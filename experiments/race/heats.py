@@ -14,13 +14,15 @@ import safetensors.numpy
 from experiments.links import hosts
 from experiments.links.namespaces import ROOT
 from experiments.race.data import FILE, MODEL, WORKERS, Data
-from experiments.race.entrants import LINKS, Entrant
-from experiments.race.records import Heat, Trial
+from experiments.race.entrants import LINKS, Entrant, Settings
+from experiments.race.records import Heat
 from gossip_jax.runner.storage import provenance
 
 
-def run(entrant: Entrant, trial: Trial, rate: str, file: Path, longest: float) -> Heat:
-    """Trains with a trial's settings and steps. Raises like `hosts.run`."""
+def run(
+    entrant: Entrant, settings: Settings, steps: int, rate: str, file: Path, longest: float
+) -> Heat:
+    """Trains and saves a model, unless that takes over `longest` seconds. Raises like `hosts.run`."""
     about = {
         "began": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "processor": provenance.processor(),
@@ -33,14 +35,14 @@ def run(entrant: Entrant, trial: Trial, rate: str, file: Path, longest: float) -
         for disk in disks:
             disk.mkdir()
             (disk / FILE).hardlink_to(file)
-        commands = [entrant.command(trial.settings, trial.steps, host) for host in range(WORKERS)]
+        commands = [entrant.command(settings, steps, host) for host in range(WORKERS)]
         outcome = hosts.run(commands, rate, round_trip_ms=LINKS[rate], disks=disks, longest=longest)
         if outcome.is_cut_off:
-            return Heat(outcome.seconds, outcome.bytes_sent, None, about)
+            return Heat(steps, outcome.seconds, outcome.bytes_sent, None, about)
         seconds = outcome.seconds + (0 if entrant.needs else _export(disks[0]))
         saved, data = safetensors.numpy.load_file(disks[0] / MODEL), Data.load(file)
     params = {name.removeprefix("params."): array for name, array in saved.items()}
-    return Heat(seconds, outcome.bytes_sent, data.accuracy(params, data.test), about)
+    return Heat(steps, seconds, outcome.bytes_sent, data.accuracy(params, data.test), about)
 
 
 def _export(disk: Path) -> float:

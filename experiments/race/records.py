@@ -1,6 +1,7 @@
 """The race's record: one file with the task, the tuning and the runs so far."""
 
 import dataclasses
+import math
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,7 @@ class Trial:
 class Heat:
     """An entrant's whole command on one link."""
 
+    steps: int
     seconds: float
     bytes_sent: list[int]  # by each host's interface
     accuracy: float | None  # of the saved model on the test set; None if the run was cut off
@@ -65,9 +67,23 @@ class Race:
     format: int = FORMAT
 
     def chosen(self, entrant: str, rate: str) -> Trial | None:
-        """Returns the trial whose settings and steps an entrant uses; None if none has arrived."""
+        """Returns the trial whose settings an entrant uses; None if none has arrived."""
         arrived = [one for one in self.trials.get(ENTRANTS[entrant].algorithm, []) if one.has_arrived]
         return min(arrived, key=lambda trial: trial.estimate(rate), default=None)
+
+    def has_missed(self, heat: Heat) -> bool:
+        """Returns whether a run ended with a model below the target."""
+        return heat.accuracy is not None and heat.accuracy < self.course.accuracy
+
+    def steps(self, entrant: str, trial: Trial) -> int:
+        """Returns the steps of an entrant's next run: the trial's, and a tenth more after each miss."""
+        period = trial.settings.get("period", 1)
+        tried = [
+            heat.steps + self.has_missed(heat) * period * math.ceil(heat.steps / 10 / period)
+            for rate, heats in self.heats.items()
+            if (heat := heats.get(entrant)) and self.chosen(entrant, rate) == trial
+        ]
+        return max(tried, default=trial.steps)
 
     def write(self, directory: Path) -> None:
         """Writes the file, or raises an OSError that names it."""

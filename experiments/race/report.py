@@ -27,7 +27,7 @@ def time_of(race: Race, entrant: str, rate: str) -> Time | None:
     """Returns the measured time or else a lower bound; None if the link or entrant was not tried."""
     heat, trial = race.heats.get(rate, {}).get(entrant), race.chosen(entrant, rate)
     if heat is not None:
-        return Time(heat.seconds, heat.accuracy is None or heat.accuracy < race.course.accuracy)
+        return Time(heat.seconds, heat.accuracy is None or race.has_missed(heat))
     has_raced = any(entrant in heats for heats in race.heats.values())
     return (
         Time(trial.sending_seconds(rate), True) if trial and has_raced and rate in race.heats else None
@@ -109,7 +109,8 @@ def _method(race: Race) -> str:
     return f"""`python -m experiments.race`
 
 The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
-worker. All entrants start from the same weights and see the same batches.
+worker. All entrants start from the same weights and see the same examples, in different orders. If a
+saved model misses the target, the run is repeated with a tenth more steps, and only the last counts.
 
 The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
 share {ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). Delays are those of a round trip.
@@ -127,8 +128,7 @@ def _runs(race: Race) -> Grid:
             _link(rate),
             entrant.label,
             describe(trial.settings),
-            f"{trial.steps:,}",
-            f"{trial.bytes_sent / 1e6:,.1f}",
+            f"{heat.steps:,}",
             f"{np.mean(heat.bytes_sent) / 1e6:,.1f}",
             f"{heat.seconds:,.1f}",
             "cut off" if heat.accuracy is None else f"{100 * heat.accuracy:.2f}",
@@ -139,10 +139,9 @@ def _runs(race: Race) -> Grid:
     ]
     return Grid(
         "Runs",
-        ("link", "entrant", "settings", "steps", "protocol's MB", "interface's MB", "s", "test (%)"),
+        ("link", "entrant", "settings", "steps", "MB", "s", "test (%)"),
         tuple(lines),
-        "MB sent by a host, on average: as counted from the protocol's rounds, and by the kernel over "
-        "the whole command.",
+        "MB that a host's interface sent during the whole command, on average.",
     )
 
 

@@ -31,9 +31,17 @@ def test_a_slow_link_gets_the_setting_with_fewer_bytes():
     assert race.chosen("ddp", "10mbit") is None
 
 
+def test_a_miss_adds_whole_periods_on_every_link_but_only_for_that_entrant():
+    trial = arrived(320, 1e6)
+    race = Race(COURSE, {"diloco": [trial]}, {"1gbit": {"diloco": Heat(336, 7.0, [1], 0.4, {})}})
+    assert (race.steps("diloco", trial), race.steps("torchft", trial)) == (336 + 3 * 16, 320)
+    race.heats["1gbit"]["diloco"] = Heat(384, 7.0, [1], 0.6, {})
+    assert race.steps("diloco", trial) == 384
+
+
 @pytest.mark.parametrize(("accuracy", "is_bound"), [(0.5, False), (0.49, True), (None, True)])
 def test_only_a_run_that_reached_the_target_has_a_time(accuracy, is_bound):
-    ran = {"1gbit": {"diloco": Heat(7.0, [1], accuracy, {})}, "10mbit": {}}
+    ran = {"1gbit": {"diloco": Heat(100, 7.0, [1], accuracy, {})}, "10mbit": {}}
     race = Race(COURSE, {"diloco": [arrived(100, 1e9)]}, ran)
     assert report.time_of(race, "diloco", "1gbit") == (7, is_bound)
     assert report.time_of(race, "diloco", "10mbit") == (800, True)  # what its bytes alone take
@@ -52,9 +60,9 @@ def test_a_bad_option_is_refused(called, tmp_path, flag, value):
 
 def test_a_race_resumes_with_what_is_missing_and_starts_no_hopeless_run(called, monkeypatch, tmp_path):
     trials = {name: [arrived(100, 1e9)] * 4 for name in GRIDS}
-    Race(COURSE, trials, {"1gbit": {"diloco": Heat(7.0, [1], 0.9, {})}}).write(tmp_path)
+    Race(COURSE, trials, {"1gbit": {"diloco": Heat(100, 7.0, [1], 0.9, {})}}).write(tmp_path)
     monkeypatch.setattr(command, "require_tools", lambda: None)
-    monkeypatch.setattr(heats, "run", lambda *_: Heat(90.0, [1], 0.9, {}))
+    monkeypatch.setattr(heats, "run", lambda *_: Heat(100, 90.0, [1], 0.9, {}))
     code, _, error = called(command.main, *FLAGS, "--entrants", "diloco", "--out", tmp_path)
     assert code == 0, error
     found = records.read(tmp_path).heats
@@ -75,14 +83,13 @@ def test_commands_that_do_not_end_are_cut_off():
 
 @pytest.mark.slow
 @needs_namespaces
-def test_our_command_and_pytorchs_save_equally_good_models(tmp_path):
-    pytest.importorskip("torch", reason="needs the extra oracles")
+@pytest.mark.parametrize("name", ["all_reduce", "ddp"])
+def test_an_entrant_saves_a_model_that_has_learned(name, tmp_path):
+    for module in ENTRANTS[name].needs:
+        pytest.importorskip(module, reason="needs the extra oracles")
     tuning.prepare(COURSE, None).save(file := tmp_path / "data.npz")
     *_, trial = tuning.trial(GRIDS["all_reduce"][-1], file, COURSE.accuracy, [])
     assert trial.has_arrived
-    ours, theirs = (
-        heats.run(ENTRANTS[one], trial, "100mbit", file, 0) for one in ("all_reduce", "ddp")
-    )
-    assert ours.accuracy == pytest.approx(theirs.accuracy, abs=0.01)
-    assert ours.accuracy > 0.4
-    assert min(ours.bytes_sent + theirs.bytes_sent) > trial.bytes_sent
+    heat = heats.run(ENTRANTS[name], trial.settings, trial.steps, "100mbit", file, 0)
+    assert heat.accuracy > COURSE.accuracy
+    assert min(heat.bytes_sent) > trial.bytes_sent
