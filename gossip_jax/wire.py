@@ -54,8 +54,10 @@ def pack(leaves: Sequence[Array], small: int) -> tuple[list[Array], Callable[[Se
         for leaf in leaves
     ]
     groups = _buckets.assign(leaves, kinds)
+    # Joined as rows. On CPU, XLA fuses a concatenation of vectors with the operations that made them,
+    # and then runs all of those for every entry.
     messages = [
-        leaves[group[0]] if len(group) == 1 else jnp.concatenate([leaves[i].ravel() for i in group])
+        leaves[group[0]] if len(group) == 1 else _buckets.join_rows([leaves[i][None] for i in group])[0]
         for group in groups
     ]
 

@@ -81,6 +81,17 @@ def test_the_mean_of_200_leaves_is_one_all_reduce(monkeypatch):
     assert arrays_sent(mean.lower([jax.ShapeDtypeStruct((W, 10), jnp.float32)] * 200)) == ["f32[2000]"]
 
 
+def test_filling_a_bucket_is_not_fused_with_the_sums_that_make_its_leaves(monkeypatch):
+    """Such as the gradient of a bias. Fused, each sum would run once for every entry of the bucket."""
+    across_processes(monkeypatch)
+    mean = gj.place(W, "pmap").map(lambda x: exchange.mean([x.sum(axis=0), x], "workers"))
+    program = mean.lower(jax.ShapeDtypeStruct((W, 32, 64), jnp.float32)).compile(hlo.AS_IN_USE)
+    parts, entry = hlo.computations(program.as_text())
+    fused = [{one.opcode for one in part} for name, part in parts.items() if name != entry]
+    assert any("reduce" in opcodes for opcodes in fused)
+    assert not any({"reduce", "concatenate"} <= opcodes for opcodes in fused)
+
+
 @pytest.mark.parametrize("placement", ["two a device", "pmap"])
 @pytest.mark.slow_but_one
 def test_packed_means_and_gathers_equal_the_unpacked_ones(placement, monkeypatch, rng):
