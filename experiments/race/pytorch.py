@@ -4,7 +4,7 @@ Like `gossip-jax train`, it validates ten times and tests once. It writes no che
 are told that the replicas start equal, which saves them a broadcast.
 """
 
-# pyright: reportMissingImports=false
+# pyright: reportMissingImports=false, reportPrivateImportUsage=false
 
 import argparse
 import contextlib
