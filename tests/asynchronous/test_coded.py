@@ -1,5 +1,8 @@
 """Exchanges with `wire_bits`."""
 
+import itertools
+import uuid
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -14,6 +17,13 @@ from tests.asynchronous.test_peer import assert_equal, exchange_once, step_until
 def small_parts(monkeypatch):
     monkeypatch.setattr(layout, "CHUNK_BYTES", 500)  # each kind of data takes several chunks
     monkeypatch.setattr(coded, "_BLOCKS_PER_GROUP", 3)
+
+
+@pytest.fixture(autouse=True)
+def seeded_noise(monkeypatch):
+    """An exchange draws its noise from its ID, which starts with the peer's random prefix."""
+    numbers = itertools.count()
+    monkeypatch.setattr(uuid, "uuid4", lambda: uuid.uuid5(uuid.NAMESPACE_OID, str(next(numbers))))
 
 
 def model(seed, spread=1.0):
