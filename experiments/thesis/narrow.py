@@ -32,8 +32,8 @@ def section(results: Results) -> list[str]:
         table.title,
         ("row", "seeds", "worker 0 (%)", "gap to All-reduce", "the thesis's gap"),
         tuple(lines),
-        "Test accuracy with a quarter of the channels of the thesis's ResNet-18, and otherwise its "
-        "settings; gaps in percentage points. These runs count in no claim.",
+        "Test accuracy with a quarter of the channels of the thesis's ResNet-18 and a tenth of its "
+        "epochs; gaps in percentage points. These runs have not converged, and count in no claim.",
     )
     curves = f"[All scores and learning curves]({_NARROW}.md)" if results.lengths(table) else ""
     return [f"## {table.title}", grid.markdown(), curves]

@@ -76,9 +76,10 @@ def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
 
 def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow"))
+    smaller = {"model": "resnet18_narrow", "epochs": 5, "halve_after": (2, 3, 4)}
     for row in narrow.rows:
         (same,) = full.select([row.label])
-        assert row.run(seed=0).settings() == same.run(seed=0).settings() | {"model": "resnet18_narrow"}
+        assert row.run(seed=0).settings() == same.run(seed=0).replace(**smaller).settings()
     write(tmp_path, "AR-4", 0.97)
     write(tmp_path, "AR-4", 0.89, table=narrow)
     write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
@@ -86,7 +87,7 @@ def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     assert "| EG-4-0.031 | 1 | 88.50 | −0.50 | −0.71 |" in pages["REPORT"].text
     assert "| GS-4-0.031 | not run |  |  | −1.45 |" in pages["REPORT"].text
     assert "| CIFAR-10 | not run |  |" in pages["REPORT"].text
-    assert "cifar10_narrow-50-epochs-accuracy.png" in pages["cifar10_narrow"].text
+    assert "cifar10_narrow-5-epochs-accuracy.png" in pages["cifar10_narrow"].text
 
 
 def test_a_single_worker_is_named_as_such(tmp_path):
