@@ -4,7 +4,7 @@ BIN := .venv/bin
 STAMP := .venv/.installed
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # uv takes a third of the time; pip is the fallback for mirrors that uv does not know.
-install = $(BIN)/uv pip install --quiet --compile-bytecode --python $(BIN)/python --editable $(1) || $(PIP) --editable $(1)
+install = $(BIN)/uv pip install --quiet --python $(BIN)/python --editable $(1) || $(PIP) --editable $(1)
 
 # The tests start Python many times, which is slow without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
@@ -58,7 +58,7 @@ clean:
 .venv-lowest/.installed: pyproject.toml .venv/.created
 	rm -rf .venv-lowest
 	$(BIN)/uv venv --quiet --python $(BIN)/python .venv-lowest
-	$(BIN)/uv pip install --quiet --compile-bytecode --python .venv-lowest/bin/python --resolution lowest-direct --editable '.[test]'
+	$(BIN)/uv pip install --quiet --python .venv-lowest/bin/python --resolution lowest-direct --editable '.[test]'
 	touch $@
 
 # JAX is pinned because the bounds on memory are those of one compiler.

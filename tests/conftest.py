@@ -23,11 +23,16 @@ os.environ["XLA_FLAGS"] = " ".join(
     [
         # A deadlocked collective aborts the process after a minute.
         "--xla_cpu_collective_call_terminate_timeout_seconds=60",
+        # Compiling a small program in parts costs more than it gains while all cores run tests.
+        "--xla_cpu_parallel_codegen_split_count=1",
         NOT_OPTIMIZED,
         OLDER_EMITTERS,
         os.environ.get("XLA_FLAGS", ""),  # comes last, and wins
     ]
 )
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin while all cores run tests
+# Programs are lowered faster without the source line of each operation.
+os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
 
 import jax
 import numpy as np
@@ -103,6 +108,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             begun.add(test)
     # The longest files first, so that no core waits for one at the end.
     items.sort(key=lambda item: item.path.name not in _LONGEST)
+
+
+def pytest_collection_finish() -> None:
+    """Keeps the garbage collector from scanning the modules and test cases again."""
+    gc.freeze()
+
+
+@pytest.fixture
+def fork(tmp_path_factory) -> Iterator[Callable[..., Any]]:
+    """`fork(function, *arguments)` starts a process, and returns a `Forked`."""
+    from tests.support.forked import forking  # not before the environment has been set up above
+
+    with forking(tmp_path_factory.mktemp("logs")) as fork:
+        yield fork
 
 
 @pytest.fixture

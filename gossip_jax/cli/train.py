@@ -65,14 +65,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
         description = inspect.cleandoc(Options.__doc__ or "")
         print(_help.in_one_column(_PROGRAM, description, groups | {"processes": ProcessOptions}))
         raise SystemExit(0)
-    options = tyro.cli(Options, prog=_PROGRAM, args=arguments)
+    markers = (tyro.conf.HelptextFromCommentsOff,)  # which would tokenise the source of each class
+    options = tyro.cli(Options, prog=_PROGRAM, args=arguments, config=markers)
     config = options.run
     if config.output.resume is not None:
         with reported(ValueError, OSError):
             stored = resume.stored_config(config.output.resume)
             # Parsed again, so that flags that were not given keep their stored values.
             defaults = Options(stored, ProcessOptions())
-            changed = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults).run
+            changed = tyro.cli(
+                Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers
+            ).run
             config = resume.checked(stored, changed)
     run(config, options.processes)
 

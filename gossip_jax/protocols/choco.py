@@ -77,7 +77,7 @@ def choco(
       >>> protocol, ring = choco(gj.compression.top_k(0.5), gamma=0.5), gj.every(gj.graphs.ring(2))
       >>> optimizer = gj.decentralise(optax.sgd(0.1), protocol, ring)
       >>> params = jnp.array([[4.0, 1.0], [0.0, 0.0]])  # two workers
-      >>> step = jax.vmap(optimizer.update, axis_name="workers")
+      >>> step = jax.jit(jax.vmap(optimizer.update, axis_name="workers"))
       >>> updates, _ = step(0 * params, jax.vmap(optimizer.init)(params), params)
       >>> (params + updates).tolist()  # only the larger entry was sent
       [[3.0, 1.0], [1.0, 0.0]]

@@ -13,13 +13,6 @@ from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.exit_codes import PEER_LOST
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS
 from tests.support.commands import PATIENCE
-from tests.support.forked import forking
-
-
-@pytest.fixture
-def fork(tmp_path):
-    with forking(tmp_path) as fork:
-        yield fork
 
 
 def run(devices: int, fault: str, *flags: str) -> None:

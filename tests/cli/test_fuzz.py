@@ -224,6 +224,7 @@ def black_images(builder: Any, split: str, *_: Any) -> data.Examples:
     return data.Examples(image, np.broadcast_to(np.int32(0), (number,)))
 
 
+@pytest.mark.slow
 def test_60_damaged_dataset_descriptions_are_refused_or_valid(shared, monkeypatch, tmp_path):
     source = shared / "data" / "tfds" / "mnist" / "3.0.1"
     target = tmp_path / "mnist" / "3.0.1"

@@ -134,7 +134,7 @@ def test_an_update_applies_the_mixing_matrix_and_preserves_consensus(name, rng):
 @pytest.mark.parametrize("where", PLACEMENTS)
 @pytest.mark.parametrize("num_workers", [2, 3, 4, 8])
 def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_workers, where, rng):
-    """All combinations of the factors that `SITUATIONS` samples."""
+    """Each graph meets each size and placement. The schedules take turns, and so meet them all, too."""
     if where == "two a device" and num_workers % 2:
         pytest.skip("an odd number of workers cannot be two a device")
     families = (
@@ -145,13 +145,14 @@ def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_wor
         graphs.complete,
         graphs.base_k,
     )
-    for family, schedule_name in itertools.product(families, ("every", "in_turn", "at_random")):
+    first = PLACEMENTS.index(where) + num_workers
+    for turn, family in enumerate(families, start=first):
         graph = family(num_workers)
-        if schedule_name == "every" and family is not graphs.base_k:
+        if turn % 3 == 0 and family is not graphs.base_k:
             check(gj.schedules.static(graph), where, "awc", rng, 1)
-        elif schedule_name == "in_turn":
+        elif turn % 3 == 1:
             check(gj.schedules.round_robin(graph), where, "atc", rng, 2)
-        elif schedule_name == "at_random":
+        else:
             check(gj.schedules.random_turn(graph, 0.7), where, "awc", rng, 2)
 
 

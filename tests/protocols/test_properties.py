@@ -20,6 +20,14 @@ TREES = {
     "nested": {"kernel": (2, 3), "rest": [(), {"empty": (0,)}]},
 }
 EPSILON = {"float32": 2.0**-23, "bfloat16": 2.0**-7}
+# Each is compiled once for all properties: workers, tree and dtype.
+LAYOUTS = (
+    (1, "nested", "float32"),
+    (2, "one array", "bfloat16"),
+    (3, "nested", "bfloat16"),
+    (3, "one array", "float32"),
+    (5, "nested", "float32"),
+)
 
 
 def is_shape(node: Any) -> bool:
@@ -38,13 +46,12 @@ def rounds(draw, num_workers: int) -> np.ndarray:
 @st.composite
 def situations(draw, fewest: int = 1, round: Any = rounds) -> Any:
     """W workers' parameters and local updates, and a round."""
-    num_workers = draw(st.sampled_from([w for w in (1, 2, 3, 5) if w >= fewest]))
-    name, dtype = draw(st.sampled_from(sorted(TREES))), draw(st.sampled_from(sorted(EPSILON)))
+    num_workers, name, dtype = draw(st.sampled_from([one for one in LAYOUTS if one[0] >= fewest]))
     rng = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
 
     def values() -> Any:
         return jax.tree.map(
-            lambda shape: jnp.asarray(rng.uniform(-1, 1, (num_workers, *shape)), dtype),
+            lambda shape: rng.uniform(-1, 1, (num_workers, *shape)).astype(jnp.dtype(dtype)),
             TREES[name],
             is_leaf=is_shape,
         )
@@ -152,7 +159,7 @@ def one_contact(draw, num_workers: int) -> np.ndarray:
 def test_elastic_gossip_of_one_pair_at_half_rate_is_their_mean(situation):
     params, updates, peer, dtype = situation
     pair = contacts(peer).any(axis=1)
-    silent = jax.tree.map(jnp.zeros_like, updates)
+    silent = jax.tree.map(np.zeros_like, updates)
     moved = exchange(elastic, params, silent, peer, 0.5)
     for after, before in zip(as_float64(moved), as_float64(params), strict=True):
         mean = np.broadcast_to(before[pair].mean(axis=0), after[pair].shape)

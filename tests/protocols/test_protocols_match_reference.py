@@ -11,15 +11,7 @@ import pytest
 
 import gossip_jax as gj
 from tests.support import invariants, oracles, toy
-from tests.support.cases import (
-    AXES,
-    BACKENDS,
-    BACKENDS_AND_WORKERS,
-    CASES,
-    Case,
-    random_peers,
-    telling_peers,
-)
+from tests.support.cases import AXES, BACKENDS, CASES, Case, random_peers, telling_peers
 
 # A worker adds up at most eight terms, each of one product and of values up to 2: that many roundings.
 ROUNDINGS = 16
@@ -105,8 +97,16 @@ def on_the_first_leaf(case: Case, update: Any, tree: Any) -> Any:
     return flat_update
 
 
-@pytest.mark.parametrize(("backend", "num_workers"), BACKENDS_AND_WORKERS)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def grid():
+    """Every protocol in both backends, with few workers and many. The other sizes take turns."""
+    for index, case in enumerate(CASES):
+        further = ((("vmap", 2), ("pmap", 4), ("pmap", 8)), (("vmap", 8), ("pmap", 2), ("pmap", 7)))
+        for backend, size in (("vmap", 5), ("pmap", 3), ("vmap", 1), *further[index % 2]):
+            marks = [] if size in (3, 5) else pytest.mark.slow
+            yield pytest.param(case, backend, size, id=f"{case.name}-{backend}-{size}", marks=marks)
+
+
+@pytest.mark.parametrize(("case", "backend", "num_workers"), list(grid()))
 def test_an_update_matches_the_reference_and_keeps_its_invariants(case, backend, num_workers, rng):
     update = check(case, backend, num_workers, "float32 and bfloat16", rng)
     update = on_the_first_leaf(case, update, random_tree(rng, num_workers, (F32, BF16)))

@@ -83,6 +83,7 @@ def nodes(structure):
 
 
 @pytest.mark.parametrize("name", gj.protocols.SPECS)
+@pytest.mark.slow_but_one
 def test_defaults_give_the_released_state_and_results(name):
     found, expected = described(trained(name)), json.loads(gzip.decompress(RECORD.read_bytes()))[name]
     assert (found["nodes"], found["leaves"]) == (expected["nodes"], expected["leaves"])

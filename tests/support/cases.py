@@ -21,21 +21,6 @@ from tests.support import oracles
 
 BACKENDS = ("vmap", "pmap")  # with one worker a device, shard_map is the same program as pmap
 PLACEMENTS = (*BACKENDS, "two a device")
-# A subset of all combinations, in which each backend has few workers and many. Most are slow.
-IN_SHORT = {("vmap", 5), ("pmap", 3)}
-IN_LONG = {
-    ("vmap", 1),
-    ("vmap", 2),
-    ("vmap", 8),
-    ("pmap", 2),
-    ("pmap", 4),
-    ("pmap", 7),
-    ("pmap", 8),
-}
-BACKENDS_AND_WORKERS = [
-    *(pytest.param(*both) for both in sorted(IN_SHORT)),
-    *(pytest.param(*both, marks=pytest.mark.slow) for both in sorted(IN_LONG)),
-]
 AXES = (0, 0, None)  # of `Case.one_update`: the round is shared
 
 

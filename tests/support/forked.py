@@ -1,6 +1,7 @@
 """Processes for tests, forked from a server that has imported JAX once but has no backend."""
 
 import contextlib
+import gc
 import multiprocessing
 import os
 import re
@@ -77,6 +78,7 @@ def forking(directory: Path) -> Iterator[Callable[..., Forked]]:
 
 
 def _run(log: Path, environment: dict[str, str], function: Callable[..., Any], arguments: Any) -> None:
+    gc.freeze()  # scanning the server's objects would copy all their pages
     file = os.open(log, os.O_WRONLY | os.O_APPEND)
     for stream in (sys.stdout, sys.stderr):
         os.dup2(file, stream.fileno())

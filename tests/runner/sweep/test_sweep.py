@@ -439,6 +439,7 @@ def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
         assert [start["from_epoch"] for start in read(job, results).provenance] == [0, 1]
 
 
+@pytest.mark.slow
 def test_seeds_killed_between_their_records_finish(alone, monkeypatch, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1))
     write = records.write

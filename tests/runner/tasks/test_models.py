@@ -17,12 +17,13 @@ from gossip_jax.runner.tasks.images.models import (
     ResNet20,
     make_model,
 )
+from tests.support.hlo import AS_IN_USE
 
 MODEL = PreActResNet18(num_classes=10)
 STAGES = (64, 64, 128, 128, 256, 256, 512, 512)  # channels after each block
 
 
-@partial(jax.jit, static_argnames="train")
+@partial(jax.jit, static_argnames="train", compiler_options=AS_IN_USE)
 def apply(variables: Any, images: Any, train: bool) -> tuple[Any, Any]:
     """The logits, and the running statistics after them."""
     logits, updated = MODEL.apply(variables, images, train=train, mutable="batch_stats")
@@ -158,7 +159,6 @@ def test_images_of_any_size_give_logits(shape):
 
 
 @pytest.mark.parametrize("train", [True, False])
-@pytest.mark.slow_but_one  # the first of which shares its program with the test below
 @pytest.mark.slow
 def test_the_network_matches_its_reference_implementation(train, trained, images):
     logits, _ = apply(trained, images, train=train)
@@ -167,6 +167,7 @@ def test_the_network_matches_its_reference_implementation(train, trained, images
     np.testing.assert_allclose(logits, expected, rtol=1e-4, atol=1e-4 * np.abs(expected).max())
 
 
+@pytest.mark.slow
 def test_training_moves_the_running_statistics_a_tenth_of_the_way(trained, images):
     _, stats = apply(trained, images, train=True)
     old, new = (tree["PreActBlock_0"]["BatchNorm_0"] for tree in (trained["batch_stats"], stats))

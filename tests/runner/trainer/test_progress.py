@@ -93,6 +93,7 @@ def test_a_log_gets_lines_during_a_long_evaluation(monkeypatch):
 
 
 @pytest.mark.parametrize("command", ["train", "table"])
+@pytest.mark.slow
 def test_the_test_set_is_evaluated_in_the_scoring_phase(command, called, monkeypatch, tmp_path):
     events, result = [], evaluation.result
 
@@ -105,6 +106,8 @@ def test_the_test_set_is_evaluated_in_the_scoring_phase(command, called, monkeyp
     table = tmp_path / "tiny.toml"
     table.write_text('[settings]\ndataset = "digits"\nwidth = 16\n[rows]\nA.protocol = "all_reduce"')
     what = [table] if command == "table" else ["--dataset", "digits", "--width", 16]
-    code, _, errors = called(main, command, *what, "--epochs", 1, "--out", tmp_path / "out")
+    code, _, errors = called(
+        main, command, *what, "--epochs", 1, "--backend", "vmap", "--out", tmp_path / "out"
+    )
     assert code == 0, errors
     assert events[-3:] == ["scoring", "test set", "saving"]
