@@ -84,6 +84,7 @@ cli.main(["train", "--help"])
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_while_a_command_is_imported_ends_it_without_a_traceback():
     """An import can swallow a KeyboardInterrupt."""
     command = [sys.executable, "-c", INTERRUPTED_IMPORT]

@@ -140,6 +140,7 @@ def test_a_run_resumes_on_another_backend_up_to_rounding(stopped, unbroken, trai
             np.testing.assert_allclose(ours, theirs, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_an_extended_run_equals_a_long_one(stopped, digits, train_cli, tmp_path):
     out = stopped(4)
     assert train_cli("--resume", str(out), "--epochs", "6")[0] == 0
@@ -150,6 +151,7 @@ def test_an_extended_run_equals_a_long_one(stopped, digits, train_cli, tmp_path)
     assert last_state(out) == last_state(whole)
 
 
+@pytest.mark.slow
 def test_the_last_two_checkpoints_are_kept_and_the_best(train_cli, tmp_path):
     accuracies, kept = [], []
     for epochs in range(1, 7):
@@ -161,6 +163,7 @@ def test_the_last_two_checkpoints_are_kept_and_the_best(train_cli, tmp_path):
         assert kept == sorted({max(epochs - 1, 1), epochs, best})
 
 
+@pytest.mark.slow
 def test_checkpoints_are_saved_at_the_interval_and_at_the_end(train_cli, tmp_path):
     assert train_cli(*FLAGS, "--epochs", "5", "--checkpoint-every", "3", "--out", "run")[0] == 0
     assert Checkpoints(tmp_path / "run" / "checkpoints").epochs() == [3, 5]

@@ -450,6 +450,7 @@ PAIRS = gj.graphs.from_edges(4, [(0, 1), (2, 3)])
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("is_placed", [True, False])
+@pytest.mark.slow_but_one
 def test_a_step_whose_optimizer_state_is_placed_is_compiled_once(backend, is_placed, caplog):
     """As in the README: parameters and optimizer state are replicated alike."""
     optimizer = gj.decentralise(optax.sgd(0.1, momentum=0.5), gj.elastic_gossip(0.3), DRAW)

@@ -150,6 +150,7 @@ def test_contacts_happen_only_at_multiples_of_the_period(make_schedule):
 
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+@pytest.mark.slow_but_one
 def test_p_of_zero_is_silent_and_so_is_one_worker(make_schedule, num_workers):
     assert (sample(make_schedule(num_workers, p=0.0), 500) == -1).all()
     assert (sample(make_schedule(1, p=1.0), 500) == -1).all()

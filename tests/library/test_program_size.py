@@ -136,6 +136,7 @@ def replicas_held(protocol: Any, round: gj.Round, num_leaves: int = 4, width: in
     return (sizes - memory.alias_size_in_bytes) / (num_leaves * width * width * 4)
 
 
+@pytest.mark.slow
 def test_an_exchange_needs_under_one_and_a_half_replicas_of_memory_in_any_wire_dtype():
     """Guards against temporary copies of the whole replica."""
     round = gj.Round([-1] * 4)

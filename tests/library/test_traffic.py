@@ -41,6 +41,7 @@ def test_counted_traffic_is_the_sum_over_exchanges(num_workers, rng):
 
 @pytest.mark.parametrize("num_workers", [2, 5, 8])
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+@pytest.mark.slow_but_one
 def test_expected_traffic_is_the_mean_of_counted_traffic(make_schedule, num_workers):
     draw, updates, runs = make_schedule(num_workers, p=0.3, period=2), 5, 4000
     rounds = gj.training.draw_rounds(draw, gj.keys.run_key(0), 2, runs * 2)  # each run as 2 x 2 steps

@@ -29,6 +29,7 @@ def blocks(page, language):
 
 
 @pytest.mark.parametrize("name", ["tutorial", "rounds", "graphs", "meshes", "extending", "own-task"])
+@pytest.mark.slow_but_one
 def test_the_code_of_a_page_runs_and_prints_what_it_shows(name, capsys, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     page, names = f"docs/{name}.md", {}

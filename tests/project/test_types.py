@@ -38,6 +38,7 @@ def test_pyright_accepts_a_users_file_and_finds_each_marked_mistake():
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.slow
 def test_the_library_imports_none_of_the_trainers_dependencies():
     script = (
         "import sys, jax, jaxtyping, numpy, optax; before = set(sys.modules); import gossip_jax; "

@@ -62,7 +62,7 @@ def size_in_bytes(instruction):
     ],
     ids=lambda value: getattr(value, "name", str(value)),
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_under_fsdp_each_device_compresses_and_sends_its_own_part(name, compressor, spec, rng):
     if name == "choco":
         optimizer = gj.decentralise(optax.sgd(1.0), gj.choco(compressor, 0.5), RING)

@@ -308,6 +308,7 @@ def test_all_random_draws_are_independent_of_the_threefry_setting():
 
 
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd, lambda: gj.elastic_gossip(0.3)])
+@pytest.mark.slow_but_one
 def test_delayed_mixing_leaves_equal_bfloat16_replicas_unchanged(make, rng):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.delayed(make()), gj.uniform_peers(4, p=0.5))
     start = jnp.broadcast_to(jnp.asarray(rng.uniform(1, 2, 50), jnp.bfloat16), (4, 50))

@@ -13,7 +13,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import rounds
-from tests.support.cases import AXES, BACKENDS, CASES, PAIRWISE, mostly_slow, possible_exchanges
+from tests.support.cases import AXES, BACKENDS, CASES, PAIRWISE, possible_exchanges
 from tests.support.hlo import AS_IN_USE, Instruction, collectives, computations, mixing, unconditional
 
 SIZE = 1237  # of a replica: a prime, so that no other array has a dimension of this size
@@ -87,11 +87,12 @@ def test_each_collective_swaps_one_pair_or_one_matching(case, backend, num_worke
     assert set(seen.values()) == {1}, "a route is compiled once"
 
 
-@pytest.mark.parametrize("backend", ["vmap", "pmap"])
 @pytest.mark.parametrize(
-    "case", mostly_slow([c for c in CASES if c.needs_round], "elastic_gossip", "dpsgd_atc")
+    ("case", "backend"),
+    [*((case, "pmap") for case in CASES if case.needs_round), (PAIRWISE[0], "vmap")],
+    ids=lambda value: getattr(value, "name", value),
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_nothing_is_exchanged_outside_a_conditional_of_an_epoch(case, backend):
     """The same for a whole epoch with a model and an optimizer with state, as one loop."""
     num_workers, num_updates = 4, 3

@@ -136,6 +136,7 @@ def test_a_wrong_task_gives_one_line_and_writes_nothing(flags, message, task_fil
     assert not Path("run").exists()
 
 
+@pytest.mark.slow
 def test_a_task_is_trained_and_resumed_from_python(tmp_path):
     first = runner.train(LINE, SMALL.replace(out=tmp_path / "run"), quiet=True)
     longer = runner.train(LINE, Config(resume=first.path, epochs=2), quiet=True)
@@ -152,6 +153,7 @@ def test_scores_are_means_over_all_examples_whatever_the_evaluation_batch():
     np.testing.assert_allclose(found, np.mean(errors**2, axis=0), rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_model_state_is_kept_by_each_worker():
     counting = dataclasses.replace(
         LINE,
@@ -163,6 +165,7 @@ def test_a_model_state_is_kept_by_each_worker():
 
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
+@pytest.mark.slow
 def test_gradient_accumulation_gives_the_result_of_the_whole_batch(backend):
     config = SMALL.replace(backend=backend)
     whole, parts = (trained_params(LINE, config.replace(accumulate=n))[1].state.params for n in (1, 4))
@@ -216,6 +219,7 @@ def test_mistakes_in_a_task_are_named(changes, message):
         trained_params(dataclasses.replace(LINE, **changes), SMALL)
 
 
+@pytest.mark.slow
 def test_a_random_key_in_the_model_state_survives_an_asynchronous_run(tmp_path):
     def loss(params, batch, state):
         return LINE.loss(params, batch), jax.random.split(state)[0]

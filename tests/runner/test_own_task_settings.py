@@ -90,6 +90,7 @@ def test_quasi_global_momentum_replaces_the_default_momentum_of_a_task():
     assert config.replace(protocol="quasi_global_momentum").checked()["momentum"] == 0
 
 
+@pytest.mark.slow
 def test_a_run_is_extended_to_the_default_length_but_only_from_python(train_cli):
     first = runner.train(LINE, SMALL.replace(epochs=np.int64(19), out="run"), quiet=True)
     code, _, error = train_cli("--resume", "run", "--epochs", "20")

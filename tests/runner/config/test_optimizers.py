@@ -136,6 +136,7 @@ def test_the_settings_determine_the_optimizer_of_a_run():
 
 @pytest.mark.parametrize("name", sorted({*optimizers.OPTIMIZERS} - {"rprop"}))
 @pytest.mark.filterwarnings("ignore")  # raised by optax
+@pytest.mark.slow_but_one
 def test_every_optimizer_accepts_a_learning_rate_schedule(name):
     made = local(optimizer=name, halve_after=(1,))
     before, after = (alone(made, gj.Round([-1], step=step)) for step in (10, 11))

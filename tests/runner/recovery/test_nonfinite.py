@@ -34,6 +34,8 @@ from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from tests.support.stored import state_at
 
+pytestmark = pytest.mark.slow
+
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 steps an epoch
 _MOST = 4  # steps at which workers diverge in one test
 
@@ -198,7 +200,6 @@ def test_a_nan_that_does_not_recur_in_the_replay_is_reported(policy, digits, mon
         assert result(out) == result(tmp_path / "healthy")
 
 
-@pytest.mark.slow
 def test_protocols_that_refuse_masked_rounds_stop_too(poison, digits, tmp_path):
     """The replay must not mask their rounds."""
     poison((2, 10))
@@ -206,7 +207,7 @@ def test_protocols_that_refuse_masked_rounds_stop_too(poison, digits, tmp_path):
         train(tmp_path, digits, on_nan="stop", protocol="exact_diffusion", momentum=0.0, epochs=2)
 
 
-@pytest.mark.parametrize("backend", ["vmap", pytest.param("pmap", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", ["vmap", "pmap"])
 def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digits, tmp_path):
     """Every worker communicates at every step, so that a NaN would spread at once."""
     poison((2, 10))  # the first of epoch 2
@@ -234,7 +235,6 @@ def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digit
     assert all(line["training_loss"] is not None for line in lines(tmp_path))
 
 
-@pytest.mark.slow
 def test_a_worker_that_only_received_the_nan_is_not_isolated(poison, digits, tmp_path):
     """Push-sum sends the replica after its step. Without workers 2 and 3, 0 would only send
     here, and be left without weight."""
@@ -246,7 +246,6 @@ def test_a_worker_that_only_received_the_nan_is_not_isolated(poison, digits, tmp
     assert np.asarray(health.finite_workers(last.state)).all()
 
 
-@pytest.mark.slow
 def test_each_worker_is_isolated_from_its_own_first_nonfinite_step(poison, digits, tmp_path):
     poison((1, 12), (3, 15), (0, 30))
     shown = train(tmp_path, digits, p=1.0)
@@ -301,7 +300,6 @@ def test_no_replay_starts_before_an_earlier_isolation(poison, digits, monkeypatc
 
 
 @pytest.mark.parametrize("every", [0, pytest.param(3, marks=pytest.mark.slow)])
-@pytest.mark.slow
 def test_how_often_a_run_is_saved_does_not_change_the_recovery(every, poison, digits, tmp_path):
     poison((1, 12), (3, 15), (0, 30))
     train(tmp_path / "often", digits)
@@ -310,7 +308,6 @@ def test_how_often_a_run_is_saved_does_not_change_the_recovery(every, poison, di
     assert result(tmp_path / "seldom") == result(tmp_path / "often")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["isolate", "restart"])
 def test_a_worker_that_diverges_in_an_epoch_that_is_not_validated_is_found(
     policy, poison, digits, tmp_path
@@ -327,7 +324,7 @@ def test_a_worker_that_diverges_in_an_epoch_that_is_not_validated_is_found(
     assert result(tmp_path / "None") == result(tmp_path / "1")
 
 
-@pytest.mark.parametrize("policy", [pytest.param("isolate", marks=pytest.mark.slow), "restart"])
+@pytest.mark.parametrize("policy", ["isolate", "restart"])
 def test_a_run_that_continued_with_a_diverged_worker_can_be_resumed_with_another_policy(
     policy, poison, digits, tmp_path
 ):
@@ -351,7 +348,6 @@ def test_a_restarted_worker_keeps_its_own_share_of_what_is_conserved():
     assert adopt(InFlight(1.0, 1.0, donor), InFlight(0.0, 0.0, own), kept).weight == 0
 
 
-@pytest.mark.slow
 def test_a_restart_also_resets_nonfinite_state_that_the_worker_would_keep(poison, digits, tmp_path):
     poison((2, 18))
     settings: dict[str, Any] = {"protocol": "push_sum", "peers": "uniform", "p": 0.0}
@@ -360,7 +356,6 @@ def test_a_restart_also_resets_nonfinite_state_that_the_worker_would_keep(poison
     assert np.asarray(health.finite_workers(checkpoint(tmp_path, digits, 4, **settings).state)).all()
 
 
-@pytest.mark.slow
 def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poison, digits, tmp_path):
     poison((1, 12))  # of seed 0: the other has keys of its own
     configs = [dataclasses.replace(CONFIG, epochs=3, seed=seed) for seed in (0, 1)]
@@ -373,7 +368,7 @@ def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poi
     assert any("worker 1 became NaN or infinite at step 12, in epoch 2" in text for text in said)
 
 
-@pytest.mark.parametrize("policy", [pytest.param("isolate", marks=pytest.mark.slow), "restart"])
+@pytest.mark.parametrize("policy", ["isolate", "restart"])
 def test_if_all_workers_diverge_the_run_stops(policy, digits, tmp_path):
     with pytest.raises(
         Diverged, match="epoch 1: all workers diverged; the run is as it was after epoch 0"
@@ -389,7 +384,6 @@ def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):
     assert all(outcome == outcomes[0] for outcome in outcomes)
 
 
-@pytest.mark.slow
 def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     """It is made of the instructions of `training.train_epoch`, and of no others."""
     monkeypatch.undo()  # the fault injection
@@ -416,7 +410,6 @@ def opcodes(compiled: Any) -> collections.Counter[str]:
     return collections.Counter(re.findall(r" = .*? ([a-z][a-z-]*)\(", compiled.as_text()))
 
 
-@pytest.mark.slow
 def test_a_run_whose_workers_drop_out_is_the_same_on_every_backend(digits, tmp_path):
     for name in ("vmap", "pmap"):
         train(tmp_path / name, digits, drop_rate=0.4, epochs=2, backend=name)

@@ -89,6 +89,7 @@ def two_runs(trained) -> tuple[str, str]:
     return "run-0", "run-1"
 
 
+@pytest.mark.slow
 def test_single_runs_are_compared_by_settings_scores_and_curves(two_runs, called):
     assert called(report.main, "--runs", *two_runs, "--html", "a.html") == (0, "2 runs: a.html\n", "")
     assert not Path("REPORT.md").exists()

@@ -75,6 +75,7 @@ def test_tensorboard_shows_what_a_run_measured():
 
 
 @pytest.mark.usefixtures("tensorboard")
+@pytest.mark.slow
 def test_tensorboard_shows_each_step_of_a_resumed_run_once(train_cli):
     assert train_cli("--resume", "run", "--epochs", "5")[0] == 0  # with the same log
     losses = shown_by_tensorboard()["training/loss"]
@@ -134,6 +135,7 @@ def test_wandb_logs_the_metrics_offline(train_cli, monkeypatch):
     assert end["test/rank0_accuracy"] == result()["rank0_accuracy"]
 
 
+@pytest.mark.slow
 def test_a_resumed_run_keeps_its_wandb_id(train_cli, monkeypatch):
     pytest.importorskip("wandb", reason="needs the extra wandb")
     monkeypatch.delenv("WANDB_MODE", raising=False)

@@ -37,6 +37,7 @@ def test_unpickling_the_payload_creates_its_file(tmp_path):
     assert (tmp_path / "exploded").exists()
 
 
+@pytest.mark.slow
 def test_no_file_of_a_run_is_unpickled(finished, train_cli, tmp_path):
     exploded = tmp_path / "exploded"
     bomb = pickle.dumps(Bomb(exploded))

@@ -106,6 +106,7 @@ def first_file(out: Path) -> Path:
     ],
     ids=["all", "checkpoint", "checksums", "arrays", "config"],
 )
+@pytest.mark.slow
 def test_an_unreadable_file_stops_resuming_and_changes_nothing(of, stopped, train_cli):
     before, path = contents(stopped), of(stopped)
     allow = forbid(path)

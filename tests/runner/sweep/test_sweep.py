@@ -34,7 +34,7 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util.interrupts import Interrupted
 
-pytestmark = pytest.mark.usefixtures("saved_at_every_epoch")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch")]
 
 SETTINGS = 'dataset = "digits"\nwidth = 16\nepochs = 3'
 GOSSIP = 'A = { protocol = "elastic_gossip", p = 0.25 }'
@@ -175,7 +175,6 @@ def damage(path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-50])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("row", "backend"),
     [
@@ -196,7 +195,6 @@ def test_a_run_interrupted_after_every_epoch_equals_an_uninterrupted_one(
     assert not job.checkpoints(tmp_path).path.exists()
 
 
-@pytest.mark.slow
 def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     plain_outcome, monkeypatch, tmp_path
 ):
@@ -220,7 +218,6 @@ def test_a_deadline_stops_after_an_epoch_and_the_next_start_resumes(
     assert outcome_of(job, tmp_path) == plain_outcome(job)
 
 
-@pytest.mark.slow
 def test_provenance_has_an_entry_for_each_start(stop_after_each_epoch, tmp_path):
     (job,) = jobs(ROWS["no_communication"])
     stop_after_each_epoch([job], tmp_path)
@@ -235,7 +232,6 @@ def test_provenance_has_an_entry_for_each_start(stop_after_each_epoch, tmp_path)
         assert {"python", "jax", "gossip_jax"} <= set(start["versions"])
 
 
-@pytest.mark.slow
 def test_bytes_and_seconds_accumulate_across_resumes(stop_after_each_epoch, tmp_path):
     (job,) = jobs(GOSSIP)
     stop_after_each_epoch([job], tmp_path)
@@ -255,7 +251,6 @@ def test_a_finished_run_never_runs_again(monkeypatch, tmp_path):
     assert contents(tmp_path) == before
 
 
-@pytest.mark.slow
 def test_a_run_that_two_tables_share_trains_once(monkeypatch, tmp_path):
     first = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     second = jobs('other_label = { protocol = "elastic_gossip", p = 0.25, alpha = 0.5 }')
@@ -325,7 +320,6 @@ def test_rows_that_differ_in_p_alpha_tau_peers_and_seed_share_a_program(digits):
     assert programs(easgd, 9) is not programs(dataclasses.replace(easgd, period=2), 9)
 
 
-@pytest.mark.slow
 def test_one_compilation_serves_all_rows_that_share_a_program(monkeypatch, tmp_path):
     """Their results equal those of separately compiled programs.
 
@@ -388,8 +382,7 @@ def whole(tmp_path_factory) -> Path:
     return tmp_path_factory.mktemp("whole")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", ["vmap", pytest.param("pmap", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", ["vmap", "pmap"])
 def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1, 2), backend=backend)
     shown = finish(wanted, tmp_path / "together", together=2)
@@ -404,7 +397,6 @@ def test_seeds_trained_together_match_seeds_trained_alone(backend, alone, tmp_pa
     assert len(losses) == 3
 
 
-@pytest.mark.slow
 def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1))
     finish(wanted, whole, together=2)
@@ -413,7 +405,6 @@ def test_seeds_trained_together_resume_bit_exactly(stop_after_each_epoch, whole,
         assert outcome_of(job, tmp_path / "pieces") == outcome_of(job, whole)
 
 
-@pytest.mark.slow
 def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
     whole, monkeypatch, tmp_path
 ):
@@ -439,7 +430,6 @@ def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
         assert [start["from_epoch"] for start in read(job, results).provenance] == [0, 1]
 
 
-@pytest.mark.slow
 def test_seeds_killed_between_their_records_finish(alone, monkeypatch, tmp_path):
     wanted = jobs(GOSSIP, seeds=(0, 1))
     write = records.write
@@ -483,7 +473,6 @@ def test_a_damaged_record_stops_before_anything_is_trained(monkeypatch, tmp_path
     assert contents(tmp_path) == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("damaged", "from_epoch"), [((2,), 1), ((1, 2), 0)])
 def test_a_damaged_checkpoint_is_named_and_the_previous_one_used(
     damaged, from_epoch, plain_outcome, monkeypatch, tmp_path
@@ -523,7 +512,6 @@ def test_a_checkpoint_of_other_settings_is_refused_before_anything_is_trained(mo
     assert contents(tmp_path) == before
 
 
-@pytest.mark.slow
 def test_a_row_that_never_communicates_gets_one_warning_for_all_seeds(tmp_path):
     seldom = 'A = { protocol = "elastic_gossip", period = 28 }'
     often = 'B = { protocol = "elastic_gossip", period = 27 }'
@@ -552,7 +540,6 @@ DIVERGING = "A = { learning_rate = 1e30 }"
 HEALTHY = 'B = { protocol = "no_communication" }'
 
 
-@pytest.mark.slow
 def test_a_run_that_diverged_has_no_record_and_the_others_finish(tmp_path):
     wanted, shown = jobs(DIVERGING, HEALTHY, seeds=(0, 1)), io.StringIO()
     with pytest.raises(Diverged, match="A seed 0, A seed 1 diverged, and has no record"):
@@ -629,7 +616,6 @@ def test_seeds_train_together_only_if_none_loses_progress(saved, are_together, t
     assert (len(list(sweep._batches(wanted, tmp_path, 3))) == 1) == are_together
 
 
-@pytest.mark.slow
 def test_the_record_of_a_healthy_run_serves_every_on_nan(monkeypatch, tmp_path):
     (job,) = jobs(HEALTHY, on_nan="isolate")
     finish([job], tmp_path)
@@ -638,7 +624,6 @@ def test_the_record_of_a_healthy_run_serves_every_on_nan(monkeypatch, tmp_path):
     assert "1 of 1 runs are there already" in finish(jobs(HEALTHY), tmp_path)
 
 
-@pytest.mark.slow
 def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_path):
     """The other seed matches its own run up to rounding."""
     wanted = jobs(HEALTHY, seeds=(0, 1), on_nan="isolate")
@@ -663,7 +648,6 @@ def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_pat
     require_alike(healthy, read(wanted[0], tmp_path / "alone"))
 
 
-@pytest.mark.slow
 def test_records_of_an_earlier_protocol_revision_get_a_warning(tmp_path, monkeypatch):
     wanted = jobs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
     assert "changed" not in finish(wanted, tmp_path) + finish(wanted, tmp_path)

@@ -41,6 +41,7 @@ def test_images_are_cropped_and_flipped_as_drawn(dtype, padding, rng):
     np.testing.assert_array_equal(result, augmented(images, offsets, flips, padding))
 
 
+@pytest.mark.slow
 def test_by_default_an_image_moves_by_four_pixels_at_most_and_is_padded_with_black():
     white = jnp.full((300, 32, 32, 1), 255, jnp.uint8)
     result = np.asarray(random_crop_and_flip(KEY, white))
@@ -74,7 +75,7 @@ def test_another_key_gives_other_draws():
 
 
 @pytest.mark.parametrize("transform", [jax.vmap, jax.pmap, "scan"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_augmenting_all_workers_at_once_equals_augmenting_each(transform, rng):
     keys = jax.random.split(KEY, 4)
     images = rng.integers(0, 256, (4, 5, 8, 8, 1)).astype(np.uint8)

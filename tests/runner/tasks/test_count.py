@@ -56,6 +56,7 @@ def test_scores_are_means_over_the_units_of_all_evaluation_batches():
     assert LEARNER.count((x, mask)) == mask.sum()
 
 
+@pytest.mark.slow
 def test_a_sharded_run_with_micro_batches_equals_one_with_whole_batches():
     whole = trained_params(TASK, SMALL)[1].state.params
     divided = SMALL.replace(backend="auto", accumulate=2, devices_per_worker=2)

@@ -44,6 +44,7 @@ def with_task(task, **settings):
         ({"schedule": by_step}, {"momentum": 0.0}, 1 + 2 + 3),
     ],
 )
+@pytest.mark.slow
 def test_a_task_brings_its_own_optimizer_and_schedule(parts, settings, moved):
     _, progress = trained_params(dataclasses.replace(SLOPE, **parts), STEPS.replace(**settings))
     np.testing.assert_allclose(progress.state.params, -moved)

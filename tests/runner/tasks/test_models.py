@@ -19,6 +19,8 @@ from gossip_jax.runner.tasks.images.models import (
 )
 from tests.support.hlo import AS_IN_USE
 
+pytestmark = pytest.mark.slow
+
 MODEL = PreActResNet18(num_classes=10)
 STAGES = (64, 64, 128, 128, 256, 256, 512, 512)  # channels after each block
 
@@ -159,7 +161,6 @@ def test_images_of_any_size_give_logits(shape):
 
 
 @pytest.mark.parametrize("train", [True, False])
-@pytest.mark.slow
 def test_the_network_matches_its_reference_implementation(train, trained, images):
     logits, _ = apply(trained, images, train=train)
     expected = resnet(trained, images, train)
@@ -167,7 +168,6 @@ def test_the_network_matches_its_reference_implementation(train, trained, images
     np.testing.assert_allclose(logits, expected, rtol=1e-4, atol=1e-4 * np.abs(expected).max())
 
 
-@pytest.mark.slow
 def test_training_moves_the_running_statistics_a_tenth_of_the_way(trained, images):
     _, stats = apply(trained, images, train=True)
     old, new = (tree["PreActBlock_0"]["BatchNorm_0"] for tree in (trained["batch_stats"], stats))
@@ -176,7 +176,6 @@ def test_training_moves_the_running_statistics_a_tenth_of_the_way(trained, image
         np.testing.assert_allclose(new[name], 0.9 * old[name] + 0.1 * batch, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_evaluation_is_per_image_and_leaves_the_statistics_unchanged(trained, images):
     others = np.concatenate([images[:1], -3 * images[1:]])
     (logits, stats), (again, _) = (apply(trained, batch, train=False) for batch in (images, others))
@@ -187,7 +186,6 @@ def test_evaluation_is_per_image_and_leaves_the_statistics_unchanged(trained, im
     assert not np.allclose(logits[0], again[0])
 
 
-@pytest.mark.slow
 def test_each_worker_has_statistics_of_its_own(rng):
     block = PreActBlock(features=6, stride=2)
     images = jnp.asarray(rng.normal(size=(3, 4, 5, 5, 2)), jnp.float32)

@@ -69,6 +69,7 @@ def test_the_smaller_alpha_the_fewer_classes_a_worker_has():
     assert skews[2] > 0.5
 
 
+@pytest.mark.slow
 def test_the_proportions_are_those_of_a_dirichlet_distribution():
     """A worker's class share has E[q²] = (α + 1) / (K (K α + 1)); the first worker is unconstrained."""
     alpha, num_classes, squares = 0.5, 10, list[np.ndarray]()

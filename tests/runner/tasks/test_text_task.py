@@ -175,6 +175,7 @@ def test_a_missing_file_is_named(tmp_path):
         Config(text_file=Path("a.txt")).checked()
 
 
+@pytest.mark.slow
 def test_the_transformer_is_causal():
     model = Transformer(layers=2, features=32, context=8)
     seen = jnp.arange(8, dtype=jnp.uint8)[None]
@@ -184,6 +185,7 @@ def test_the_transformer_is_causal():
     assert np.abs(logits[0, 5:] - changed[0, 5:]).min(axis=0).max() > 1e-3
 
 
+@pytest.mark.slow
 def test_a_uniform_model_needs_eight_bits_per_byte():
     data = windows.to_dataset(ALPHABET, 10**9, context=16)
     learner = text.language(data, context=16, layers=1, features=32)
@@ -225,6 +227,7 @@ def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(train_cli
     assert train_cli("--resume", "run", "--epochs", "4", "--text-file", renamed)[0] == 0
 
 
+@pytest.mark.slow
 def test_validation_and_test_use_their_own_windows(file):
     """Validation data chooses settings, so it must differ from the test data."""
     config = Config(dataset="text", text_file=file, context=16, features=32, backend="vmap")

@@ -54,6 +54,7 @@ def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]
 
 
 @pytest.mark.parametrize("isolated", [{}, {0: 5}], ids=["all", "without worker 0"])
+@pytest.mark.slow
 def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean(
     isolated, programs, monkeypatch, rng
 ):

@@ -56,7 +56,7 @@ def drawn(draw: gj.CommunicationSchedule) -> list[list[int]]:
     return np.asarray(training.draw_rounds(draw, gj.keys.run_key(0), 1, 4).peer).tolist()
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_rounds_are_independent_of_jax_settings(schedule_case):
     """Drawn one by one, jitted, and for a whole epoch, as a run does it."""
     draw, want = schedule_case

@@ -68,6 +68,7 @@ def test_the_command_line_offers_every_protocol_of_the_library():
     assert set(SPECS) == set(get_args(ProtocolName)) == {name for name in exported if name.islower()}
 
 
+@pytest.mark.slow
 def test_the_mlp_has_the_parameter_count_and_initialisation_of_the_thesis():
     params = MLP(num_classes=10).init(jax.random.key(0), jnp.zeros((1, 28, 28, 1)), train=False)[
         "params"
@@ -143,6 +144,7 @@ def test_one_worker_trains_as_without_a_protocol(protocol, digits):
     np.testing.assert_allclose(*losses, rtol=1e-6)
 
 
+@pytest.mark.slow
 def test_replicas_agree_under_all_reduce_and_drift_without_communication(digits):
     together, _ = finish(dataclasses.replace(SMALL, protocol="all_reduce"), digits)
     apart, _ = finish(dataclasses.replace(SMALL, protocol="no_communication"), digits)
@@ -152,6 +154,7 @@ def test_replicas_agree_under_all_reduce_and_drift_without_communication(digits)
     assert scores["rank0_accuracy"] == scores["worker_accuracy"][0] == scores["aggregate_accuracy"]
 
 
+@pytest.mark.slow
 def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
     config = dataclasses.replace(SMALL, p=0.5, epochs=3)
     result, metrics = finish(config, digits)
@@ -282,7 +285,7 @@ class Linear(nn.Module):
 
 
 @pytest.mark.parametrize("augment", [False, True])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_augmentation_applies_to_training_and_not_to_evaluation(augment, digits):
     task = classification(Linear(), digits, augment)
     params, model_state = task.init(jax.random.key(0))
@@ -316,6 +319,7 @@ def test_a_remainder_of_fewer_examples_than_workers_is_dropped(digits):
     assert setup.shards.label.shape == (7, 1200 // 7)
 
 
+@pytest.mark.slow
 def test_the_next_batches_are_read_during_an_epoch_and_their_error_waits_for_its_own():
     calls = []
 

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from gossip_jax.runner.util import stopwatch
 from gossip_jax.runner.util.stopwatch import Stopwatch
 
@@ -20,6 +22,7 @@ def test_the_stopwatch_reports_the_time_of_each_phase(monkeypatch):
     assert str(watch) == "9.5 s: starting 2.0, reading 1.0, training 6.0, scoring 0.5, saving 0.0"
 
 
+@pytest.mark.slow
 def test_the_age_of_the_process_is_measured():
     code = "import time; time.sleep(0.3); from gossip_jax.runner.util import stopwatch as s; "
     code += "print(s.seconds_of_process())"

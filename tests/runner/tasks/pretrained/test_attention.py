@@ -19,7 +19,6 @@ def plain(query, key, value, window, positions):
     return jax.nn.dot_product_attention(query, key, value, mask=mask, scale=SCALE)
 
 
-@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("block", "window", "positions"),
     [
@@ -31,6 +30,7 @@ def plain(query, key, value, window, positions):
         (23, 7, EXAMPLES),
     ],
 )
+@pytest.mark.slow
 def test_result_and_gradients_equal_those_of_the_whole_score_matrix(block, window, positions):
     rng = np.random.default_rng(0)
     *inputs, d_output = (rng.normal(size=(2, LENGTH, n, 8)).astype(np.float32) for n in (6, 2, 2, 6))

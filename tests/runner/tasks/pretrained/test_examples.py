@@ -117,6 +117,7 @@ def test_packing_keeps_every_example_whole_and_wastes_little():
     assert np.mean(packed.segments > 0) > 0.95
 
 
+@pytest.mark.slow
 def test_a_packed_example_has_the_loss_that_it_has_alone(tmp_path):
     task = finetuning(tmp_path)
     examples = encoded(task, chats.questions(3))
