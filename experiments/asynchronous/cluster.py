@@ -22,6 +22,12 @@ ADDRESS = f"{namespaces.address(0)}:6379"
 # With 0, Ray does not look for a route to a public address to learn its own. Only `ray start` on the
 # other hosts needs 1; its two lookups fail at once, since there is no such route.
 _MULTI_NODE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
+# A node that has to learn these from its agents aborts after 15 s, which a busy machine exceeds.
+_AGENT_PORTS = (
+    "--dashboard-agent-grpc-port=6380",
+    "--metrics-export-port=6381",
+    "--runtime-env-agent-port=6382",
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,6 +62,7 @@ class Cluster:
             *("-m", "ray.scripts.scripts", "start", "--disable-usage-stats"),
             *([f"--address={ADDRESS}"] if host else head),
             f"--node-ip-address={namespaces.address(host)}",
+            *_AGENT_PORTS,
             f"--num-cpus={cpus}",
             f'--resources={{"host{host}": 100}}',
             f"--object-store-memory={2**29}",
