@@ -76,7 +76,7 @@ def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
 
 def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow"))
-    smaller = {"model": "resnet18_narrow", "epochs": 5, "halve_after": (2, 3, 4)}
+    smaller = {"model": "resnet18_narrow", "epochs": 5, "halve_after": (2, 3, 4), "validate_every": 1}
     for row in narrow.rows:
         (same,) = full.select([row.label])
         assert row.run(seed=0).settings() == same.run(seed=0).replace(**smaller).settings()
