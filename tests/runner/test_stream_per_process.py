@@ -10,7 +10,6 @@ from gossip_jax.cli import train
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import run
-from tests.support.forked import forking
 
 TASK = """
 import numpy as np
@@ -29,7 +28,7 @@ task = Task(data=data, init=lambda key: np.float32(0), loss=lambda x, batch: ((x
 
 
 @pytest.mark.slow
-def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
+def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(fork, tmp_path):
     (tmp_path / "task.py").write_text(TASK)
     out = str(tmp_path / "run")
 
@@ -42,23 +41,22 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(tmp_path):
             processes.append(fork(train.main, [*flags, *place, *own]))
         return [one.wait() for one in processes], "".join(one.output for one in processes)
 
-    with forking(tmp_path) as fork:
-        new = ["--task", f"{tmp_path}/task.py:task", "--workers", "2", "--protocol", "all_reduce"]
-        codes, output = launch(["1", "20"], *new, "--steps", "2", "--out", out)
-        assert codes == [0, 0], output
-        # Each scores on its own held-out examples: one 1, and two 20s.
-        x, result = (
-            runner.load_model(out)["params"],
-            RunDirectory(tmp_path / "run").read_result().result,
-        )
-        losses = [(x - 1) ** 2, (x - 20) ** 2]
-        assert result.scores["worker_loss"] == pytest.approx(losses)
-        assert result.scores["aggregate_loss"] == pytest.approx((losses[0] + 2 * losses[1]) / 3)
-        codes, output = launch(["1", "30"], "--resume", out, "--steps", "4")
-        assert 0 not in codes
-        assert "other data" in output
-        codes, output = launch(["1", "20"], "--resume", out, "--steps", "4")
-        assert codes == [0, 0], output
+    new = ["--task", f"{tmp_path}/task.py:task", "--workers", "2", "--protocol", "all_reduce"]
+    codes, output = launch(["1", "20"], *new, "--steps", "2", "--out", out)
+    assert codes == [0, 0], output
+    # Each scores on its own held-out examples: one 1, and two 20s.
+    x, result = (
+        runner.load_model(out)["params"],
+        RunDirectory(tmp_path / "run").read_result().result,
+    )
+    losses = [(x - 1) ** 2, (x - 20) ** 2]
+    assert result.scores["worker_loss"] == pytest.approx(losses)
+    assert result.scores["aggregate_loss"] == pytest.approx((losses[0] + 2 * losses[1]) / 3)
+    codes, output = launch(["1", "30"], "--resume", out, "--steps", "4")
+    assert 0 not in codes
+    assert "other data" in output
+    codes, output = launch(["1", "20"], "--resume", out, "--steps", "4")
+    assert codes == [0, 0], output
 
 
 def test_processes_with_different_kinds_of_examples_are_refused():

@@ -299,7 +299,7 @@ def test_no_replay_starts_before_an_earlier_isolation(poison, digits, monkeypatc
     assert finite.all()
 
 
-@pytest.mark.parametrize("every", [0, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("every", [0, 3])
 def test_how_often_a_run_is_saved_does_not_change_the_recovery(every, poison, digits, tmp_path):
     poison((1, 12), (3, 15), (0, 30))
     train(tmp_path / "often", digits)
