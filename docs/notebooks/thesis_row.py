@@ -25,34 +25,35 @@ for name in ("dataset", "protocol", "workers", "p", "alpha", "learning_rate", "m
 
 # %% [markdown]
 # The small version trains for 20 epochs, with 64 hidden units. For comparison, we also run All-reduce,
-# and workers that never communicate. Each run is a command that you could type yourself.
+# and workers that never communicate. The settings are the flags of `gossip-jax train`.
 
 # %%
-import json, subprocess, sys, tempfile
+import tempfile
 from pathlib import Path
 
+from gossip_jax import runner
+
 out = Path(tempfile.mkdtemp())
-small = "--dataset digits --width 64 --batch-size 32 --epochs 20 --learning-rate 0.005 --momentum 0.9"
-small += " --workers 4 --backend vmap --checkpoint-every 0"
-runs = {
-    "EG": "--protocol elastic_gossip --p 0.03125 --alpha 0.5",
-    "AR": "--protocol all_reduce",
-    "NC": "--protocol no_communication",
+small = runner.Config(dataset="digits", width=64, workers=4, backend="vmap", checkpoint_every=0)
+small = small.replace(batch_size=32, epochs=20, learning_rate=0.005, momentum=0.9)
+configs = {
+    "EG": small.replace(protocol="elastic_gossip", p=1 / 32, alpha=0.5),
+    "AR": small.replace(protocol="all_reduce"),
+    "NC": small.replace(protocol="no_communication"),
 }
-results = {}
-for name, settings in runs.items():
-    command = ["-m", "gossip_jax", "train", *small.split(), *settings.split(), "--out", str(out / name)]
-    subprocess.run([sys.executable, *command], check=True, stdout=subprocess.DEVNULL)
-    results[name] = json.loads((out / name / "result.json").read_text())["result"]
+records = {
+    name: runner.train(config=config.replace(out=out / name), quiet=True).record
+    for name, config in configs.items()
+}
 
 # %% [markdown]
 # Here are the accuracies on the test set, of worker 0 (the thesis calls it rank-0) and of the mean
 # replica (its aggregate), and how much each worker sent:
 
 # %%
-for name, result in results.items():
-    sent = result["bytes_sent_per_worker"] / results["AR"]["bytes_sent_per_worker"]
-    rank0, aggregate = result["rank0_accuracy"], result["aggregate_accuracy"]
+for name, record in records.items():
+    sent = record.result.bytes_sent_per_worker / records["AR"].result.bytes_sent_per_worker
+    rank0, aggregate = (record.result.scores[f"{of}_accuracy"] for of in ("rank0", "aggregate"))
     print(f"{name}: rank-0 {rank0:.1%}, aggregate {aggregate:.1%}, bytes {sent:.1%} of All-reduce's")
 
 # %% [markdown]
@@ -63,11 +64,10 @@ for name, result in results.items():
 import matplotlib.pyplot as plt
 
 figure, axes = plt.subplots(figsize=(7, 3))
-for name in runs:
-    epochs = [json.loads(line) for line in (out / name / "metrics.jsonl").read_text().splitlines()]
+for name, record in records.items():
     axes.plot(
-        [epoch["updates"] for epoch in epochs],
-        [epoch["validation_accuracy_mean"] for epoch in epochs],
+        [epoch.updates for epoch in record.metrics],
+        [epoch.scores["validation_accuracy_mean"] for epoch in record.metrics],
         label=name,
     )
 axes.set_xlabel("step")
