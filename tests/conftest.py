@@ -90,7 +90,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 _LONGEST = (
     "test_distributed_runs.py",
     "test_site.py",
-    "test_table_cli.py",
     "test_types.py",
     "test_wire_dtype.py",
 )
@@ -185,18 +184,28 @@ def few_programs() -> Iterator[None]:
 @pytest.fixture(scope="module")
 def compiled_once() -> Iterator[None]:
     """Lets runs with equal data and settings share their programs across tests."""
+    from gossip_jax.runner.tasks.images import models
     from gossip_jax.runner.trainer import run
     from gossip_jax.runner.util import numerics  # not before JAX has been set up above
 
     make = run.Programs
 
     def programs(dataset: Any, group: Any = None) -> Any:
-        known = hashlib.sha256(pickle.dumps((dataset, numerics.here()))).digest()
+        known = hashlib.sha256(pickle.dumps((dataset, models.MLP, numerics.here()))).digest()
         return _PROGRAMS.setdefault(known, make(dataset))
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(run, "Programs", programs)
         yield
+
+
+@pytest.fixture
+def shallow_mlp(monkeypatch) -> None:
+    """Replaces the thesis's MLP by one that compiles faster."""
+    from gossip_jax.runner.tasks.images import models
+    from tests.support.shallow import ShallowMLP
+
+    monkeypatch.setattr(models, "MLP", ShallowMLP)
 
 
 @pytest.fixture

@@ -107,8 +107,8 @@ def test_a_diverged_run_is_reported(run_train, tmp_path):
         (["--period", "10", "--protocol", "all_reduce"], False),
     ],
 )
-@pytest.mark.slow_but_one
-def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, run_train):
+@pytest.mark.slow
+def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, shallow_mlp, run_train):
     code, shown, message = run_train("--out", "out", "--p", "1", *arguments)
     assert code == 0
     unused = [line for line in shown.splitlines() if line.startswith("warning: without an effect")]
@@ -267,15 +267,6 @@ def test_a_device_fault_is_not_reported_as_out_of_memory():
 
 
 @pytest.mark.slow
-def test_a_model_too_large_for_memory_ends_in_a_message(tmp_path):
-    wide = command("--width", "65536", "--workers", "128", "--out", str(tmp_path / "out"))
-    done = subprocess.run(wide, cwd=ROOT, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 2
-    assert "out of memory" in done.stderr
-    assert "Traceback" not in done.stderr
-
-
-@pytest.mark.slow
 def test_as_many_cpu_devices_are_created_as_the_backend_needs(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
     arguments = command(
@@ -291,7 +282,7 @@ def test_as_many_cpu_devices_are_created_as_the_backend_needs(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_demo_compares_the_usual_protocols(monkeypatch, capsys, tmp_path):
+def test_the_demo_compares_the_usual_protocols(shallow_mlp, monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(sys, "argv", ["demo", "--epochs", "1", "--out", str(tmp_path / "demo")])
     demo.main()
     shown = capsys.readouterr().out

@@ -169,7 +169,8 @@ def test_bad_input_gives_one_line_and_no_run_directory(command, tmp_path, argume
 def test_transformers_and_peft_give_the_held_out_loss_of_the_exports(trained, exported):
     run, _ = trained("run", *LORA, "--steps", 6, "--sample-tokens", 0)
     tokens, folders = held_out_of(run), [exported(run, "adapter"), exported(run, "merged", "--merge")]
-    for logits in transformers_oracle.logits(folders, tokens[:, :-1]):
+    for folder in folders:
+        logits = transformers_oracle.ask(transformers_oracle.logits, folder, tokens[:, :-1])
         chosen = np.take_along_axis(scipy.special.log_softmax(logits, -1), tokens[:, 1:, None], -1)
         assert -chosen.mean() == pytest.approx(scores_of(run)["aggregate_loss"], abs=1e-4)
 

@@ -11,7 +11,8 @@ import pytest
 from experiments import table
 from experiments import tables as named_tables
 from gossip_jax.runner.sweep.options import SweepOptions
-from tests.support.commands import run_module, stop_module
+from gossip_jax.runner.sweep.sweep import EpochProgress
+from tests.support import shallow
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
@@ -91,62 +92,63 @@ def start_of(path: Path) -> list[int]:
     return [start["from_epoch"] for start in json.loads(path.read_text(encoding="utf-8"))["provenance"]]
 
 
-EPOCHS = 100  # many more than pass while a checkpoint is written
 DIGITS = """
 title = "Digits"
 group = "digits"
 [settings]
-width = 128
+width = 8
+epochs = 6
 [rows]
 GS = { protocol = "gossiping_sgd", p = 0.125 }
 """
 
 
+def signalled(arguments: list[str], number: int, epoch: int) -> None:
+    """Runs the command, which gets a signal after an epoch. The first epoch is always saved."""
+
+    def update(_: Any, after: Any) -> None:
+        if after[0].progress.epoch == epoch:
+            signal.raise_signal(number)
+
+    EpochProgress.update = update
+    shallow.main(arguments)
+
+
 @pytest.mark.slow
-def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(tmp_path):
+def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
+    shallow_mlp, called, fork, tmp_path
+):
     file = tmp_path / "digits.toml"
     file.write_text(DIGITS, encoding="utf-8")
     digits = named_tables.load(str(file))
-    (job,) = SweepOptions(epochs=EPOCHS, train_examples=1024).jobs(digits, digits.select(["GS"]), [0])
+    (job,) = SweepOptions(train_examples=1024).jobs(digits, digits.select(["GS"]), [0])
     whole, stopped = tmp_path / "whole", tmp_path / "stopped"
     checkpoints = job.checkpoints(stopped)
 
-    def train(out: Path) -> list[str]:
-        length = ["--epochs", str(EPOCHS), "--train-examples", "1024"]
-        return command(out, *length, "--backend", "vmap", of=str(file))
+    def arguments(out: Path) -> list[str]:
+        return command(out, "--train-examples", "1024", "--backend", "vmap", of=str(file))
 
-    def has_checkpoint(epoch: int) -> Callable[[], bool]:
-        return lambda: max(checkpoints.epochs(), default=0) >= epoch
+    def finish(out: Path) -> str:
+        code, shown, message = called(table.main, *arguments(out)[1:])
+        assert code == 0, message
+        return shown
 
-    code, _, _ = stop_module(*train(stopped), signals=(signal.SIGKILL,), when=has_checkpoint(1))
-    assert code == -signal.SIGKILL
-    killed_after = checkpoints.epochs()[-1]
-    assert 1 <= killed_after < EPOCHS
+    killed = fork(signalled, arguments(stopped), signal.SIGKILL, 1)
+    assert killed.wait() == -signal.SIGKILL, killed.output
+    interrupted = fork(signalled, arguments(stopped), signal.SIGINT, 3)
+    assert interrupted.wait() == 130, interrupted.output
+    assert interrupted.output.splitlines()[-2:] == [
+        "stopping after this epoch; Ctrl-C stops at once",
+        "error: interrupted; run the same command to resume",
+    ]
 
-    code, shown, message = stop_module(
-        *train(stopped),
-        signals=(signal.SIGINT,),
-        when=has_checkpoint(killed_after + 1),
-    )
-    assert code == 130, message
-    assert message == "error: interrupted; run the same command to resume\n"
-    interrupted_after = checkpoints.epochs()[-1]
-    assert killed_after < interrupted_after < EPOCHS
-    lines = shown.splitlines()
-    after = lines[lines.index("stopping after this epoch; Ctrl-C stops at once") + 1 :]
-    assert len(after) <= 1  # a line is shown every few seconds
-    assert all(f"epoch {interrupted_after}/{EPOCHS}," in line for line in after)
-
-    for out in (stopped, whole):
-        done = run_module(*train(out))
-        assert done.returncode == 0, done.stderr
+    finish(stopped)
+    finish(whole)
     record = job.record_path(stopped)
     assert figures(record) == figures(job.record_path(whole))
-    assert start_of(record) == [0, killed_after, interrupted_after]
+    assert start_of(record) == [0, 1, 3]
     assert not checkpoints.path.exists()
 
     before = record.read_bytes(), record.stat().st_mtime_ns
-    again = run_module(*train(stopped))
-    assert again.returncode == 0
-    assert "1 of 1 runs are there already" in again.stdout
+    assert "1 of 1 runs are there already" in finish(stopped)
     assert (record.read_bytes(), record.stat().st_mtime_ns) == before

@@ -120,7 +120,7 @@ def test_the_archive_has_every_file_of_the_repository(unpacked):
 
 
 def test_the_tests_run_from_the_archive(unpacked):
-    pytest_here = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider")
+    pytest_here = (sys.executable, "-m", "pytest", "-q", "--assert=plain", "-p", "no:cacheprovider")
     collected = run(*pytest_here, "--collect-only", cwd=unpacked)
     assert str(ROOT) not in collected
     assert "tests collected" in collected

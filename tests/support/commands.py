@@ -12,20 +12,11 @@ ENVIRONMENT = os.environ | {"JAX_PLATFORMS": "cpu"}
 PATIENCE = 400  # seconds, for processes that may share one core with much else
 
 
-def run_module(module: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """Runs `python -m experiments.MODULE` to its end."""
-    return subprocess.run(
-        [sys.executable, "-m", f"experiments.{module}", *arguments],
-        cwd=ROOT,
-        env=ENVIRONMENT,
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE,
-    )
-
-
-def start_module(module: str, *arguments: str) -> subprocess.Popen[str]:
-    return subprocess.Popen(
+def stop_module(
+    module: str, *arguments: str, signals: tuple[int, ...], when: Callable[[], bool]
+) -> tuple[int, str, str]:
+    """Starts a command and sends it signals when it is ready; returns its exit code and output."""
+    started = subprocess.Popen(
         [sys.executable, "-m", f"experiments.{module}", *arguments],
         cwd=ROOT,
         env=ENVIRONMENT,
@@ -33,13 +24,6 @@ def start_module(module: str, *arguments: str) -> subprocess.Popen[str]:
         stderr=subprocess.PIPE,
         text=True,
     )
-
-
-def stop_module(
-    module: str, *arguments: str, signals: tuple[int, ...], when: Callable[[], bool]
-) -> tuple[int, str, str]:
-    """Starts a command and sends it signals when it is ready; returns its exit code and output."""
-    started = start_module(module, *arguments)
     try:
         wait_for(lambda: when() or started.poll() is not None)
         for number in signals:

@@ -1,32 +1,13 @@
-"""Logits from transformers and PEFT, computed in a process of their own."""
+"""Results from transformers, PEFT and TRL, computed in one other process that imports them once."""
 
+import contextlib
+import functools
 import importlib.util
-import subprocess
-import sys
-import tempfile
+import multiprocessing
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
-import numpy as np
 import pytest
-
-_SCRIPT = """
-import pathlib, sys
-import numpy as np, peft, torch, transformers
-
-exchange, *folders = map(pathlib.Path, sys.argv[1:])
-tokens = torch.from_numpy(np.load(exchange / "tokens.npy")).long()
-for number, folder in enumerate(folders):
-    assert transformers.AutoTokenizer.from_pretrained(folder)("the model").input_ids
-    if (folder / "adapter_config.json").exists():
-        model = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
-    else:
-        model, report = transformers.AutoModelForCausalLM.from_pretrained(
-            folder, dtype=torch.float32, output_loading_info=True
-        )
-        assert not any(report.values()), report
-    with torch.no_grad():
-        np.save(exchange / f"{number}.npy", model.eval()(tokens).logits.numpy())
-"""
 
 installed = pytest.mark.skipif(
     not all(importlib.util.find_spec(name) for name in ("torch", "transformers", "peft")),
@@ -34,11 +15,60 @@ installed = pytest.mark.skipif(
 )
 
 
-def logits(folders, tokens):
-    """For each model or adapter folder, the float32 logits of tokens [B, T]."""
-    with tempfile.TemporaryDirectory() as exchange:
-        np.save(Path(exchange, "tokens.npy"), tokens)
-        command = [sys.executable, "-c", _SCRIPT, exchange, *map(str, folders)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr
-        return [np.load(Path(exchange, f"{number}.npy")) for number in range(len(folders))]
+def ask(function, *arguments):
+    """Calls one of the functions below in that process."""
+    return _process().submit(_call, Path.cwd(), function, arguments).result()
+
+
+@functools.cache
+def _process():
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
+
+
+def _call(directory, function, arguments):
+    with contextlib.chdir(directory):
+        return function(*arguments)
+
+
+def logits(folder, tokens):
+    """The float32 logits of tokens [B, T], by the model or adapter in a folder."""
+    import peft
+    import torch
+    import transformers
+
+    assert transformers.AutoTokenizer.from_pretrained(folder)("the model").input_ids
+    if Path(folder, "adapter_config.json").exists():
+        model = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
+    else:
+        model, report = transformers.AutoModelForCausalLM.from_pretrained(
+            folder, dtype=torch.float32, output_loading_info=True
+        )
+        assert not any(report.values()), report
+    with torch.no_grad():
+        return model.eval()(torch.tensor(tokens).long()).logits.numpy()
+
+
+def chat_tokens(folder, template, chat):
+    import transformers
+
+    return transformers.AutoTokenizer.from_pretrained(folder).apply_chat_template(
+        chat["messages"], tools=chat.get("tools"), chat_template=template, return_dict=False
+    )
+
+
+def labels_and_loss(folder, records):
+    """The labels that TRL trains on, and its mean loss."""
+    import datasets
+    import torch
+    import transformers
+    import trl
+
+    data = datasets.Dataset.from_list(records)
+    trainer = trl.SFTTrainer(
+        transformers.AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32),
+        trl.SFTConfig(f"{folder}/trl", use_cpu=True, bf16=False, report_to=[]),
+        train_dataset=data,
+        eval_dataset=data,
+        processing_class=transformers.AutoTokenizer.from_pretrained(folder, pad_token="</s>"),
+    )
+    return [row["labels"] for row in trainer.train_dataset], trainer.evaluate()["eval_loss"]

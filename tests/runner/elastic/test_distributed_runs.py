@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.cli import export, train
+from gossip_jax.cli import export
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.exit_codes import PEER_LOST
@@ -27,13 +27,16 @@ from gossip_jax.runner.elastic.messages import Route
 from gossip_jax.runner.elastic.supervisor import Supervisor
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.tasks.images import models
+from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import loop, run
+from tests.support import shallow
 from tests.support.commands import PATIENCE, ROOT, wait_for
 from tests.support.forked import Forked
 from tests.support.stored import state_at
 from tools.repeat_faults import distance_from_isolated
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 
 def script(faults: dict[str, Any], arguments: list[str]) -> None:
@@ -103,7 +106,7 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
         jax.config.update(name, value)
     os.chdir(faults.get("cwd", ROOT))
     os.environ.pop("JAX_NUM_CPU_DEVICES", None)
-    train.main([*arguments, *faults.get("flags", ())])
+    shallow.main(["train", *arguments, *faults.get("flags", ())])
 
 
 class Run(list[Forked]):
@@ -158,12 +161,16 @@ def assert_as_in_one_process(train_cli, tmp_path) -> Callable[[Path, str], None]
     return compare
 
 
-def test_launch_gives_the_result_of_one_process(assert_as_in_one_process, tmp_path):
+def test_launch_gives_the_shards_and_result_of_one_process(
+    assert_as_in_one_process, monkeypatch, tmp_path
+):
     """Each process has two workers, which share its device."""
-    flags, out = "--workers 4 --width 8 --epochs 2 --p 0.5", tmp_path / "two"
-    command = [sys.executable, "-m", "gossip_jax", "launch", "--processes", "2", "--", *flags.split()]
+    monkeypatch.setattr(models, "MLP", MLP)  # as in the launched processes
+    flags = "--workers 4 --width 8 --epochs 2 --p 0.5 --shards dirichlet --dirichlet-alpha 0.1"
+    out = tmp_path / "two"
+    command = [sys.executable, "-m", "experiments.launch", "--processes", "2", "--", *flags.split()]
     done = subprocess.run(
-        [*command, "--peer-timeout", str(PATIENCE), "--out", out],
+        [*command, "--no-cache", "--peer-timeout", str(PATIENCE), "--out", out],
         cwd=ROOT,
         env={name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"},
         capture_output=True,
@@ -173,6 +180,8 @@ def test_launch_gives_the_result_of_one_process(assert_as_in_one_process, tmp_pa
     assert done.returncode == 0, done.stderr
     assert re.findall(r"\[(\d)\] 18 steps", done.stdout) == ["0"]
     assert_as_in_one_process(out, flags)
+    one, two = (json.loads((tmp_path / name / "config.json").read_text()) for name in ("one", "two"))
+    assert two["label_counts"] == one["label_counts"]
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.traffic import num_bytes
 from tests.runner.elastic.test_distributed_runs import KILLED, Run, results, script
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 RUN = Path("run")
 GOSSIP = "--workers 2 --width 8 --epochs 8 --p 0.3 --checkpoint-every 1 --learning-rate 0.02"

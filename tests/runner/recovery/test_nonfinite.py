@@ -34,7 +34,7 @@ from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from tests.support.stored import state_at
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 CONFIG = Config(width=8, epochs=4, p=0.5, backend="vmap", on_nan="isolate")  # 9 steps an epoch
 _MOST = 4  # steps at which workers diverge in one test

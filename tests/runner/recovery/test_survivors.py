@@ -18,6 +18,8 @@ from gossip_jax.runner.trainer import evaluation, loop, run
 from gossip_jax.runner.trainer.program import Programs
 from tests.support.cases import of_type
 
+pytestmark = pytest.mark.usefixtures("shallow_mlp")
+
 GONE, LEFT = 2, (0, 1, 3)
 GRAPHS = ["ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
 KEY = gj.keys.run_key(3)

@@ -34,7 +34,7 @@ STATEFUL = [spec.name for spec in SPECS.values() if spec.can_be_late or has_stat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", STATEFUL)
-def test_a_run_resumes_bit_exactly(protocol, train_cli, tmp_path):
+def test_a_run_resumes_bit_exactly(protocol, shallow_mlp, train_cli, tmp_path):
     settings = [*SMALL, *arguments_of(SPECS[protocol])]
     whole, parts = tmp_path / "whole", tmp_path / "parts"
     for arguments in (

@@ -34,7 +34,7 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util.interrupts import Interrupted
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch", "shallow_mlp")]
 
 SETTINGS = 'dataset = "digits"\nwidth = 16\nepochs = 3'
 GOSSIP = 'A = { protocol = "elastic_gossip", p = 0.25 }'

@@ -26,7 +26,7 @@ def write(directory: Path, arrays: dict[str, Examples], ending: str = "") -> Non
         label = np.asarray(examples.label, np.uint8)
         for name, array in zip(idx.FILES[split], (image, label), strict=True):
             content = header(*array.shape) + array.tobytes()
-            content = gzip.compress(content) if ending == ".gz" else content
+            content = gzip.compress(content, compresslevel=1) if ending == ".gz" else content
             (directory / f"{name}{ending}").write_bytes(content)
 
 

@@ -189,8 +189,9 @@ def test_evaluation_is_per_image_and_leaves_the_statistics_unchanged(trained, im
 def test_each_worker_has_statistics_of_its_own(rng):
     block = PreActBlock(features=6, stride=2)
     images = jnp.asarray(rng.normal(size=(3, 4, 5, 5, 2)), jnp.float32)
-    variables = block.init(jax.random.key(0), images[0], train=False)
+    variables = jax.jit(partial(block.init, train=False))(jax.random.key(0), images[0])
 
+    @jax.jit
     def step(images: Any) -> Any:
         return block.apply(variables, images, train=True, mutable="batch_stats")
 

@@ -9,7 +9,7 @@ from flax import traverse_util
 from gossip_jax.runner.tasks.images.models import PreActResNet18
 
 pytestmark = pytest.mark.slow
-MODEL = PreActResNet18(num_classes=10)
+MODEL = PreActResNet18(num_classes=10, width=8)  # test_models.py checks the full width
 RATE, MOMENTUM = 0.01, 0.9  # the thesis's
 
 
@@ -29,7 +29,7 @@ class TorchResNet:
         if "BatchNorm" in path[-2]:
             return nn.BatchNorm2d(shape[0]).double()
         if "Dense" in path[-2]:
-            return nn.Linear(512, 10)
+            return nn.Linear(8 * MODEL.width, 10)
         size, _, inputs, outputs = shape
         stride = 2 if outputs == 2 * inputs else 1
         return nn.Conv2d(inputs, outputs, size, stride, padding=size // 2, bias=False)
@@ -105,6 +105,6 @@ def test_logits_gradients_and_batch_statistics_equal_pytorchs_over_three_steps(r
             assert_close(ours["mean"], layer.running_mean, path)
             # The one difference: PyTorch corrects each batch's variance by n / (n - 1).
             assert_close(initial + (ours["var"] - initial) * n / (n - 1), layer.running_var, path)
-        updates, state = optimizer.update(grads, state)
-        params = optax.apply_updates(params, updates)
+        updates, state = jax.jit(optimizer.update)(grads, state)
+        params = jax.jit(optax.apply_updates)(params, updates)
         their_optimizer.step()

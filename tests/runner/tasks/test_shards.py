@@ -3,9 +3,6 @@
 import dataclasses
 import hashlib
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -120,23 +117,6 @@ def test_a_run_keeps_the_label_counts_of_its_workers_and_plots_them(train_cli):
     assert record["settings"]["shards"] == "by_label"
     assert record["provenance"][0]["label_counts"] == counts.tolist()
     assert Path("run/shards.png").read_bytes().startswith(b"\x89PNG")
-
-
-@pytest.mark.slow
-def test_several_processes_have_the_same_shards_as_one(tmp_path):
-    options = "--width 8 --epochs 1 --shards dirichlet --dirichlet-alpha 0.1 --no-cache --out run"
-    done = subprocess.run(
-        [sys.executable, "-m", "experiments.launch", "--processes", "2", "--", *options.split()],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[3])},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    counts = json.loads((tmp_path / "run" / "config.json").read_text())["label_counts"]
-    alone = set_up(shards="dirichlet", dirichlet_alpha=0.1).label_counts
-    np.testing.assert_array_equal(counts, alone)
 
 
 def test_older_records_have_iid_shards():

@@ -204,7 +204,7 @@ METRICS = (text.LOSS, text.BITS)
 
 
 @pytest.mark.slow
-def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(train_cli, file):
+def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(optimised, train_cli, file):
     options = f"--dataset text --text-file {file} --context 16 --layers 1 --features 32 --epochs 3 "
     options += "--workers 2 --backend vmap --learning-rate 0.01 --clip 1 --schedule constant --out run"
     code, shown, said = train_cli(*options.split())

@@ -4,8 +4,6 @@ import datetime
 import importlib.util
 import itertools
 import json
-import subprocess
-import sys
 
 import jax
 import numpy as np
@@ -173,29 +171,6 @@ def test_a_text_that_has_bos_and_eos_gets_no_second_ones(tmp_path):
         assert next(tokenizer.encode_documents([[text]])).tolist() == tokenizer.encode(text)
 
 
-_ORACLE = """
-import json, sys
-import datasets, torch, transformers, trl
-
-job, results = json.load(sys.stdin), {"tokens": [], "trl": []}
-tokenizer = transformers.AutoTokenizer.from_pretrained(job["model"], pad_token="</s>")
-for template, chat in job["chats"]:
-    results["tokens"].append(tokenizer.apply_chat_template(
-        chat["messages"], tools=chat.get("tools"), chat_template=template, return_dict=False
-    ))
-model = transformers.AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32)
-for records in job["completions"]:
-    options = trl.SFTConfig(job["model"] + "/trl", use_cpu=True, bf16=False, report_to=[])
-    data = datasets.Dataset.from_list(records)
-    trainer = trl.SFTTrainer(
-        model, options, train_dataset=data, eval_dataset=data, processing_class=tokenizer
-    )
-    labels = [row["labels"] for row in trainer.train_dataset]
-    results["trl"].append([labels, trainer.evaluate()["eval_loss"]])
-print(json.dumps(results))
-"""
-
-
 @pytest.mark.slow
 @transformers_oracle.installed
 @pytest.mark.skipif(not importlib.util.find_spec("trl"), reason="needs TRL as an oracle")
@@ -207,23 +182,19 @@ def test_tokens_equal_those_of_transformers_and_counted_tokens_and_loss_those_of
         [{"prompt": chats.turns(one[0]), "completion": chats.turns(*one)[1:]} for one in pairs],
     ]
     task = finetuning(tmp_path / "model", "dated", chat_date=(today := str(datetime.date.today())))
-    job = {
-        "model": str(task.base.folder),
-        "chats": [(chats.TEMPLATES[template], record) for template, record in cases],
-        "completions": completions,
-    }
-    command = [sys.executable, "-c", _ORACLE]
-    done = subprocess.run(command, input=json.dumps(job), capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
+    ask, folder = transformers_oracle.ask, task.base.folder
+    rendered = [
+        ask(transformers_oracle.chat_tokens, folder, chats.TEMPLATES[name], one) for name, one in cases
+    ]
+    scored = [ask(transformers_oracle.labels_and_loss, folder, records) for records in completions]
     if today != str(datetime.date.today()):
         pytest.skip("the date changed while the oracle ran")
-    oracle = json.loads(done.stdout.splitlines()[-1])
 
-    for (template, record), expected in zip(cases, oracle["tokens"], strict=True):
+    for (template, record), expected in zip(cases, rendered, strict=True):
         (example,) = encoded(finetuning(tmp_path / template, template, chat_date=today), [record])
         assert example.tokens.tolist() == expected
     model, variables = llama.Llama(task.base.architecture), {"params": task.base.checkpoint.load()}
-    for records, (labels, expected) in zip(completions, oracle["trl"], strict=True):
+    for records, (labels, expected) in zip(completions, scored, strict=True):
         examples = encoded(task, records)
         assert [np.where(counts, tokens, -100).tolist() for tokens, counts in examples] == labels
         batch = packing.unpack(np.stack(list(packing.pack(examples, 257))))

@@ -36,7 +36,6 @@ def test_smollm2_completes_a_sentence(smollm2):
 
 @transformers_oracle.installed
 def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp_path):
-    """One test, because starting transformers takes longer than all the models do."""
     folders = [tiny_llama.write(tmp_path / name, name, shards=2) for name in tiny_llama.VARIANTS]
     folders.append(with_head(tmp_path / "own_head", lambda embedding: embedding[::-1]))
     actual = {folder: logits(Pretrained(str(folder)), TOKENS) for folder in folders}
@@ -51,12 +50,13 @@ def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp
             folder.mkdir()
             write(base, settings, adapters, folder)
             actual[folder] = adapted
-    for folder, expected in zip(actual, transformers_oracle.logits(actual, TOKENS), strict=True):
-        np.testing.assert_allclose(actual[folder], expected, atol=1e-4, err_msg=folder.name)
+    for folder, found in actual.items():
+        expected = transformers_oracle.ask(transformers_oracle.logits, folder, TOKENS)
+        np.testing.assert_allclose(found, expected, atol=1e-4, err_msg=folder.name)
 
 
 @transformers_oracle.installed
 def test_logits_of_smollm2_equal_those_of_transformers(smollm2):
     tokens = np.array([smollm2.tokenizer.encode(tiny_llama.text(6))])
-    (expected,) = transformers_oracle.logits([smollm2.folder], tokens)
+    expected = transformers_oracle.ask(transformers_oracle.logits, smollm2.folder, tokens)
     np.testing.assert_allclose(logits(smollm2, tokens), expected, atol=1e-3)
