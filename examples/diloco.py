@@ -76,7 +76,7 @@ def bits_per_byte(protocol) -> float:
         gradient = jax.grad(loss)(params, draw_batch(train_text, key))
         return gj.apply_gradients(optimizer, gradient, state, params)
 
-    params = model.init(jax.random.key(SEED), jnp.zeros((1, LENGTH), jnp.int32))
+    params = jax.jit(model.init)(jax.random.key(SEED), jnp.zeros((1, LENGTH), jnp.int32))
     workers = gj.place(WORKERS)
     params, state = workers.replicate((params, optimizer.init(params)))
     train_step = workers.map(step, in_axes=(0, 0, None), donate_argnums=(0, 1))

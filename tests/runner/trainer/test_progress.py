@@ -94,7 +94,9 @@ def test_a_log_gets_lines_during_a_long_evaluation(monkeypatch):
 
 @pytest.mark.parametrize("command", ["train", "table"])
 @pytest.mark.slow
-def test_the_test_set_is_evaluated_in_the_scoring_phase(command, called, monkeypatch, tmp_path):
+def test_the_test_set_is_evaluated_in_the_scoring_phase(
+    command, shallow_mlp, called, monkeypatch, tmp_path
+):
     events, result = [], evaluation.result
 
     def noting(*arguments):

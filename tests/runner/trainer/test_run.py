@@ -30,7 +30,7 @@ from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
-pytestmark = pytest.mark.usefixtures("compiled_once")
+pytestmark = pytest.mark.usefixtures("compiled_once", "shallow_mlp")
 
 
 @pytest.fixture(scope="module")
@@ -158,7 +158,7 @@ def test_replicas_agree_under_all_reduce_and_drift_without_communication(digits)
 def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
     config = dataclasses.replace(SMALL, p=0.5, epochs=3)
     result, metrics = finish(config, digits)
-    size = 4 * ((64 + 1) * 16 + 2 * (16 + 1) * 16 + (16 + 1) * 10)  # bytes of the MLP on 64 pixels
+    size = 4 * ((64 + 1) * 16 + (16 + 1) * 10)  # bytes of the MLP on 64 pixels
     assert result.bytes_sent_per_worker == result.exchanges * 2 / 4 * size
     assert result.updates == 3 * (1200 // 128)
     assert [epoch.updates for epoch in metrics] == [9, 18, 27]
