@@ -249,5 +249,5 @@ def decode(line: bytes) -> Message:
     """
     try:
         return msgspec.convert(json.loads(line), Message)
-    except (ValueError, RecursionError) as error:
+    except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise ProtocolError("it sent an invalid message") from error

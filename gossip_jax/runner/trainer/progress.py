@@ -75,8 +75,9 @@ class EpochProgress:
         self._bar.add_task(label, total=self._total, completed=self._position(done), status="")
 
     def __enter__(self) -> "EpochProgress":
-        self._bar.start()
-        if not self._has_bar:
+        if self._has_bar:
+            self._bar.start()
+        else:
             self._reminder.start()
         if self._first:
             self._print(f"resumed at {self._unit} {self._position(self._first)} of {self._total}")
@@ -85,9 +86,10 @@ class EpochProgress:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._bar.stop()
         self._has_ended.set()
-        if not self._has_bar:
+        if self._has_bar:
+            self._bar.stop()
+        else:
             self._reminder.join()
 
     def enter(self, phase: str) -> None:
