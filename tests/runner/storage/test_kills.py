@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.support import shallow
+from gossip_jax import cli
 from tests.support.commands import wait_for
 from tests.support.forked import forking
 from tools.repeat_faults import outcome
@@ -21,7 +21,7 @@ RUN += ["--checkpoint-every", "1"]
 def unbroken(tmp_path_factory) -> tuple[Any, ...]:
     path = tmp_path_factory.mktemp("unbroken") / "run"
     with forking(path.parent) as fork:
-        whole = fork(shallow.main, ["train", *RUN, "--out", str(path)])
+        whole = fork(cli.main, ["train", *RUN, "--out", str(path)])
         assert whole.wait() == 0, whole.output
     return outcome(path)
 
@@ -40,13 +40,13 @@ def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, for
         return seed == 0 or (saved / str(epoch - 1)).exists() or (epoch == 1 and path.exists())
 
     start = ["train", *RUN, "--out", str(path)]
-    started = fork(shallow.main, start)
+    started = fork(cli.main, start)
     wait_for(is_time)
     time.sleep(delay)
     started.kill()
     assert started.wait() == -signal.SIGKILL, "it was over before it could be killed"
     again = fork(
-        shallow.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
+        cli.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
     )
     assert again.wait() == 0, again.output
     assert "Traceback" not in again.output
