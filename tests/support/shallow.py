@@ -11,10 +11,9 @@ class ShallowMLP(models.MLP):
 
     @nn.compact
     def __call__(self, images, train):
-        he_normal = nn.initializers.variance_scaling(2.0, "fan_in", "normal")
-        x = nn.Dense(self.width, kernel_init=he_normal)(images.reshape(len(images), -1))
+        x = nn.Dense(self.width, kernel_init=models._he_normal)(images.reshape(len(images), -1))
         x = nn.Dropout(0.5, deterministic=not train)(nn.relu(x))
-        return nn.Dense(self.num_classes, kernel_init=he_normal)(x)
+        return nn.Dense(self.num_classes, kernel_init=models._he_normal)(x)
 
 
 def main(arguments):
