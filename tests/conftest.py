@@ -242,19 +242,20 @@ def train_cli(compiled_once, called, monkeypatch, tmp_path):
     return functools.partial(called, train.main)
 
 
-_RUNS: dict[tuple[str, ...], Path] = {}
+_RUNS: dict[tuple[Any, ...], Path] = {}
 
 
 @pytest.fixture
 def trained(train_cli, tmp_path_factory) -> Callable[..., Path]:
     """Puts a finished run into a new directory: each is trained once, and then copied."""
+    from gossip_jax.runner.tasks.images import models
 
     def copy(out: Path, *flags: str) -> Path:
-        if flags not in _RUNS:
+        if (key := (models.MLP, *flags)) not in _RUNS:
             run = tmp_path_factory.mktemp("trained") / "run"
             code, _, message = train_cli(*flags, "--out", str(run))
             assert code == 0, message
-            _RUNS[flags] = run
-        return shutil.copytree(_RUNS[flags], out)
+            _RUNS[key] = run
+        return shutil.copytree(_RUNS[key], out)
 
     return copy

@@ -32,10 +32,6 @@ def run_train(train_cli):
     return functools.partial(train_cli, *SMALL)
 
 
-def command(*arguments: str) -> list[str]:
-    return [sys.executable, "-m", "experiments.train", *SMALL, *arguments]
-
-
 def test_a_run_writes_its_settings_its_metrics_and_its_result(run_train, tmp_path):
     code, shown, _ = run_train("--out", "out dir/ü", "--epochs", "2", "--p", "0.5", "--seed", "3")
     assert code == 0
@@ -269,9 +265,8 @@ def test_a_device_fault_is_not_reported_as_out_of_memory():
 @pytest.mark.slow
 def test_as_many_cpu_devices_are_created_as_the_backend_needs(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
-    arguments = command(
-        "--backend", "pmap", "--workers", "3", "--batch-size", "30", "--out", str(tmp_path / "o")
-    )
+    arguments = [sys.executable, "-m", "experiments.train", *SMALL, "--backend", "pmap"]
+    arguments += ["--workers", "3", "--batch-size", "30", "--out", str(tmp_path / "o")]
     done = subprocess.run(
         arguments, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300
     )

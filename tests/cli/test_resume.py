@@ -26,7 +26,7 @@ from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.run import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
-from tests.support.commands import stop_module
+from tests.support.commands import stop_train
 
 SMALL = Config(width=8, epochs=4, p=0.5, backend="vmap", checkpoint_every=1)
 FLAGS = ["--width", "8", "--epochs", "4", "--p", "0.5", "--backend", "vmap"]
@@ -271,8 +271,7 @@ def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
 )
 def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, tmp_path):
     out = tmp_path / "a run"
-    found, shown, message = stop_module(
-        "train",
+    found, shown, message = stop_train(
         *FLAGS,
         *("--epochs", "100000", "--checkpoint-every", "0", "--out", str(out)),
         signals=(number,),
@@ -303,8 +302,7 @@ def test_a_second_interrupt_does_not_wait(tmp_path):
         return metrics.exists() and time.time() - metrics.stat().st_ctime > 1
 
     flags = ["--width", "2000", "--workers", "8", "--batch-size", "8", "--backend", "vmap"]
-    code, shown, message = stop_module(
-        "train",
+    code, shown, message = stop_train(
         *(*flags, "--out", str(out)),
         signals=(signal.SIGINT, signal.SIGINT),
         when=has_begun,

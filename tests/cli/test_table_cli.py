@@ -1,7 +1,10 @@
 """The table command: bad input gives a message, and an interrupted sweep resumes."""
 
 import json
+import os
+import runpy
 import signal
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,7 +15,8 @@ from experiments import table
 from experiments import tables as named_tables
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import EpochProgress
-from tests.support import shallow
+from gossip_jax.runner.tasks.images import models
+from tests.support.shallow import ShallowMLP
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
@@ -103,15 +107,16 @@ GS = { protocol = "gossiping_sgd", p = 0.125 }
 """
 
 
-def signalled(arguments: list[str], number: int, epoch: int) -> None:
+def signalled(arguments: list[str], number: int, epoch: int, stderr: Path) -> None:
     """Runs the command, which gets a signal after an epoch. The first epoch is always saved."""
 
     def update(_: Any, after: Any) -> None:
         if after[0].progress.epoch == epoch:
             signal.raise_signal(number)
 
-    EpochProgress.update = update
-    shallow.main(arguments)
+    EpochProgress.update, models.MLP, sys.argv = update, ShallowMLP, arguments
+    os.dup2(os.open(stderr, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
+    runpy.run_path(table.__file__, run_name="__main__")
 
 
 @pytest.mark.slow
@@ -123,7 +128,7 @@ def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
     digits = named_tables.load(str(file))
     (job,) = SweepOptions(train_examples=1024).jobs(digits, digits.select(["GS"]), [0])
     whole, stopped = tmp_path / "whole", tmp_path / "stopped"
-    checkpoints = job.checkpoints(stopped)
+    checkpoints, stderr = job.checkpoints(stopped), tmp_path / "stderr"
 
     def arguments(out: Path) -> list[str]:
         return command(out, "--train-examples", "1024", "--backend", "vmap", of=str(file))
@@ -133,14 +138,12 @@ def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
         assert code == 0, message
         return shown
 
-    killed = fork(signalled, arguments(stopped), signal.SIGKILL, 1)
-    assert killed.wait() == -signal.SIGKILL, killed.output
-    interrupted = fork(signalled, arguments(stopped), signal.SIGINT, 3)
-    assert interrupted.wait() == 130, interrupted.output
-    assert interrupted.output.splitlines()[-2:] == [
-        "stopping after this epoch; Ctrl-C stops at once",
-        "error: interrupted; run the same command to resume",
-    ]
+    killed = fork(signalled, arguments(stopped), signal.SIGKILL, 1, stderr)
+    assert killed.wait() == -signal.SIGKILL, stderr.read_text()
+    interrupted = fork(signalled, arguments(stopped), signal.SIGINT, 3, stderr)
+    assert interrupted.wait() == 130, stderr.read_text()
+    assert "stopping after this epoch; Ctrl-C stops at once" in interrupted.output.splitlines()
+    assert stderr.read_text() == "error: interrupted; run the same command to resume\n"
 
     finish(stopped)
     finish(whole)

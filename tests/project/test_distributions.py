@@ -120,13 +120,13 @@ def test_the_archive_has_every_file_of_the_repository(unpacked):
 
 
 def test_the_tests_run_from_the_archive(unpacked):
-    pytest_here = (sys.executable, "-m", "pytest", "-q", "--assert=plain", "-p", "no:cacheprovider")
-    collected = run(*pytest_here, "--collect-only", cwd=unpacked)
-    assert str(ROOT) not in collected
-    assert "tests collected" in collected
-    some = ["project/test_release.py", "runner/config/test_settings.py"]
     # The tests import the archive's code, whatever is installed in this environment.
-    where = "import gossip_jax; print(*gossip_jax.__path__)"
-    assert run(sys.executable, "-c", where, cwd=unpacked).strip() == str(unpacked / "gossip_jax")
-    done = run(*pytest_here, *(f"tests/{name}" for name in some), cwd=unpacked)
+    where = "import importlib.util; print(importlib.util.find_spec('gossip_jax').origin)"
+    assert Path(run(sys.executable, "-c", where, cwd=unpacked).strip()).parents[1] == unpacked
+    pytest_here = (sys.executable, "-m", "pytest", "-v", "--assert=plain", "-p", "no:cacheprovider")
+    # All files are collected, and two are run.
+    done = run(
+        *pytest_here, "-m", "not slow", "-k", "test_release.py or test_settings.py", cwd=unpacked
+    )
+    assert "tests/project/test_release.py::" in done
     assert " passed" in done

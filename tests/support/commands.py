@@ -12,12 +12,10 @@ ENVIRONMENT = os.environ | {"JAX_PLATFORMS": "cpu"}
 PATIENCE = 400  # seconds, for processes that may share one core with much else
 
 
-def stop_module(
-    module: str, *arguments: str, signals: tuple[int, ...], when: Callable[[], bool]
-) -> tuple[int, str, str]:
-    """Starts a command and sends it signals when it is ready; returns its exit code and output."""
+def stop_train(*flags: str, signals: tuple[int, ...], when: Callable[[], bool]) -> tuple[int, str, str]:
+    """Starts a run and sends it signals when it is ready; returns its exit code and output."""
     started = subprocess.Popen(
-        [sys.executable, "-m", f"experiments.{module}", *arguments],
+        [sys.executable, "-m", "experiments.train", *flags],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdout=subprocess.PIPE,

@@ -203,7 +203,7 @@ def test_invalid_optimizer_settings_are_refused(settings, said):
 
 
 @pytest.mark.slow
-def test_a_resumed_run_keeps_its_optimizer_and_cannot_extend_a_decay_schedule(train_cli):
+def test_a_resumed_run_keeps_its_optimizer_and_cannot_extend_a_decay_schedule(shallow_mlp, train_cli):
     options = "--width 8 --epochs 2 --backend vmap --optimizer adamw --optimizer-args weight_decay=0.1 "
     options += "b2=0.95 --schedule cosine --warmup 3 --clip 1 --out run"
     code, _, said = train_cli(*options.split())

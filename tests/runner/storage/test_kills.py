@@ -2,12 +2,12 @@
 
 import signal
 import time
-from typing import Any
+from pathlib import Path
 
 import numpy as np
 import pytest
 
-from gossip_jax import cli
+from tests.support import shallow
 from tests.support.commands import wait_for
 from tests.support.forked import forking
 from tools.repeat_faults import outcome
@@ -15,15 +15,16 @@ from tools.repeat_faults import outcome
 KILLS, EPOCHS = 4, 12
 RUN = ["--width", "32", "--epochs", str(EPOCHS), "--p", "0.5", "--backend", "vmap"]
 RUN += ["--checkpoint-every", "1"]
+pytestmark = pytest.mark.usefixtures("compiled_once", "shallow_mlp")
 
 
 @pytest.fixture(scope="module")
-def unbroken(tmp_path_factory) -> tuple[Any, ...]:
+def unbroken(tmp_path_factory) -> Path:
     path = tmp_path_factory.mktemp("unbroken") / "run"
     with forking(path.parent) as fork:
-        whole = fork(cli.main, ["train", *RUN, "--out", str(path)])
+        whole = fork(shallow.main, ["train", *RUN, "--out", str(path)])
         assert whole.wait() == 0, whole.output
-    return outcome(path)
+    return path
 
 
 @pytest.mark.slow
@@ -40,15 +41,15 @@ def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, for
         return seed == 0 or (saved / str(epoch - 1)).exists() or (epoch == 1 and path.exists())
 
     start = ["train", *RUN, "--out", str(path)]
-    started = fork(cli.main, start)
+    started = fork(shallow.main, start)
     wait_for(is_time)
     time.sleep(delay)
     started.kill()
     assert started.wait() == -signal.SIGKILL, "it was over before it could be killed"
     again = fork(
-        cli.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
+        shallow.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
     )
     assert again.wait() == 0, again.output
     assert "Traceback" not in again.output
     assert not list(path.rglob("*.unfinished*"))
-    assert outcome(path) == unbroken
+    assert outcome(path) == outcome(unbroken)

@@ -78,7 +78,7 @@ def test_the_checker_detects_a_copy(dataset):
 
 
 @pytest.mark.slow
-def test_memory_does_not_grow_over_a_run():
+def test_memory_does_not_grow_over_a_run(shallow_mlp):
     setup = run.set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), datasets.load("digits"))
     sizes = []
     for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
@@ -96,7 +96,7 @@ def named() -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("named")
+@pytest.mark.usefixtures("named", "shallow_mlp")
 @pytest.mark.parametrize(
     ("settings", "exchange"),
     [
@@ -116,7 +116,7 @@ def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
     assert sum(bool(re.fullmatch(exchange, name)) for name in names) == 3
 
 
-@pytest.mark.usefixtures("named")
+@pytest.mark.usefixtures("named", "shallow_mlp")
 @pytest.mark.slow
 def test_operations_are_named_after_their_purpose():
     setup = run.set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))

@@ -116,13 +116,7 @@ def test_rounds_are_independent_of_environment_variables():
     assert json.loads(done.stdout) == drawn(gj.uniform_peers(4, 0.5))
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        pytest.param(name, value, marks=[pytest.mark.slow][name == "jax_threefry_partitionable" :])
-        for name, value in UNUSUAL.items()
-    ],
-)
+@pytest.mark.parametrize(("name", "value"), UNUSUAL.items())
 @pytest.mark.slow
 def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli, tmp_path):
     assert train_cli(*FLAGS, "--out", "run")[0] == 0
@@ -138,7 +132,7 @@ def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli,
 
 
 @pytest.mark.slow
-def test_a_checkpoint_made_under_another_setting_of_jax_is_refused_by_name(train_cli, tmp_path):
+def test_a_checkpoint_made_under_another_setting_of_jax_is_refused_by_name(shallow_mlp, train_cli):
     with setting("jax_threefry_partitionable", False):
         assert train_cli(*FLAGS, "--out", "run")[0] == 0
     code, _, message = train_cli("--resume", "run", "--epochs", "3")
