@@ -10,7 +10,7 @@ from experiments.bench import commands
 
 @pytest.mark.slow
 def test_the_benchmark_reports_the_overhead_of_a_command_over_training(monkeypatch):
-    monkeypatch.setitem(commands.CASES, "tiny", "--epochs 2 --width 8 --backend vmap")
+    monkeypatch.setitem(commands.CASES, "tiny", "--dataset quadratic --steps 20 --backend vmap")
     first, second = commands.measure("tiny", 1)
     assert (first.start, second.start) == ("first", "second")
     for row in (first, second):

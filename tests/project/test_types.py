@@ -19,7 +19,7 @@ def test_mypy_accepts_a_users_file(tmp_path):
     script = tmp_path / "users.py"
     script.write_text(USERS.read_text(encoding="utf-8"), encoding="utf-8")
     # Only the user's file is checked, as with an installed package. optax has no py.typed marker.
-    options = ["--follow-imports=silent", "--ignore-missing-imports", "--cache-dir=cache"]
+    options = ["--follow-imports=silent", "--ignore-missing-imports", f"--cache-dir={os.devnull}"]
     command = [sys.executable, "-m", "mypy", *options, str(script)]
     environment = os.environ | {"MYPYPATH": str(ROOT)}
     done = subprocess.run(

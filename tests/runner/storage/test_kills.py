@@ -1,12 +1,14 @@
 """Runs killed at random moments, also during a save, resume to the uninterrupted result."""
 
 import signal
+import threading
 import time
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from tests.support import shallow
 from tests.support.commands import wait_for
 from tests.support.forked import forking
@@ -27,6 +29,12 @@ def unbroken(tmp_path_factory) -> Path:
     return path
 
 
+def until_killed(arguments: list[str]) -> None:
+    """Runs the command, which cannot finish however late the kill comes."""
+    RunDirectory.write_result = lambda *_: threading.Event().wait()
+    shallow.main(arguments)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(KILLS))
 def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, fork, tmp_path):
@@ -36,16 +44,17 @@ def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, for
     saved = path / "checkpoints"
 
     def is_time() -> bool:
+        latest = max((int(one.name) for one in saved.glob("*") if one.name.isdigit()), default=0)
         if seed % 2:
-            return any(saved.glob(f"{epoch}.unfinished*")) or (saved / str(epoch)).exists()
-        return seed == 0 or (saved / str(epoch - 1)).exists() or (epoch == 1 and path.exists())
+            return any(saved.glob(f"{epoch}.unfinished*")) or latest >= epoch
+        return seed == 0 or (path.exists() and latest >= epoch - 1)
 
     start = ["train", *RUN, "--out", str(path)]
-    started = fork(shallow.main, start)
+    started = fork(until_killed, start)
     wait_for(is_time)
     time.sleep(delay)
     started.kill()
-    assert started.wait() == -signal.SIGKILL, "it was over before it could be killed"
+    assert started.wait() == -signal.SIGKILL, started.output
     again = fork(
         shallow.main, ["train", "--resume", str(path)] if (path / "config.json").exists() else start
     )

@@ -250,7 +250,7 @@ def test_the_learning_rate_decays_after_the_given_epochs(falls, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("label", "workers"), [("DP-resnet-0.1", 4), ("QG-0.1", 2)])
-def test_the_gpu_table_runs_scaled_down_on_a_cpu(label, workers, digits, optimised):
+def test_the_gpu_table_runs_scaled_down_on_a_cpu(label, workers, digits):
     """Its own rows, on CIFAR-10-sized images: two steps of both models, each worker separately."""
     ((row,),) = (tables.load("cifar_ring16").select([label]),)
     rng = np.random.default_rng(0)
