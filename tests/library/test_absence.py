@@ -98,8 +98,8 @@ def epoch(backend, optimizer, rounds, absent, loss=toy.loss, state=None):
     return run(state, toy.shards(NUM_WORKERS), absence.mask_workers(rounds, absent), KEY, absent)
 
 
-@pytest.mark.slow_but_one
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.slow
 def test_an_inactive_workers_state_is_bit_identical(backend, rng):
     optimizer = ELASTIC.chain(optax.sgd(0.1, momentum=0.9))
     rounds = training.draw_rounds(gj.uniform_peers(NUM_WORKERS, 0.8), KEY, 1, toy.UPDATES)
@@ -131,6 +131,7 @@ def test_an_epoch_without_inactive_workers_equals_a_plain_epoch():
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.slow_but_one
 def test_dropout_conserves_the_sum_over_workers(backend, rng):
     """Without local updates, only Elastic Gossip's exchanges between active workers remain."""
 

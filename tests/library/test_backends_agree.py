@@ -27,7 +27,7 @@ def assert_close(actual, want):
 
 # One before the optimizer and one after it: a step of each protocol is compared below.
 @pytest.mark.parametrize("name", ["all_reduce", "elastic_gossip"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_training_run_gives_the_same_replicas_in_every_backend(name):
     draw = gj.uniform_peers(4, p=0.5)
     (case,) = [case for case in CASES if case.name == name]

@@ -93,7 +93,7 @@ def test_filling_a_bucket_is_not_fused_with_the_sums_that_make_its_leaves(monkey
 
 
 @pytest.mark.parametrize("placement", ["two a device", "pmap"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_packed_means_and_gathers_equal_the_unpacked_ones(placement, monkeypatch, rng):
     tree, workers = mixed_tree(rng, 4), cases.placement(placement, 4)
     floats = [leaf for leaf in tree if leaf.dtype != np.int32]

@@ -98,6 +98,7 @@ def test_collective_protocols_need_no_schedule(name, params, grads):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.slow_but_one
 def test_drawn_rounds_are_determined_by_key_and_step(backend, params, grads):
     local, gossip = optax.sgd(0.1, momentum=0.5), gj.elastic_gossip(0.3)
     told = mapped(backend, optax.chain(local, gossip), params, grads, drawn())
@@ -148,6 +149,7 @@ def one_update(optimizer):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.slow_but_one
 def test_exchanges_stay_conditional_with_per_worker_step_counters(backend):
     """Also if the local optimizer has a counter of its own."""
     schedule = optax.linear_schedule(0.1, 0.0, 10)
@@ -159,6 +161,7 @@ def test_exchanges_stay_conditional_with_per_worker_step_counters(backend):
     assert exchanges_outside_conditionals(program, backend) == []
 
 
+@pytest.mark.slow
 def test_exchanges_stay_conditional_with_several_workers_per_device():
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.3), gj.uniform_peers(8, p=0.5))
     replicas = jnp.zeros((8, SIZE))
@@ -252,6 +255,7 @@ def test_flax_applies_gradients_without_knowing_of_rounds(params, grads):
     np.testing.assert_allclose(actual, mapped("vmap", optimizer, params, grads), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_it_runs_on_stacked_values_in_a_jit_with_shardings(params, grads):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.3), DRAW, KEY)
     mesh = jax.make_mesh((W,), ("workers",), axis_types=(jax.sharding.AxisType.Auto,))

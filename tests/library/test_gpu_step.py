@@ -63,7 +63,7 @@ def test_a_silent_step_has_one_conditional_and_an_exchange_few(num_leaves, as_fo
         ("choco", "pmap"),
     ],
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_the_step_for_gpus_gives_the_same_result(variant, placement, as_for_gpus, monkeypatch, rng):
     monkeypatch.setattr(wire, "SMALL", 0)  # a part for each leaf
     params = {"a": np.ones((W, 3), "f"), "b": np.ones((W, 2, 3), "f")}

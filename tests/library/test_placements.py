@@ -196,7 +196,7 @@ def step_of(optimizer: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit], ids=str)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_fsdp_workers_match_unsharded_ones_and_send_only_shards(kind, rng):
     """4 workers x 2 devices: each device sends its half to its own partner, and gathers no replica."""
     mesh = jax.make_mesh((4, 2), ("workers", "data"), axis_types=(kind,) * 2)

@@ -105,6 +105,7 @@ def test_rounds_are_independent_of_epoch_boundaries():
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.slow_but_one
 def test_an_epoch_donates_its_state(backend):
     case = next(case for case in CASES if case.name == "elastic_averaging")  # its centre is a copy
     optimizer = case.chain(optax.sgd(0.05, momentum=0.9))
@@ -208,6 +209,7 @@ def test_a_protocol_that_refuses_silent_rounds_trains_in_lockstep():
     assert jax.tree.structure(after) == jax.tree.structure(state)
 
 
+@pytest.mark.slow
 def test_an_epoch_runs_under_shard_map_with_check_vma():
     epoch, state, inputs, rounds = toy_epoch()
     expected = gj.place(NUM_WORKERS, "vmap").map(epoch, AXES)(state, inputs, rounds, KEY)

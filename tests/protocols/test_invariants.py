@@ -223,6 +223,7 @@ def test_messages_are_rounded_to_the_wire_dtype(name, rng):
 
 
 @pytest.mark.parametrize("make", [gj.elastic_gossip, gj.push_sum])
+@pytest.mark.slow
 def test_delayed_rounded_messages_do_not_cancel_small_updates(make, rng):
     """400 updates, each a thousandth of bfloat16's resolution."""
     settings = {"alpha": 0.5} if make is gj.elastic_gossip else {}
@@ -247,7 +248,7 @@ def test_delayed_rounded_messages_do_not_cancel_small_updates(make, rng):
     ],
     ids=["diloco", "streaming_diloco", "noloco", "sparse_loco"],
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_outer_parameters_accumulate_steps_below_bfloat16_resolution(make):
     """One of four workers moves by one unit in the last place."""
     optimizer = gj.decentralise(optax.sgd(1.0), make())
@@ -308,7 +309,7 @@ def test_all_random_draws_are_independent_of_the_threefry_setting():
 
 
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd, lambda: gj.elastic_gossip(0.3)])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_delayed_mixing_leaves_equal_bfloat16_replicas_unchanged(make, rng):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.delayed(make()), gj.uniform_peers(4, p=0.5))
     start = jnp.broadcast_to(jnp.asarray(rng.uniform(1, 2, 50), jnp.bfloat16), (4, 50))

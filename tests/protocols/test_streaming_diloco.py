@@ -130,7 +130,7 @@ def stored_case(name):
 
 
 @pytest.mark.parametrize("name", STORED_OUTER)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_state_of_version_0_2_0_resumes_to_the_same_parameters(name):
     with np.load(STORED) as file:
         stored = {key.split(" ", 1)[1]: file[key] for key in file if key.startswith(f"{name} ")}

@@ -80,6 +80,7 @@ def trained_params(task, config):
     return setup, progress
 
 
+@pytest.mark.slow
 def test_a_task_file_is_trained_saved_without_its_frozen_part_and_resumed_from_another_folder(
     task_file, train_cli, tmp_path, monkeypatch
 ):
@@ -146,6 +147,7 @@ def test_a_task_is_trained_and_resumed_from_python(tmp_path):
         runner.train(LINE, Config(resume=first.path, epochs=3, workers=8))
 
 
+@pytest.mark.slow
 def test_scores_are_means_over_all_examples_whatever_the_evaluation_batch():
     setup, progress = trained_params(LINE, SMALL)
     errors = X[200:] @ np.asarray(progress.state.params).T - Y[200:, None]

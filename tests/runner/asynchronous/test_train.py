@@ -72,6 +72,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path):
         assert loss == pytest.approx(finished.scores["worker_loss"][i], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
     join, bits = asynchronous.LocalGroup.join, []
 

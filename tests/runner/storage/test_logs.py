@@ -84,6 +84,7 @@ def test_tensorboard_shows_each_step_of_a_resumed_run_once(train_cli):
 
 
 @pytest.mark.usefixtures("tensorboard")
+@pytest.mark.slow
 def test_tensorboard_drops_steps_that_were_trained_again(train_cli):
     """After a kill, the last checkpoint is older than the last logged step."""
     for epoch in ("2", "3"):

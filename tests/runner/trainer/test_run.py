@@ -172,6 +172,7 @@ def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
     )
 
 
+@pytest.mark.slow
 def test_a_run_can_continue_from_its_last_state(digits):
     whole, _ = finish(dataclasses.replace(SMALL, epochs=4), digits)
     half = run.set_up(dataclasses.replace(SMALL, epochs=2), digits)

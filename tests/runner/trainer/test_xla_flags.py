@@ -18,6 +18,7 @@ print({float(total(jnp.ones((1024, 1)))) for _ in range(50)})
 """
 
 
+@pytest.mark.slow
 def test_multithreaded_sums_are_correct():
     """Without the flag that `configure` adds, about a third of these sums are wrong in jax 0.10.2."""
     environment = os.environ | {"XLA_FLAGS": ""}
