@@ -41,7 +41,10 @@ bytes with 66 bytes of headers each, which is what the limit applies to.
 The time to an accuracy is measured if the run reached it, interpolating linearly between
 validations. Otherwise it is extrapolated (≈) from the steps that the same settings needed over a
 faster link, at the steps a second measured here. A rate that is based on fewer than 30 steps, or
-over a slow link on fewer than 30 exchanges, gives only the order of magnitude."""
+over a slow link on fewer than 30 exchanges, gives only the order of magnitude.
+
+Over fast links the CPUs limit the rate. Shared cores can change their speed by a factor of two between
+runs, so smaller differences between such runs do not rank protocols or links."""
 
 
 def add(document: Document, results: Results) -> None:
