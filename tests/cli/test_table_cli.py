@@ -5,6 +5,7 @@ import os
 import runpy
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,12 +17,13 @@ from experiments import tables as named_tables
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import EpochProgress
 from gossip_jax.runner.tasks.images import models
+from gossip_jax.runner.util.interrupts import StopRequest
+from tests.support.commands import PATIENCE
 from tests.support.shallow import ShallowMLP
 
 
 def command(out: Path, *arguments: str, of: str = "mnist_protocols") -> list[str]:
-    """The module and its arguments."""
-    return ["table", of, "--out", str(out), *arguments]
+    return [of, "--out", str(out), *arguments]
 
 
 @pytest.fixture
@@ -29,7 +31,7 @@ def fail(called) -> Callable[..., str]:
     """Runs a failing command in this process, and returns its one-line message."""
 
     def fail_in_process(*arguments: Any, **options: Any) -> str:
-        code, shown, message = called(table.main, *command(*arguments, **options)[1:])
+        code, shown, message = called(table.main, *command(*arguments, **options))
         assert (code, shown) == (2, "")
         (line,) = message.splitlines()
         assert line.startswith("error: ")
@@ -109,12 +111,20 @@ GS = { protocol = "gossiping_sgd", p = 0.125 }
 
 def signalled(arguments: list[str], number: int, epoch: int, stderr: Path) -> None:
     """Runs the command, which gets a signal after an epoch. The first epoch is always saved."""
+    recorded, add = threading.Event(), StopRequest.add
+
+    def record(request: StopRequest, received: int) -> bool:
+        must_exit = add(request, received)
+        recorded.set()
+        return must_exit
 
     def update(_: Any, after: Any) -> None:
         if after[0].progress.epoch == epoch:
             signal.raise_signal(number)
+            assert recorded.wait(PATIENCE)  # by another thread
 
-    EpochProgress.update, models.MLP, sys.argv = update, ShallowMLP, arguments
+    EpochProgress.update, StopRequest.add = update, record
+    models.MLP, sys.argv = ShallowMLP, ["table", *arguments]
     os.dup2(os.open(stderr, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
     runpy.run_path(table.__file__, run_name="__main__")
 
@@ -134,7 +144,7 @@ def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
         return command(out, "--train-examples", "1024", "--backend", "vmap", of=str(file))
 
     def finish(out: Path) -> str:
-        code, shown, message = called(table.main, *arguments(out)[1:])
+        code, shown, message = called(table.main, *arguments(out))
         assert code == 0, message
         return shown
 
@@ -142,7 +152,7 @@ def test_the_same_command_resumes_killed_and_interrupted_runs_bit_exactly(
     assert killed.wait() == -signal.SIGKILL, stderr.read_text()
     interrupted = fork(signalled, arguments(stopped), signal.SIGINT, 3, stderr)
     assert interrupted.wait() == 130, stderr.read_text()
-    assert "stopping after this epoch; Ctrl-C stops at once" in interrupted.output.splitlines()
+    assert interrupted.output.splitlines()[-1] == "stopping after this epoch; Ctrl-C stops at once"
     assert stderr.read_text() == "error: interrupted; run the same command to resume\n"
 
     finish(stopped)

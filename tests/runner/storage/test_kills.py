@@ -41,12 +41,12 @@ def test_a_run_killed_at_a_random_moment_resumes_bit_exactly(seed, unbroken, for
     """Every other kill is while a checkpoint is being written, the others at any time."""
     rng, path = np.random.default_rng(seed), tmp_path / "run"
     epoch, delay = int(rng.integers(1, EPOCHS - 4)), float(rng.uniform(0, 0.05))
-    saved = path / "checkpoints"
+    saved = RunDirectory(path).checkpoints
 
     def is_time() -> bool:
-        latest = max((int(one.name) for one in saved.glob("*") if one.name.isdigit()), default=0)
+        latest = max(saved.epochs(), default=0) if saved.path.exists() else 0
         if seed % 2:
-            return any(saved.glob(f"{epoch}.unfinished*")) or latest >= epoch
+            return any(saved.path.glob(f"{epoch}.unfinished*")) or latest >= epoch
         return seed == 0 or (path.exists() and latest >= epoch - 1)
 
     start = ["train", *RUN, "--out", str(path)]

@@ -349,6 +349,11 @@ def test_one_compilation_serves_all_rows_that_share_a_program(monkeypatch, tmp_p
         finish([job], tmp_path / "alone")
         assert outcome_of(job, tmp_path / "together") == outcome_of(job, tmp_path / "alone")
 
+    traced.clear()
+    others = jobs(f"F = {{ {gossip}, workers = 2 }}", 'G = { protocol = "gossiping_sgd" }')
+    finish(others, tmp_path / "others")
+    assert len(traced) == 2
+
 
 def require_alike(first: Record, second: Record) -> None:
     """Equal to rounding: the programs of one run and of several are not the same."""
