@@ -130,8 +130,8 @@ def scores(setup: Setup, state: WorkerState, examples: Any) -> dict[str, np.ndar
 
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
-    state = setup.program.to_local(run.start(setup).state)
-    model = jax.tree.map(lambda leaf: _on_host(setup, leaf)[0, ...], (state.params, state.model_state))
+    stacked = setup.program.to_local(setup.program.init_model(*run.init_arguments(setup)))
+    model = jax.tree.map(lambda leaf: _on_host(setup, leaf)[0, ...], stacked)
     found = _score(setup, None, MeanReplica(*model, distance=0.0), examples).of_mean
     assert found is not None
     return found

@@ -17,7 +17,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, fsdp, layout, local, workload
 from gossip_jax.runner.trainer.dispatch import Block, Dispatcher
-from gossip_jax.runner.trainer.scoring import Scorer, batches_of
+from gossip_jax.runner.trainer.scoring import Model, Scorer, batches_of
 from gossip_jax.runner.trainer.step import FROZEN, Step, Tally
 from gossip_jax.runner.util import memory
 from gossip_jax.training import WorkerState
@@ -84,7 +84,11 @@ class Program:
 
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
-        return self._init(*self._init_model(key, traced.get(FROZEN)), traced)
+        return self._init(*self.init_model(key, traced), traced)
+
+    def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
+        """Like `init`, without the optimizer's state."""
+        return self._init_model(key, traced.get(FROZEN))
 
     @functools.cached_property
     def scorer(self) -> Scorer:

@@ -342,11 +342,15 @@ def _check_task(setup: Setup) -> None:
     setup.program.trace_task(setup.key, batch, setup.validation, setup.test)
 
 
+def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
+    """Returns the arguments of `Program.init`, on the devices."""
+    return setup.program.placement.share((keys.derive(setup.key, Purpose.INITIALISE), setup.traced))
+
+
 def start(setup: Setup) -> Progress:
     """Returns the state before the first step: every worker holds the same replica."""
     num_workers = setup.config.training.workers
-    initial = keys.derive(setup.key, Purpose.INITIALISE), setup.traced
-    state = setup.program.init(*setup.program.placement.share(initial))
+    state = setup.program.init(*init_arguments(setup))
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
     return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost)
 

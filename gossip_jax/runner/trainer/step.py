@@ -190,13 +190,15 @@ class Step:
                 )
             return WorkerState(params, opt_state, found.model_state), found.loss
 
-        def once(_: Array, carry: tuple[WorkerState, Tally]) -> tuple[WorkerState, Tally]:
-            return _tallied(apply, *carry, gradient, round, shared)
+        def once(turn: Array, carry: tuple[WorkerState, Tally]) -> tuple[WorkerState, Tally]:
+            # Otherwise XLA hoists terms such as Adam's g² out of the loop, each into a buffer.
+            found, _ = lax.optimization_barrier((gradient, turn))
+            return _tallied(apply, *carry, found, round, shared)
 
         # On CPU, XLA copies a device's row of the state before it updates it, but not a loop's carry.
         if axis.is_on_cpu() and axis.bound("workers").replicas is None:
             return lax.fori_loop(index, index + 1, once, (state, tally))
-        return once(index, (state, tally))
+        return _tallied(apply, state, tally, gradient, round, shared)
 
     def exchange(
         self,

@@ -81,6 +81,27 @@ def test_heavy_steps_of_one_worker_at_a_time_equal_light_ones(settings, monkeypa
     assert heavy.metrics.training_loss == pytest.approx(light.metrics.training_loss, rel=1e-5)
 
 
+@pytest.mark.usefixtures("heavy", "optimised")
+def test_adam_updates_a_device_without_temporary_copies():
+    size = 2**16
+    task = dataclasses.replace(
+        TASK,
+        init=lambda key: jnp.ones(size),
+        loss=lambda params, batch: jnp.square(params - batch.mean()).sum(),
+        score=lambda params, batch: {"loss": params.mean()},
+        defaults={"optimizer": "adamw"},
+    )
+    trained(setup := set_up(task, protocol="no_communication", backend="pmap"))
+    assert programs_of(setup)["silent"].memory_analysis().temp_size_in_bytes < size
+
+
+def test_scoring_the_initial_model_builds_no_second_optimizer_state(monkeypatch):
+    setup = set_up()
+    monkeypatch.setattr(setup.program, "init", None)
+    expected = {"loss": float(TASK.score(TASK.init(None), X[:10])["loss"])}
+    assert evaluation._of_initial_model(setup, setup.test) == pytest.approx(expected)
+
+
 def test_only_small_steps_of_known_length_are_light():
     def is_light(function, size=8, state=0):
         return workload.of(jax.make_jaxpr(function)(np.ones((size, size))).jaxpr, state).is_light
