@@ -75,12 +75,12 @@ class Entrant(NamedTuple):
         if self.needs:
             own = {name: value for name, value in settings.items() if name != "protocol"}
             flags = _flags(own | {"steps": steps, "host": host})
-            # Under a parent, like our trainer, since a slow host suspends its command's children.
-            parent = "timeout", "--foreground", "0", "setpriv", "--pdeathsig", "KILL"
-            return [*parent, sys.executable, "-m", "experiments.race.pytorch", *flags, *self.flags]
+            return [sys.executable, "-m", "experiments.race.pytorch", *flags, *self.flags]
         flags = _flags(
             COMMON | settings | {"steps": steps, "out": "run"} | ({} if host else {"export": MODEL})
         )
+        if period := settings.get("period"):  # after an exchange, equal replicas share one score
+            flags += _flags({"eval_every": period * max(round(steps / 10 / period), 1)})
         flags += [*self.flags, *hosts.member(host, WORKERS)]
         return launcher.module_command("gossip_jax", "train", *flags)
 
@@ -93,7 +93,7 @@ ENTRANTS = {
     "all_reduce": Entrant("All-reduce", "all_reduce"),
     "elastic_gossip": Entrant("Elastic Gossip", "elastic_gossip"),
     "elastic_gossip_4bit": Entrant(
-        "Elastic Gossip, 4 bits", "elastic_gossip_4bit", flags=("--no-collect-models",)
+        "Elastic Gossip, 4 bits", "elastic_gossip_4bit", flags=("--no-collect-models", "--overlap", "8")
     ),
     "diloco": Entrant("DiLoCo", "diloco", flags=("--wire-dtype", "bfloat16")),
     "sparse_loco": Entrant("SparseLoCo", "sparse_loco"),

@@ -68,11 +68,11 @@ def test_a_failure_ends_all_processes_and_its_message_comes_last(capfd, monkeypa
 AWAITS_RESUMPTIONS = """
 import os, signal
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCONT])
-if not os.fork():  # like a trainer
-    for _ in range(3):
-        signal.sigwait([signal.SIGCONT])
-    os._exit(0)
-os.wait()
+trainer = os.fork()
+for _ in range(3):
+    signal.sigwait([signal.SIGCONT])
+if trainer:
+    os.wait()
 """
 
 

@@ -1,4 +1,4 @@
-"""Simulates a slow worker, by suspending its trainer for a fraction of the time."""
+"""Simulates a slow worker, by suspending its processes for a fraction of the time."""
 
 import contextlib
 import os
@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-_TIME_SLICE = 0.01  # seconds that the trainer runs at a time: less than a step
+_TIME_SLICE = 0.01  # seconds that it runs at a time: less than a step
 
 
 def check_slowdown(command: str, factor: float) -> None:
@@ -17,23 +17,18 @@ def check_slowdown(command: str, factor: float) -> None:
 
 
 @contextlib.contextmanager
-def slowed(supervisor: int, factor: float) -> Iterator[None]:
-    """Makes the children of a process take `factor` times as long. Linux only.
-
-    Args:
-      supervisor: the PID of the process. It keeps running, and sending heartbeats.
-      factor: with 1, nothing is done.
-    """
+def slowed(process: int, factor: float) -> Iterator[None]:
+    """Makes a process and its children take `factor` times as long. Linux only."""
     if factor == 1:
         yield
         return
     is_over = threading.Event()
 
     def throttle() -> None:
-        while not is_over.wait(_TIME_SLICE):
-            _signal_children(supervisor, signal.SIGSTOP)
+        while not is_over.wait(_TIME_SLICE) and (family := _with_children(process)):
+            _signal(family, signal.SIGSTOP)
             is_over.wait(_TIME_SLICE * (factor - 1))
-            _signal_children(supervisor, signal.SIGCONT)
+            _signal(family, signal.SIGCONT)
 
     thread = threading.Thread(target=throttle)
     thread.start()
@@ -44,8 +39,14 @@ def slowed(supervisor: int, factor: float) -> Iterator[None]:
         thread.join()
 
 
-def _signal_children(parent: int, number: int) -> None:
-    with contextlib.suppress(OSError):  # the parent has ended
-        for child in Path(f"/proc/{parent}/task/{parent}/children").read_text().split():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(int(child), number)
+def _with_children(parent: int) -> list[int]:
+    try:
+        return [parent, *map(int, Path(f"/proc/{parent}/task/{parent}/children").read_text().split())]
+    except OSError:  # it has ended
+        return []
+
+
+def _signal(processes: list[int], number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process, number)
