@@ -35,10 +35,9 @@ class Measured(NamedTuple):
         """The time of the steps and exchanges, on the first host."""
         return self.evaluations[-1].seconds
 
-    def rate(self, after: int = 0) -> float:
-        """The first host's steps a second, from the start or after the evaluation at a step."""
-        began = {0: 0.0} | {one.updates: one.seconds for one in self.evaluations}
-        return (self.result.updates - after) / (self.seconds - began[after])
+    def rate(self) -> float:
+        """The first host's steps a second."""
+        return self.result.updates / self.seconds
 
     def loss(self, seconds: float | None = None) -> float:
         """The mean replica's held-out loss: at the end, or interpolated at a time."""

@@ -65,5 +65,5 @@ def task(width: int = 512, texts: int = 1) -> Task:
         loss=loss,
         score=score,
         metrics=[Metric(name=name, is_higher_better=False) for name in ("loss", "first", "second")],
-        defaults={"optimizer": "adamw", "learning_rate": 0.003},
+        defaults={"optimizer": "adamw", "learning_rate": 0.01, "schedule": "cosine", "warmup": 80},
     )

@@ -14,16 +14,16 @@ from gossip_jax.runner.util.grids import Grid
 
 _PROGRAM = "python -m experiments.two_hosts.unequal"
 _STEPS, _PERIOD, _BATCH, _SLOWDOWN, _SEEDS = 1_600, 80, 256, 4, range(3)
-_SETTLED = _STEPS // 4  # by when --balance has measured the speeds
+_LEARNING_RATES = 0.005, 0.01, 0.02
 _EXCHANGE = 0.7  # of a period's computation, on the slow link
 _LOCAL_SGD, _OVERLAP = f"--protocol local_sgd --period {_PERIOD}", f"--overlap {_PERIOD}"
 _SILENT = "--protocol no_communication"
 
 _METHOD = f"""`{_PROGRAM}`
 
-An MLP of 0.3 million parameters predicts the next byte of Python's standard library, with AdamW at a
-constant rate and {_BATCH} examples a worker. Two hosts take {_STEPS:,} steps of local SGD with a period
-of {_PERIOD}. Times are those of the steps and exchanges. The slow link's rate is set so that an
+An MLP of 0.3 million parameters predicts the next byte of Python's standard library, with AdamW, a
+cosine schedule and {_BATCH} examples a worker. Two hosts take {_STEPS:,} steps of local SGD with a
+period of {_PERIOD}. Times are those of the steps and exchanges. The slow link's rate is set so that an
 exchange takes {_EXCHANGE:.0%} of a period's computation.
 The slow host runs for 1/{_SLOWDOWN} of the time."""
 
@@ -37,47 +37,64 @@ def main(out: Path = Path("runs/unequal")) -> None:
       out: Folder for the measurements, and for the page unequal.md.
     """
     with reported(ValueError, OSError, kept=out):
-        tables = [*_speed_and_loss(out), _bias(out), _memory()]
+        tuned, tuning = _tune(out)
+        tables = [*_speed_and_loss(out, tuned), tuning, _bias(out, tuned), _memory()]
         write_page(out / "unequal.md", "A slow link and a slow host", _METHOD, tables)
 
 
-def _train(flags: str, steps: int = _STEPS, every: int = 0, batch: int = 2 * _BATCH) -> str:
-    length = f"--steps {steps} --eval-every {every or min(steps, _SETTLED)} --batch-size {batch}"
+def _train(flags: str, steps: int = _STEPS, batch: int = 2 * _BATCH) -> str:
+    length = f"--steps {steps} --eval-every {steps} --batch-size {batch}"
     return f"train --task experiments.two_hosts.task:task {length} {flags}"
 
 
-def _speed_and_loss(out: Path) -> list[Grid]:
+def _alone(out: Path, flags: str, steps: int = _STEPS) -> Measured:
+    return run(out, _train(f"{_SILENT} {flags}", steps, _BATCH), num_hosts=1)
+
+
+def _tune(out: Path) -> tuple[str, Grid]:
+    """Returns the flag of the learning rate that is best for one host, and the table of all."""
+    choices = [f"--learning-rate {one}" for one in _LEARNING_RATES]
+    losses = {flag: _alone(out, f"{flag} --seed {len(_SEEDS)}").loss() for flag in choices}
+    return min(choices, key=lambda flag: losses[flag]), Grid(
+        "Learning rate",
+        ("flag", "loss of the fast one alone"),
+        tuple((flag, f"{loss:.3f}") for flag, loss in losses.items()),
+        "With a seed of its own. One host and two both use the best.",
+    )
+
+
+def _speed_and_loss(out: Path, tuned: str) -> list[Grid]:
     probe = run(out, _train(_LOCAL_SGD, _PERIOD), slowdown=_SLOWDOWN)
     bits = 8 * probe.result.bytes_sent_per_worker / probe.result.exchanges
-    shares, losses = dict[tuple[str, str], tuple[list[float], list[float]]](), list[tuple[str, ...]]()
+    shares, losses = dict[tuple[str, str], list[float]](), list[tuple[str, ...]]()
 
     def note(case: str, flags: str, measured: Measured, base: Measured) -> None:
-        whole, later = shares.setdefault((case, flags), ([], []))
-        whole.append(measured.rate() / base.rate())
-        if measured.result.updates > _SETTLED:
-            later.append(measured.rate(_SETTLED) / base.rate(_SETTLED))
+        shares.setdefault((case, flags), []).append(measured.rate() / base.rate())
 
     for seed in _SEEDS:
-        local_sgd, no_exchange = f"{_LOCAL_SGD} --seed {seed}", f"{_SILENT} --seed {seed}"
-        silent = run(out, _train(no_exchange))
+        common = f"{tuned} --seed {seed}"
+        local_sgd, silent = f"{_LOCAL_SGD} {common}", run(out, _train(f"{_SILENT} {common}"))
         rate = f"{bits * silent.rate() / _PERIOD / _EXCHANGE / 1e6:.1f}mbit"
         if seed == 0:
             note("slow link", "", run(out, _train(local_sgd, _STEPS // 5), rate=rate), silent)
         note("slow link", _OVERLAP, run(out, _train(f"{local_sgd} {_OVERLAP}"), rate=rate), silent)
         balanced = run(out, _train(f"{local_sgd} --balance"), slowdown=_SLOWDOWN)
-        alone = run(out, _train(no_exchange, _STEPS * 3 // 2, _STEPS // 20, _BATCH), num_hosts=1)
+        alone = _alone(out, common)
         both = run(out, _train(f"{local_sgd} --balance {_OVERLAP}"), rate=rate, slowdown=_SLOWDOWN)
         if seed == 0:
             note("slow host", "", probe, alone)
         note("slow host", "--balance", balanced, alone)
         note("both", f"--balance {_OVERLAP}", both, alone)
-        found = (loss for one in (balanced, both) for loss in (one.loss(), alone.loss(one.seconds)))
-        losses.append((str(seed), *(f"{loss:.3f}" for loss in found)))
+        cells = [str(seed)]
+        for pair in (balanced, both):
+            steps = max(round(pair.seconds * alone.rate()), _STEPS)
+            cells += f"{pair.loss():.3f}", f"{_alone(out, common, steps).loss():.3f} ({steps:,})"
+        losses.append((*cells,))
     return [
         Grid(
             "Speed",
-            ("case", "flags", "whole run", f"after step {_SETTLED}"),
-            tuple((*case, *map(_median, values)) for case, values in shares.items()),
+            ("case", "flags", "rate kept"),
+            tuple((*case, _median(values)) for case, values in shares.items()),
             "The fast host's steps a second, as a share of two hosts without communication "
             "(slow link), or of itself alone. Median and range of three seeds; "
             "without flags, one short run.",
@@ -86,23 +103,21 @@ def _speed_and_loss(out: Path) -> list[Grid]:
             "Held-out loss in equal time",
             ("seed", "slow host, --balance", "fast one alone", "both, both flags", "fast one alone"),
             tuple(losses),
-            "Nats a byte. The loss of the fast host alone is interpolated between its evaluations, at "
-            "the time of the column before.",
+            "Nats a byte. Alone, the fast host runs a whole schedule of the steps in brackets: as "
+            f"many as it takes in the time of the column before, and at least {_STEPS:,}.",
         ),
     ]
 
 
 def _median(values: Sequence[float], form: str = ".0%") -> str:
-    if not values:
-        return ""
     spread = f" ({min(values):{form}} to {max(values):{form}})" * (len(values) > 1)
     return f"{statistics.median(values):{form}}{spread}"
 
 
-def _bias(out: Path) -> Grid:
+def _bias(out: Path, tuned: str) -> Grid:
     lines = []
     for flags in ("", f"--balance --shares {_PERIOD} {_PERIOD // _SLOWDOWN}"):
-        scores = run(out, _train(f"{_LOCAL_SGD} {flags} --task-args texts=2")).result.scores
+        scores = run(out, _train(f"{_LOCAL_SGD} {tuned} {flags} --task-args texts=2")).result.scores
         lines.append((flags, *(f"{scores[f'aggregate_{text}']:.3f}" for text in ("first", "second"))))
     return Grid(
         "Different texts",
