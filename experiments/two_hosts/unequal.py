@@ -8,6 +8,7 @@ from pathlib import Path
 
 import tyro
 
+from experiments.links.namespaces import UNLIMITED
 from experiments.two_hosts.runs import Measured, run, write_page
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.grids import Grid
@@ -78,18 +79,20 @@ def _speed_and_loss(out: Path, tuned: str) -> list[Grid]:
         if seed == 0:
             note("slow link", "", run(out, _train(local_sgd, _STEPS // 5), rate=rate), silent)
         note("slow link", _OVERLAP, run(out, _train(f"{local_sgd} {_OVERLAP}"), rate=rate), silent)
-        balanced = run(out, _train(f"{local_sgd} --balance"), slowdown=_SLOWDOWN)
         alone = _alone(out, common)
-        both = run(out, _train(f"{local_sgd} --balance {_OVERLAP}"), rate=rate, slowdown=_SLOWDOWN)
         if seed == 0:
             note("slow host", "", probe, alone)
-        note("slow host", "--balance", balanced, alone)
-        note("both", f"--balance {_OVERLAP}", both, alone)
-        cells = [str(seed)]
-        for pair in (balanced, both):
+        for case, flags, link in (
+            ("slow host", "--balance", UNLIMITED),
+            ("slow host", f"--balance --overlap {_PERIOD // 4}", UNLIMITED),
+            ("slow host and link", f"--balance {_OVERLAP}", rate),
+        ):
+            pair = run(out, _train(f"{local_sgd} {flags}"), rate=link, slowdown=_SLOWDOWN)
             steps = max(round(pair.seconds * alone.rate()), _STEPS)
-            cells += f"{pair.loss():.3f}", f"{_alone(out, common, steps).loss():.3f} ({steps:,})"
-        losses.append((*cells,))
+            note(case, flags, pair, alone)
+            alone = _alone(out, common, steps)  # also the next case's measure, since speeds drift
+            found = f"{pair.loss():.3f}", f"{alone.loss():.3f}", f"{steps:,}"
+            losses.append((case, flags, str(seed), *found))
     return [
         Grid(
             "Speed",
@@ -101,10 +104,10 @@ def _speed_and_loss(out: Path, tuned: str) -> list[Grid]:
         ),
         Grid(
             "Held-out loss in equal time",
-            ("seed", "slow host, --balance", "fast one alone", "both, both flags", "fast one alone"),
-            tuple(losses),
-            "Nats a byte. Alone, the fast host runs a whole schedule of the steps in brackets: as "
-            f"many as it takes in the time of the column before, and at least {_STEPS:,}.",
+            ("case", "flags", "seed", "two hosts", "fast one alone", "its steps"),
+            tuple(sorted(losses)),
+            "Nats a byte. Alone, the fast host runs a whole schedule of as many steps as it takes in "
+            f"the time of the two, and at least {_STEPS:,}.",
         ),
     ]
 

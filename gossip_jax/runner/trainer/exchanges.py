@@ -113,6 +113,9 @@ class Exchanges:
         return *self._place.share((round, weights, np.bool_(is_at_once))), *self._constants
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
+        if self._delay:  # ahead of the steps, or --balance would take the time for their speed
+            _copy_into.lower(self._correction, params).compile()
+            _add.lower(params, self._correction).compile()
         place = self._place
         own = place.scatter((self._move(params, self._program.placement, place), self._state))
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))

@@ -91,7 +91,8 @@ def test_adam_updates_a_device_without_temporary_copies():
         score=lambda params, batch: {"loss": params.mean()},
         defaults={"optimizer": "adamw"},
     )
-    trained(setup := set_up(task, protocol="no_communication", backend="pmap"))
+    with jax.numpy_dtype_promotion("standard"):  # optax mixes float and int32
+        trained(setup := set_up(task, protocol="local_sgd", backend="pmap"))
     assert programs_of(setup)["silent"].memory_analysis().temp_size_in_bytes < size
 
 
