@@ -127,11 +127,12 @@ saved model misses the target, the run is repeated with a tenth more steps, and 
 
 The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
 share {ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). Delays are those of a round trip.
-The slow host's training process runs for a quarter of the time, also while it starts and compiles.
+The slow host's whole command runs for a quarter of the time, also while it starts and compiles.
 
-Our entrants are `gossip-jax train`, up to the exported model on host 0. They validate ten times and
-write checkpoints. DiLoCo sends bfloat16, SparseLoCo selects in chunks of 4,096, and Elastic Gossip
-pairs all workers and has `--no-collect-models`. None uses `--overlap` or `--balance`.
+Our entrants are `gossip-jax train`, up to the exported model on host 0. They validate about ten
+times, after whole periods, and write checkpoints. DiLoCo sends bfloat16, and SparseLoCo selects in
+chunks of 4,096. Elastic Gossip pairs all workers, and has `--overlap 8 --no-collect-models`. None uses
+`--balance`, which would neglect the slow host's classes.
 
 PyTorch's entrants are a short script over gloo that validates ten times and saves one model. torchft
 overlaps its exchange with four steps. Both send float32: torchft's quantisation needs Triton and a GPU.
