@@ -1,13 +1,17 @@
 """The report's section on CIFAR-10 with a narrower model: gaps to All-reduce, beside the thesis's."""
 
+import numpy as np
+
 from gossip_jax.runner.report import comparison
-from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart, distinct_colors
+from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid
 
 _NARROW, _FULL, _ALL_REDUCE = "cifar10_narrow", "cifar10_protocols", "AR-4"
 
 
-def section(results: Results) -> list[str]:
+def section(document: Document, results: Results) -> list[str]:
     """Returns the section, with a line for each row, run or not; nothing if a table is unknown."""
     tables = {table.name: table for table in results.tables}
     if not {_NARROW, _FULL} <= tables.keys():
@@ -36,4 +40,29 @@ def section(results: Results) -> list[str]:
         "epochs; gaps in percentage points. These runs have not converged, and count in no claim.",
     )
     curves = f"[All scores and learning curves]({_NARROW}.md)" if results.lengths(table) else ""
-    return [f"## {table.title}", grid.markdown(), curves]
+    has_gaps = _ALL_REDUCE in found and len(found) > 1
+    plot = document.add_figure(f"{_NARROW}-gap", _gaps(found, published)) if has_gaps else ""
+    return [f"## {table.title}", grid.markdown(), plot, curves]
+
+
+def _gaps(found: dict[str, RowRuns], published: dict[str, float]) -> Figure:
+    """Plots each row's gap over the epochs, with a level line at the thesis's final gap."""
+
+    def accuracy(runs: RowRuns) -> np.ndarray:
+        name = "validation_accuracy_mean"
+        return np.mean([[one.scores[name] for one in run.metrics] for run in runs.records], axis=0)
+
+    series, labels = list[Series](), [label for label in found if label != _ALL_REDUCE]
+    epochs = [one.epoch for one in found[_ALL_REDUCE].records[0].metrics]
+    for label, color in zip(labels, distinct_colors(len(labels)), strict=True):
+        ours = 100 * (accuracy(found[label]) - accuracy(found[_ALL_REDUCE]))
+        theirs = 100 * (published[label] - published[_ALL_REDUCE])
+        series.append(Series(label, epochs, ours, color))
+        series.append(Series(f"{label}: thesis, at the end", (), [theirs], color, ":"))
+    seeds = min(len(runs.records) for runs in found.values())
+    about = f"CIFAR-10 with a narrower model and {'one seed' if seeds == 1 else f'{seeds} seeds'}"
+    return Figure(
+        chart(Axis("epoch"), Axis("gap to All-reduce (points)"), [Panel("", series)]),
+        f"{about}: the gap in the workers' mean validation accuracy. The thesis's is in test accuracy",
+        about,
+    )

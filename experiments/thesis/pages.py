@@ -58,7 +58,7 @@ def add(document: Document, results: Results) -> None:
         "## Agreement with the thesis",
         *agreement_paragraphs(every),
         *_explanation(results),
-        *narrow.section(results),
+        *narrow.section(document, results),
     ]
     document.pages[FIRST_PAGE] = Page("Elastic Gossip: our runs beside the thesis's", parts)
     document.pages["claims"] = _claims_page(judged)

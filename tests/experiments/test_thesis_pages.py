@@ -83,7 +83,11 @@ def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     write(tmp_path, "AR-4", 0.97)
     write(tmp_path, "AR-4", 0.89, table=narrow)
     write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
-    pages = build_report(Results(tmp_path, [MNIST, full, narrow])).pages
+    document = build_report(Results(tmp_path, [MNIST, full, narrow]))
+    pages, figure = document.pages, document.figures["cifar10_narrow-gap"]
+    ours, thesis = figure.chart.panels[0].series
+    assert (ours.x, ours.y, thesis.y) == ((1, 2, 3, 4, 5), (-0.5,) * 5, (-0.71,) * 2)
+    assert "a narrower model and one seed" in figure.caption
     assert "| EG-4-0.031 | 1 | 88.50 | −0.50 | −0.71 |" in pages["REPORT"].text
     assert "| GS-4-0.031 | not run |  |  | −1.45 |" in pages["REPORT"].text
     assert "| CIFAR-10 | not run |  |" in pages["REPORT"].text
