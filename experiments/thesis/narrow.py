@@ -1,9 +1,8 @@
 """The report's section on CIFAR-10 with a narrower model: gaps to All-reduce, beside the thesis's."""
 
-import numpy as np
-
 from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart, distinct_colors
+from gossip_jax.runner.report.curve_plots import validation_scores
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid
@@ -47,15 +46,11 @@ def section(document: Document, results: Results) -> list[str]:
 
 def _gaps(found: dict[str, RowRuns], published: dict[str, float]) -> Figure:
     """Plots each row's gap over the epochs, with a level line at the thesis's final gap."""
-
-    def accuracy(runs: RowRuns) -> np.ndarray:
-        name = "validation_accuracy_mean"
-        return np.mean([[one.scores[name] for one in run.metrics] for run in runs.records], axis=0)
-
+    accuracy = {label: validation_scores(runs, "mean").mean(axis=0) for label, runs in found.items()}
     series, labels = list[Series](), [label for label in found if label != _ALL_REDUCE]
     epochs = [one.epoch for one in found[_ALL_REDUCE].records[0].metrics]
     for label, color in zip(labels, distinct_colors(len(labels)), strict=True):
-        ours = 100 * (accuracy(found[label]) - accuracy(found[_ALL_REDUCE]))
+        ours = accuracy[label] - accuracy[_ALL_REDUCE]
         theirs = 100 * (published[label] - published[_ALL_REDUCE])
         series.append(Series(label, epochs, ours, color))
         series.append(Series(f"{label}: thesis, at the end", (), [theirs], color, ":"))

@@ -37,7 +37,7 @@ class Measured(NamedTuple):
 
     def rate(self) -> float:
         """The first host's steps a second."""
-        return self.result.updates / self.seconds
+        return self.result.updates_per_second
 
     def loss(self, seconds: float | None = None) -> float:
         """The mean replica's held-out loss: at the end, or interpolated at a time."""

@@ -36,7 +36,7 @@ def score_over_steps(rows: Sequence[RowRuns]) -> Chart:
     metric = rows[0].table.metric
 
     def curve(runs: RowRuns) -> _Curve:
-        mean, low, high = (_validation(runs, of) for of in ("mean", "min", "max"))
+        mean, low, high = (validation_scores(runs, of) for of in ("mean", "min", "max"))
         band = (low.min(axis=0), high.max(axis=0)) if len(rows) <= _MAX_BANDS else ((), ())
         return _Curve(_steps(runs), mean.mean(axis=0), band)
 
@@ -61,7 +61,7 @@ def score_over_bytes(rows: Sequence[RowRuns]) -> Chart | None:
 
     def curve(runs: RowRuns) -> _Curve:
         sent = _history(runs, "bytes_sent_per_worker").mean(axis=0) / 1e6
-        scores = _validation(runs, "mean")
+        scores = validation_scores(runs, "mean")
         mean, deviation = scores.mean(axis=0), scores.std(axis=0, ddof=len(scores) > 1)
         return _Curve(np.where(sent > 0, sent, np.nan), mean, (mean - deviation, mean + deviation))
 
@@ -169,6 +169,7 @@ def _history(runs: RowRuns, name: str) -> np.ndarray:
     return np.array([[metrics.flat()[name] for metrics in run.metrics] for run in runs.records])
 
 
-def _validation(runs: RowRuns, over_workers: str) -> np.ndarray:
+def validation_scores(runs: RowRuns, over_workers: str) -> np.ndarray:
+    """Returns the workers' "mean", "min" or "max" score, in the report's unit: [n, T]."""
     metric = runs.table.metric
     return metric.scale * _history(runs, f"validation_{metric.name}_{over_workers}")
