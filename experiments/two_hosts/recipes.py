@@ -1,5 +1,6 @@
 """Compares recipes for the two-machine guide: `python -m experiments.two_hosts.recipes --help`."""
 
+import math
 import shlex
 from pathlib import Path
 
@@ -14,20 +15,23 @@ from gossip_jax.runner.util.files import make_directory, write_atomically
 from gossip_jax.runner.util.grids import Grid
 
 _PROGRAM, _MODEL = "python -m experiments.two_hosts.recipes", "HuggingFaceTB/SmolLM2-135M-Instruct"
-_CONTEXT, _BATCH, _PERIOD = 64, 4, 8
+_CONTEXT, _BATCH = 64, 4
+_GOSSIP = "elastic_gossip --peers pairing --p 1 --wire-bits 4"
 
+# The flags, and the batch size of both hosts together.
 _RECIPES = (
-    "local_sgd --overlap 4",
-    "diloco --overlap 2",
-    "elastic_gossip --peers pairing --p 1 --wire-bits 4 --overlap 4",
+    ("local_sgd --period 8 --overlap 4", 2 * _BATCH),
+    ("diloco --period 8 --overlap 2", 2 * _BATCH),
+    (f"{_GOSSIP} --period 8 --overlap 4", 2 * _BATCH),
+    (f"{_GOSSIP} --period 16 --overlap 8", _BATCH),
 )
 
 _METHOD = f"""`{_PROGRAM} --steps {{steps}}`
 
 `gossip-jax finetune` trains {_MODEL} with LoRA on Python's help topics.
-It has its defaults, but `--context {_CONTEXT}`, so a worker takes {_BATCH * _CONTEXT} tokens a step,
-and it writes no sample. Two hosts take {{steps}} steps with `--period {_PERIOD} --no-collect-models`,
-at 10 Mbit/s and a round trip of 100 ms. One run each."""
+It has its defaults, but `--context {_CONTEXT}`, and it writes no sample. The default batch size is
+{_BATCH} for one host, and {2 * _BATCH} for two. Two hosts train with `--no-collect-models`,
+at 10 Mbit/s and a round trip of 100 ms, on the same number of tokens in all rows. One run each."""
 
 
 def main(steps: int = 40, out: Path = Path("runs/recipes")) -> None:
@@ -36,7 +40,7 @@ def main(steps: int = 40, out: Path = Path("runs/recipes")) -> None:
     It needs root and iproute2. After an interrupt, the same command does the runs that are missing.
 
     Args:
-      steps: Length of the runs on two hosts. One host takes a fifth more.
+      steps: Length of the runs on two hosts, at the default batch size.
       out: Folder for the measurements, and for the page recipes.md.
     """
     with reported(ValueError, OSError, kept=out):
@@ -45,36 +49,40 @@ def main(steps: int = 40, out: Path = Path("runs/recipes")) -> None:
         write_atomically(text := out.absolute() / "help.txt", documentation())
         files = shlex.join([str(local_folder(_MODEL)), "--text-file", str(text)])
         command = f"finetune {files} --context {_CONTEXT} --sample-tokens 0"
-        length = f"--steps {steps} --eval-every {steps} --period {_PERIOD} --no-collect-models"
-        pairs = [run(out, f"{command} {length} --protocol {one}", 2, "10mbit", 100) for one in _RECIPES]
-        length = f"--steps {steps * 6 // 5} --eval-every {_PERIOD}"
-        alone = run(out, f"{command} {length} --protocol no_communication", num_hosts=1)
-        method = _METHOD.format(steps=steps)
-        write_page(out / "recipes.md", "Fine-tuning on two machines", method, [_table(pairs, alone)])
+        method, table = _METHOD.format(steps=steps), _compare(out, command, steps)
+        write_page(out / "recipes.md", "Fine-tuning on two machines", method, [table])
 
 
-def _table(pairs: list[Measured], alone: Measured) -> Grid:
-    lines = tuple(
-        (
-            recipe,
-            f"{one.result.bytes_sent_per_worker / 1e6:.1f}",
-            f"{one.seconds:.0f} ({one.command_seconds:.0f})",
-            f"{2 * _BATCH * _CONTEXT * one.rate():.0f}",
-            f"{2 * one.rate() / alone.rate():.2f}",
-            f"{one.loss():.3f}",
-            f"{alone.loss(one.seconds):.3f}"
-            if one.seconds <= alone.seconds
-            else f"{alone.loss():.3f} after {alone.seconds:.0f} s",
+def _compare(out: Path, command: str, steps: int) -> Grid:
+    def train(protocol: str, steps: int) -> str:
+        return f"{command} --steps {steps} --eval-every {steps} --protocol {protocol}"
+
+    def on_one_host(steps: int) -> Measured:
+        return run(out, train("no_communication", steps), num_hosts=1)
+
+    def cells(measured: Measured, batch: int) -> tuple[str, ...]:
+        return (
+            str(batch),
+            str(measured.result.updates),
+            f"{measured.result.bytes_sent_per_worker / 1e6:.1f}",
+            f"{measured.seconds:.0f} ({measured.command_seconds:.0f})",
+            f"{batch * _CONTEXT * measured.rate():.0f}",
+            f"{measured.loss():.3f}",
         )
-        for recipe, one in zip(_RECIPES, pairs, strict=True)
-    )
+
+    lines, alone = list[tuple[str, ...]](), on_one_host(steps)
+    for recipe, batch in _RECIPES:
+        flags = f"{recipe} --batch-size {batch} --no-collect-models"
+        pair = run(out, train(flags, steps * 2 * _BATCH // batch), 2, "10mbit", 100)
+        alone = on_one_host(math.ceil(pair.seconds * alone.rate()))
+        lines += [(recipe, *cells(pair, batch)), ("one host", *cells(alone, _BATCH))]
     return Grid(
         "Speed, and held-out loss in equal time",
-        ("--protocol", "MB", "seconds", "tokens/s", "x one host", "loss", "loss of one host"),
-        lines,
-        "MB that a host sent by the protocol. Seconds of the steps and exchanges, and in brackets of "
-        f"the whole command. One host alone makes {_BATCH * _CONTEXT * alone.rate():.0f} tokens a "
-        "second; its loss is interpolated between its evaluations, at the same seconds of steps.",
+        ("--protocol", "--batch-size", "steps", "MB", "seconds", "tokens/s", "loss"),
+        tuple(lines),
+        "Below each recipe, one host runs a whole schedule of the steps that its last measured rate "
+        "allows in the same time. MB that a host sent by the protocol. Seconds of the steps and "
+        "exchanges, and in brackets of the whole command.",
     )
 
 

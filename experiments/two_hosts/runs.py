@@ -1,7 +1,6 @@
 """Runs a command of `gossip-jax` on one or two hosts, each with one core."""
 
 import hashlib
-import math
 import os
 import shlex
 import tempfile
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
-import numpy as np
 
 from experiments.links import hosts
 from experiments.links.namespaces import UNLIMITED, require_tools
@@ -39,13 +37,9 @@ class Measured(NamedTuple):
         """The first host's steps a second."""
         return self.result.updates_per_second
 
-    def loss(self, seconds: float | None = None) -> float:
-        """The mean replica's held-out loss: at the end, or interpolated at a time."""
-        losses = [one.scores["validation_loss_aggregate"] for one in self.evaluations]
-        if seconds is None:
-            return losses[-1]
-        times = [one.seconds for one in self.evaluations]
-        return float(np.interp(seconds, times, losses, left=math.nan, right=math.nan))
+    def loss(self) -> float:
+        """The mean replica's held-out loss at the end."""
+        return self.evaluations[-1].scores["validation_loss_aggregate"]
 
 
 def run(

@@ -14,8 +14,8 @@ from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.grids import Grid
 
 _PROGRAM = "python -m experiments.two_hosts.unequal"
-_STEPS, _PERIOD, _BATCH, _SLOWDOWN, _SEEDS = 1_600, 80, 256, 4, range(3)
-_LEARNING_RATES = 0.005, 0.01, 0.02
+_STEPS, _PERIOD, _BATCH, _SLOWDOWN, _SEEDS = 4_800, 80, 256, 4, range(3)
+_LEARNING_RATES = 0.0025, 0.005, 0.01, 0.02
 _EXCHANGE = 0.7  # of a period's computation, on the slow link
 _LOCAL_SGD, _OVERLAP = f"--protocol local_sgd --period {_PERIOD}", f"--overlap {_PERIOD}"
 _SILENT = "--protocol no_communication"
@@ -72,14 +72,22 @@ def _speed_and_loss(out: Path, tuned: str) -> list[Grid]:
     def note(case: str, flags: str, measured: Measured, base: Measured) -> None:
         shares.setdefault((case, flags), []).append(measured.rate() / base.rate())
 
+    def in_equal_time(case: str, flags: str, seed: int, pair: Measured, own_rate: float) -> Measured:
+        steps = max(round(pair.seconds * own_rate), _STEPS)
+        alone = _alone(out, f"{tuned} --seed {seed}", steps)
+        found = f"{pair.loss():.3f}", f"{alone.loss():.3f}", f"{steps:,}"
+        losses.append((case, flags, str(seed), *found))
+        return alone
+
     for seed in _SEEDS:
         common = f"{tuned} --seed {seed}"
         local_sgd, silent = f"{_LOCAL_SGD} {common}", run(out, _train(f"{_SILENT} {common}"))
         rate = f"{bits * silent.rate() / _PERIOD / _EXCHANGE / 1e6:.1f}mbit"
         if seed == 0:
-            note("slow link", "", run(out, _train(local_sgd, _STEPS // 5), rate=rate), silent)
-        note("slow link", _OVERLAP, run(out, _train(f"{local_sgd} {_OVERLAP}"), rate=rate), silent)
-        alone = _alone(out, common)
+            note("slow link", "", run(out, _train(local_sgd, 4 * _PERIOD), rate=rate), silent)
+        pair, alone = run(out, _train(f"{local_sgd} {_OVERLAP}"), rate=rate), _alone(out, common)
+        note("slow link", _OVERLAP, pair, silent)
+        in_equal_time("slow link", _OVERLAP, seed, pair, alone.rate())
         if seed == 0:
             note("slow host", "", probe, alone)
         for case, flags, link in (
@@ -88,11 +96,9 @@ def _speed_and_loss(out: Path, tuned: str) -> list[Grid]:
             ("slow host and link", f"--balance {_OVERLAP}", rate),
         ):
             pair = run(out, _train(f"{local_sgd} {flags}"), rate=link, slowdown=_SLOWDOWN)
-            steps = max(round(pair.seconds * alone.rate()), _STEPS)
             note(case, flags, pair, alone)
-            alone = _alone(out, common, steps)  # also the next case's measure, since speeds drift
-            found = f"{pair.loss():.3f}", f"{alone.loss():.3f}", f"{steps:,}"
-            losses.append((case, flags, str(seed), *found))
+            # Speeds drift, so the next case is compared with this latest run.
+            alone = in_equal_time(case, flags, seed, pair, alone.rate())
     return [
         Grid(
             "Speed",
