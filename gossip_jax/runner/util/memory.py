@@ -8,7 +8,7 @@ import os
 import resource
 from pathlib import Path
 
-_M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = -1, -4, -8  # from malloc.h
+_M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = 1, -1, -4, -8  # from malloc.h
 _CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
 
 
@@ -23,10 +23,11 @@ def reuse_freed_blocks() -> None:
 
     XLA allocates its temporary buffers anew in every step. By default glibc maps large ones from the
     system each time, and their page faults take a fifth of the step or more. Only the main arena can
-    hold blocks of any size.
+    hold blocks of any size. Fast bins are off, since their small chunks keep free blocks from merging.
     """
+    settings = {_M_ARENA_MAX: 1, _M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1, _M_MXFAST: 0}
     with contextlib.suppress(AttributeError, OSError):
-        for setting, value in ((_M_ARENA_MAX, 1), (_M_MMAP_MAX, 0), (_M_TRIM_THRESHOLD, -1)):
+        for setting, value in settings.items():
             ctypes.CDLL(None).mallopt(setting, value)
 
 
