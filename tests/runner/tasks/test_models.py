@@ -1,4 +1,4 @@
-"""The pre-activation ResNet has the thesis's parameters, initialisation and outputs."""
+"""The pre-activation ResNet has the thesis's parameters and outputs, and He-normal initial weights."""
 
 import itertools
 from functools import partial
