@@ -7,7 +7,7 @@ from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid
 
-_NARROW, _FULL, _ALL_REDUCE = "cifar10_narrow", "cifar10_protocols", "AR-4"
+_NARROW, _FULL, _ALL_REDUCE = "cifar10_narrow_long", "cifar10_protocols", "AR-4"
 
 
 def section(document: Document, results: Results) -> list[str]:
@@ -35,8 +35,8 @@ def section(document: Document, results: Results) -> list[str]:
         table.title,
         ("row", "seeds", "worker 0 (%)", "gap to All-reduce", "the thesis's gap"),
         tuple(lines),
-        "Test accuracy with a quarter of the channels of the thesis's ResNet-18 and a tenth of its "
-        "epochs; gaps in percentage points. These runs have not converged, and count in no claim.",
+        "Test accuracy with a quarter of the channels of the thesis's ResNet-18; gaps in percentage "
+        "points. Since the model differs, these runs count in no claim.",
     )
     curves = f"[All scores and learning curves]({_NARROW}.md)" if results.lengths(table) else ""
     has_gaps = _ALL_REDUCE in found and len(found) > 1

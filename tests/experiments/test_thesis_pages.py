@@ -75,8 +75,8 @@ def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
 
 
 def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
-    full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow"))
-    smaller = {"model": "resnet18_narrow", "epochs": 5, "halve_after": (2, 3, 4), "validate_every": 1}
+    full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow_long"))
+    smaller = {"model": "resnet18_narrow", "validate_every": 2}
     for row in narrow.rows:
         (same,) = full.select([row.label])
         assert row.run(seed=0).settings() == same.run(seed=0).replace(**smaller).settings()
@@ -84,14 +84,14 @@ def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     write(tmp_path, "AR-4", 0.89, table=narrow)
     write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
     document = build_report(Results(tmp_path, [MNIST, full, narrow]))
-    pages, figure = document.pages, document.figures["cifar10_narrow-gap"]
+    pages, figure = document.pages, document.figures["cifar10_narrow_long-gap"]
     ours, thesis = figure.chart.panels[0].series
-    assert (ours.x, ours.y, thesis.y) == ((1, 2, 3, 4, 5), (-0.5,) * 5, (-0.71,) * 2)
+    assert (ours.x, ours.y, thesis.y) == (tuple(range(2, 51, 2)), (-0.5,) * 25, (-0.71,) * 2)
     assert "a narrower model and one seed" in figure.caption
     assert "| EG-4-0.031 | 1 | 88.50 | −0.50 | −0.71 |" in pages["REPORT"].text
     assert "| GS-4-0.031 | not run |  |  | −1.45 |" in pages["REPORT"].text
     assert "| CIFAR-10 | not run |  |" in pages["REPORT"].text
-    assert "cifar10_narrow-5-epochs-accuracy.png" in pages["cifar10_narrow"].text
+    assert "cifar10_narrow_long-50-epochs-accuracy.png" in pages["cifar10_narrow_long"].text
 
 
 def test_the_study_of_few_exchanges_is_linked_only_if_the_folder_has_it(tmp_path):
