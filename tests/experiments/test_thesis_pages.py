@@ -74,12 +74,21 @@ def test_shared_runs_count_once_and_other_tables_only_in_the_total(tmp_path):
     assert text.index(f"[{MNIST.title}]") < text.index(f"[{PAIRING.title}]")
 
 
+def test_the_narrow_tables_differ_from_the_thesis_only_in_model_and_schedule():
+    full = tables.load("cifar10_protocols")
+    schedules = {
+        "cifar10_narrow": {"epochs": 5, "halve_after": (2, 3, 4), "validate_every": 1},
+        "cifar10_narrow_long": {"validate_every": 2},
+    }
+    for name, schedule in schedules.items():
+        for row in tables.load(name).rows:
+            (same,) = full.select([row.label])
+            expected = same.run(seed=0).replace(model="resnet18_narrow", **schedule)
+            assert row.run(seed=0).settings() == expected.settings()
+
+
 def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow_long"))
-    smaller = {"model": "resnet18_narrow", "validate_every": 2}
-    for row in narrow.rows:
-        (same,) = full.select([row.label])
-        assert row.run(seed=0).settings() == same.run(seed=0).replace(**smaller).settings()
     write(tmp_path, "AR-4", 0.97)
     write(tmp_path, "AR-4", 0.89, table=narrow)
     write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
