@@ -4,18 +4,16 @@ The cases are missing permissions, I/O errors, and file systems that are unmount
 """
 
 import contextlib
+import ctypes
 import os
 import re
 import shutil
 import subprocess
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-import jax
 import pytest
-from jax.experimental.compilation_cache import compilation_cache
 
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.sweep.job import Job
@@ -24,52 +22,38 @@ from gossip_jax.runner.tasks.images import datasets
 
 FLAGS = ["--width", "8", "--epochs", "3", "--p", "0.5", "--backend", "vmap"]
 FLAGS += ["--checkpoint-every", "1"]
-NOBODY = 65534
+CAPABILITY_VERSION_3, CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH = 0x20080522, 1, 2
 DENIED, BROKEN = "Permission denied", "Input/output error"
 
 
-@pytest.fixture(scope="module", autouse=True)
-def no_cache() -> Iterator[None]:
-    """The user nobody cannot write to the compilation cache."""
-    jax.config.update("jax_enable_compilation_cache", False)
-    compilation_cache.reset_cache()  # jax asks once
-    yield
-    jax.config.update("jax_enable_compilation_cache", True)
-    compilation_cache.reset_cache()
-
-
 @contextlib.contextmanager
-def as_nobody() -> Iterator[None]:
-    """Runs as an unprivileged user; root ignores permissions."""
+def unprivileged() -> Iterator[None]:
+    """Drops the capabilities with which root ignores permissions, in this thread and new ones.
+
+    Another user could not read a clone in a private directory, such as root's home.
+    """
     if os.geteuid():
         yield
         return
-    os.seteuid(NOBODY)
+    libc = ctypes.CDLL(None)
+    header = (ctypes.c_uint32 * 2)(CAPABILITY_VERSION_3, 0)
+    sets = (ctypes.c_uint32 * 6)()  # see capget(2)
+    assert libc.capget(header, sets) == 0
+    effective = sets[0]
+    sets[0] &= ~(1 << CAP_DAC_OVERRIDE | 1 << CAP_DAC_READ_SEARCH)
+    assert libc.capset(header, sets) == 0
     try:
         yield
     finally:
-        os.seteuid(0)
+        sets[0] = effective
+        assert libc.capset(header, sets) == 0
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
-    """An empty directory that every user can enter, unlike `tmp_path`."""
-    path = Path(tempfile.mkdtemp())
-    path.chmod(0o777)
-    yield path
-    for folder, _, _ in os.walk(path):
-        Path(folder).chmod(0o777)
-    shutil.rmtree(path)
-
-
-@pytest.fixture
-def stopped(place, trained) -> Path:
-    """A run owned by the user nobody, stopped between its last epoch and its result."""
-    out = trained(place / "run", *FLAGS)
+def stopped(tmp_path, trained) -> Path:
+    """A run that stopped between its last epoch and its result."""
+    out = trained(tmp_path / "run", *FLAGS)
     (out / "result.json").unlink()
-    if not os.geteuid():
-        for path in (out, *out.rglob("*")):
-            os.chown(path, NOBODY, -1)
     return out
 
 
@@ -109,7 +93,7 @@ def first_file(out: Path) -> Path:
 def test_an_unreadable_file_stops_resuming_and_changes_nothing(of, stopped, train_cli):
     before, path = contents(stopped), of(stopped)
     allow = forbid(path)
-    with as_nobody():
+    with unprivileged():
         code, shown, message = train_cli("--resume", str(stopped))
     allow()
     assert code == 2
@@ -117,7 +101,7 @@ def test_an_unreadable_file_stops_resuming_and_changes_nothing(of, stopped, trai
     assert "cannot be read" in message
     assert "damaged" not in shown + message
     assert contents(stopped) == before
-    with as_nobody():
+    with unprivileged():
         assert train_cli("--resume", str(stopped))[0] == 0
     assert (stopped / "result.json").exists()
 
@@ -139,7 +123,7 @@ def test_an_unreadable_checkpoint_is_not_skipped(stopped, train_cli):
     first_file(stopped).write_bytes(b"")
     before = contents(stopped)
     allow = forbid(stopped / "checkpoints" / "2" / "sha256.json")
-    with as_nobody():
+    with unprivileged():
         code, _, message = train_cli("--resume", str(stopped))
     allow()
     assert code == 2
@@ -232,50 +216,50 @@ def job(settings: str = "") -> Job:
 
 
 @pytest.mark.parametrize("what", ["file", "directory"])
-def test_an_unreadable_record_is_not_run_again(what, place):
-    path = job().record_path(place)
+def test_an_unreadable_record_is_not_run_again(what, tmp_path):
+    path = job().record_path(tmp_path)
     path.parent.mkdir(parents=True)
     path.write_text("{}")
     allow = forbid(path if what == "file" else path.parent)
-    with as_nobody(), pytest.raises(OSError, match=rf"{DENIED}: '{path}'"):
-        job().record(place)
+    with unprivileged(), pytest.raises(OSError, match=rf"{DENIED}: '{path}'"):
+        job().record(tmp_path)
     allow()
 
 
 @pytest.fixture
-def mnist(shared, place) -> Path:
+def mnist(shared, tmp_path) -> Path:
     """A copy for --data-dir; only the requested examples are read."""
-    copy = place / "mnist" / "3.0.1"
+    copy = tmp_path / "mnist" / "3.0.1"
     shutil.copytree(shared / "data" / "tfds" / "mnist" / "3.0.1", copy, copy_function=shutil.copyfile)
-    for path in (place / "mnist", copy):
+    for path in (tmp_path / "mnist", copy):
         path.chmod(0o755)
     return copy
 
 
 @pytest.mark.parametrize("what", ["mnist", "mnist/3.0.1", "mnist/3.0.1/features.json", "records"])
-def test_a_dataset_without_read_permission_is_not_reported_as_damaged(what, mnist, place):
+def test_a_dataset_without_read_permission_is_not_reported_as_damaged(what, mnist, tmp_path):
     (test_records,) = mnist.glob("mnist-test*")
-    path = test_records if what == "records" else place / what
+    path = test_records if what == "records" else tmp_path / what
     allow = forbid(path)
-    with as_nobody(), pytest.raises(OSError, match=rf"{path}.*: {DENIED}; nothing was changed"):
-        datasets.load("mnist", place)
+    with unprivileged(), pytest.raises(OSError, match=rf"{path}.*: {DENIED}; nothing was changed"):
+        datasets.load("mnist", tmp_path)
     allow()
 
 
-def test_an_io_error_of_a_dataset_is_not_called_damage(mnist, place):
+def test_an_io_error_of_a_dataset_is_not_called_damage(mnist, tmp_path):
     (records,) = mnist.glob("mnist-train*")
     records.unlink()
     records.symlink_to("/proc/self/mem")
     with pytest.raises(OSError, match=rf"{records}: {BROKEN}; nothing was changed"):
-        datasets.load("mnist", place)
+        datasets.load("mnist", tmp_path)
 
 
-def test_a_dataset_in_another_format_is_reported_as_such(mnist, place):
+def test_a_dataset_in_another_format_is_reported_as_such(mnist, tmp_path):
     info = mnist / "dataset_info.json"
     info.write_text(info.read_text().replace('"array_record"', '"riegeli"'))
     for path in mnist.glob("mnist-*"):
         path.rename(path.with_name(path.name.replace("array_record", "riegeli")))
     with pytest.raises(ValueError, match=r"is prepared as riegeli") as error:
-        datasets.load("mnist", place)
+        datasets.load("mnist", tmp_path)
     assert not re.search("damaged|delete", str(error.value), re.IGNORECASE)
     assert "--file_format=array_record" in str(error.value)
