@@ -231,8 +231,7 @@ def mnist(shared, tmp_path) -> Path:
     """A copy for --data-dir; only the requested examples are read."""
     copy = tmp_path / "mnist" / "3.0.1"
     shutil.copytree(shared / "data" / "tfds" / "mnist" / "3.0.1", copy, copy_function=shutil.copyfile)
-    for path in (tmp_path / "mnist", copy):
-        path.chmod(0o755)
+    copy.chmod(0o755)  # the original may be read-only
     return copy
 
 
