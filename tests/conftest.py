@@ -185,17 +185,17 @@ def few_programs() -> Iterator[None]:
 def compiled_once() -> Iterator[None]:
     """Lets runs with equal data and settings share their programs across tests."""
     from gossip_jax.runner.tasks.images import models
-    from gossip_jax.runner.trainer import run
+    from gossip_jax.runner.trainer import setup
     from gossip_jax.runner.util import numerics  # not before JAX has been set up above
 
-    make = run.Programs
+    make = setup.Programs
 
     def programs(dataset: Any, group: Any = None) -> Any:
         known = hashlib.sha256(pickle.dumps((dataset, models.MLP, numerics.here()))).digest()
         return _PROGRAMS.setdefault(known, make(dataset))
 
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(run, "Programs", programs)
+        patched.setattr(setup, "Programs", programs)
         yield
 
 

@@ -35,7 +35,8 @@ from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import stepper
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
 ROOT = Path(__file__).parents[1]
 ENVIRONMENT = os.environ | {
@@ -108,7 +109,7 @@ def outcome(out: Path) -> tuple[Any, ...]:
     """Returns the exact state, metrics and result of a run, without durations."""
     directory = RunDirectory(out)
     config = directory.read_config()
-    setup = run.set_up(config, config.load())
+    setup = set_up(config, config.load())
     (progress,) = restore.latest([Journal(setup, directory.checkpoints)], print)
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
@@ -228,12 +229,12 @@ def distance_from_isolated(out: Path) -> float:
     directory = RunDirectory(out)
     config = directory.read_config().replace(backend="vmap")
     lost = records.read(out / "result.json").provenance[-1].get("lost", {})
-    setup = run.set_up(config, config.load())
-    progress = run.start(setup)
+    setup = set_up(config, config.load())
+    progress = initial_progress(setup)
     while progress.epoch < config.training.epochs:
         step = setup.steps_after(progress.epoch) + 1
         isolated = {int(worker): since for worker, since in lost.items() if since <= step}
-        progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
+        progress, _ = next(stepper.epochs_of_one(setup, progress._replace(isolated=isolated)))
     (found,) = restore.latest([Journal(setup, directory.checkpoints)], print)
     left = [worker for worker in range(config.training.workers) if str(worker) not in lost]
     both = (jax.tree.leaves(jax.device_get(one.state.params)) for one in (found, progress))

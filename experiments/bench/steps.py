@@ -19,7 +19,7 @@ from gossip_jax import keys, traffic, training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from gossip_jax.runner.trainer.stepper import Stepper
 from gossip_jax.runner.util import xla
 
@@ -177,9 +177,9 @@ def floor_program(
 
 def protocol_program(config: Config, dataset: Dataset) -> Program:
     """An epoch with these settings, as `gossip-jax train` runs it."""
-    setup = run.set_up(config, dataset)
+    setup = set_up(config, dataset)
     epoch = -(-_STEPS_BEFORE // setup.updates_per_epoch)
-    start = run.start(setup)._replace(epoch=epoch)
+    start = initial_progress(setup)._replace(epoch=epoch)
 
     @functools.cache
     def stepper(rounds: Rounds) -> Stepper:

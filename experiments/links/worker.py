@@ -26,9 +26,10 @@ from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.tasks.images.classification import ACCURACY
-from gossip_jax.runner.trainer import evaluation, loop, run
+from gossip_jax.runner.trainer import evaluation, stepper
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress, set_up
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import cache, memory, numerics, xla
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported
 from gossip_jax.traffic import Traffic
@@ -88,7 +89,7 @@ def _run_all(job: Job, group: ProcessGroup) -> None:
         dataset = next(iter(configs.values())).load()
         programs = Programs(dataset, group)
         for path, config in configs.items():
-            record = measure(job, config, run.set_up(config, dataset, programs, group=group))
+            record = measure(job, config, set_up(config, dataset, programs, group=group))
             if group.is_first:
                 link_records.write(Path(path), record)
                 print(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s", flush=True)
@@ -108,7 +109,7 @@ def measure(job: Job, config: Config, setup: Setup) -> LinkRecord:
     interval = _interval_steps(job, config, setup)
     setup = setup._replace(config=endless, updates_per_epoch=interval, validation=few)
     measure = _Measure(job, config, setup)
-    for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
+    for progress, _ in stepper.epochs_of_one(setup, initial_progress(setup)):
         if measure(progress):
             break
     return measure.record()
@@ -125,7 +126,7 @@ class _Measure:
         self._reached: list[float] | None = None
         self._seconds, self._counted = 0.0, _counters()
 
-    def __call__(self, progress: run.Progress) -> bool:
+    def __call__(self, progress: Progress) -> bool:
         """Records the slowest worker's seconds, and each worker's bytes without and with framing."""
         job = self._job
         counted = _counters()
@@ -182,7 +183,7 @@ def _interval_steps(job: Job, config: Config, setup: Setup) -> int:
     If workers synchronise every τ steps, an interval ends at such a step: in between they drift apart.
     """
     rounds = training.draw_rounds(setup.draw, setup.key, 1, 1_000)
-    sent = run.sent(setup, rounds).bytes_sent.mean() / 1_000
+    sent = count_traffic(setup, rounds).bytes_sent.mean() / 1_000
     step = _STEP_SECONDS + 8 * sent / bits_per_second(job.rate)
     longest = _MAX_RACE_INTERVAL if job.is_race else _MAX_INTERVAL
     interval = min(max(int(job.seconds / _NUM_INTERVALS / step), 1), longest)

@@ -9,14 +9,15 @@ import tyro
 from matplotlib.figure import Figure
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner import training
+from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config, ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
+from gossip_jax.runner.console.display import result_grid
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.trainer import loop, run
-from gossip_jax.runner.trainer.progress import result_grid
+from gossip_jax.runner.trainer import stepper
+from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
 
@@ -79,7 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             for name, setup in setups.items():
                 directory = RunDirectory(out / name)
                 directory.make()
-                records[name] = training.train(training.begin(setup.result(), directory, bar), bar)
+                records[name] = frontend.train(frontend.begin(setup.result(), directory, bar), bar)
                 console.print(f"{len(records)}/{len(setups)} {name}: done", soft_wrap=True)
         finally:
             compiler.shutdown(cancel_futures=True)
@@ -89,10 +90,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     console.print(f"plot: {out / 'accuracy.png'}", soft_wrap=True)
 
 
-def _warm_up(config: Config, dataset: Dataset) -> run.Setup:
+def _warm_up(config: Config, dataset: Dataset) -> Setup:
     """Sets up a run and compiles its programs, by training one epoch that is discarded."""
-    setup = run.set_up(config, dataset)
-    next(loop.epochs_of_one(setup, run.start(setup)))
+    setup = set_up(config, dataset)
+    next(stepper.epochs_of_one(setup, initial_progress(setup)))
     return setup
 
 

@@ -12,7 +12,7 @@ from typing import Annotated
 import tyro
 
 from gossip_jax.cli import _help
-from gossip_jax.runner import resume, training
+from gossip_jax.runner import frontend, resume
 from gossip_jax.runner.config import Config, portable
 from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.elastic import continuation, discovery, division
@@ -93,11 +93,11 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         if processes.is_distributed:
             config = _with_task_info(config)
         else:
-            training.make_devices(config)
-        config = training.configure(config, make_console(quiet=bool(processes.process_id)))
+            frontend.make_devices(config)
+        config = frontend.configure(config, make_console(quiet=bool(processes.process_id)))
         if processes.is_distributed and config.asynchrony.asynchronous:
             raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
-        training.connect(config)
+        frontend.connect(config)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
         counts = _workers_per_process(config, processes)
         config = config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
@@ -105,7 +105,7 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
             make_cpu_devices(counts[processes.process_id or 0] // math.gcd(*counts))
             if config.communication.overlap:
                 xla.add_cpu_thread()
-        out = str(training.directory_of(config))
+        out = str(frontend.directory_of(config))
 
     def directory(proposal: str) -> Path:
         """Each machine may name its own; the default name is that of the first process."""
@@ -177,15 +177,15 @@ def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> Record
     with contextlib.ExitStack() as held:
         with reported(ValueError, OSError):
             require_devices()
-            started = training.prepare(config, out, console, held, watch.enter, group, flags)
+            started = frontend.prepare(config, out, console, held, watch.enter, group, flags)
             hint = resume.hint(out, config, flags)
             interrupts = held.enter_context(Interrupts(console, hint))
             group.set_interruptible(hint)
         with reported(OSError, DisagreementError, UserCodeError, kept=out):
-            record = training.train(started, console, interrupts, watch.enter, flags)
-    training.show_result(config, record, out, console)
+            record = frontend.train(started, console, interrupts, watch.enter, flags)
+    frontend.show_result(config, record, out, console)
     watch.enter("saving")
     with reported(ValueError, OSError, kept=out):
-        training.export_model(started, console)
+        frontend.export_model(started, console)
     console.print(f"took {watch}", soft_wrap=True)
     return record

@@ -8,7 +8,7 @@ from typing import Any
 
 from rich.console import Console
 
-from gossip_jax.runner import resume, training
+from gossip_jax.runner import frontend, resume
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.task import Task
@@ -38,7 +38,7 @@ def train(
     config: Config | None = None,
     *,
     quiet: bool = False,
-    callback: training.Callback | None = None,
+    callback: frontend.Callback | None = None,
 ) -> FinishedRun:
     """Trains in this process and writes a run directory, as `gossip-jax train` does.
 
@@ -67,21 +67,21 @@ def train(
         config = resume.checked(stored, stored.replace(**config.given()))
     console = Console(markup=False, emoji=False, highlight=False, quiet=quiet)
     with contextlib.suppress(RuntimeError):  # the caller has used JAX already: its devices stay
-        training.make_devices(config)
-    config = training.configure(config, console)
+        frontend.make_devices(config)
+    config = frontend.configure(config, console)
     if not quiet:
         require_devices()  # warns if an accelerator is installed, but not in use
-    training.connect(config)
-    out = training.directory_of(config)
+    frontend.connect(config)
+    out = frontend.directory_of(config)
     with contextlib.ExitStack() as held:
-        run = training.prepare(config, out, console, held)
+        run = frontend.prepare(config, out, console, held)
         interrupts = None
         if threading.current_thread() is threading.main_thread():
             interrupts = held.enter_context(Interrupts(console, resume.hint(out, config)))
         try:
-            record = training.train(run, console, interrupts, callback=callback)
+            record = frontend.train(run, console, interrupts, callback=callback)
         except Interrupted as interrupted:
             raise KeyboardInterrupt(str(interrupted)) from None
-    training.show_result(config, record, out, console)
-    training.export_model(run, console)
+    frontend.show_result(config, record, out, console)
+    frontend.export_model(run, console)
     return FinishedRun(out, record)

@@ -18,7 +18,7 @@ from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.trainer import run as trainer
+from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.training import WorkerState
 
 TASKS = """
@@ -189,7 +189,7 @@ def test_reading_a_config_never_imports_its_task(run):
 
 def test_changed_frozen_parameters_are_reported(run, tasks, exported):
     assert "frozen parameters differ" in exported(run, "--task", f"{tasks}:with_other_body")[2]
-    setup = trainer.set_up(config := RunDirectory(run).read_config(), config.load())
+    setup = set_up(config := RunDirectory(run).read_config(), config.load())
     for change, is_reported in ((1e-7, False), (0.01, True)):
         with mock.patch.object(
             setup.program, "frozen", {"body": setup.program.frozen["body"] + change}

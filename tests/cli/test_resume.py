@@ -17,17 +17,17 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import train
-from gossip_jax.runner import training
-from gossip_jax.runner._run import Run
+from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config, names_of
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.run import Run
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
-from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Epoch
+from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
 from tests.support.commands import stop_train
 
@@ -57,7 +57,7 @@ def result_of(directory: Path) -> dict[str, Any]:
 def last_state(directory: Path) -> list[bytes]:
     """The bytes of every leaf of the last checkpoint."""
     config = RunDirectory(directory).read_config()
-    setup = run.set_up(config, load("digits"))
+    setup = set_up(config, load("digits"))
     (progress,) = restore.latest([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
     assert progress.epoch == config.training.epochs
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
@@ -86,15 +86,15 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     shown = io.StringIO()
     console = Console(file=shown, width=300)
     directory = RunDirectory(out)
-    setup = run.set_up(config, dataset)
-    course = training.begin(setup, directory, console)
+    setup = set_up(config, dataset)
+    course = frontend.begin(setup, directory, console)
     if keep_all:
         checkpoints = course.journals[0].checkpoints
         save = checkpoints.start_save
         checkpoints.start_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=checkpoints.positions()
         )
-    training.train(course, console)
+    frontend.train(course, console)
     return shown.getvalue()
 
 
@@ -324,15 +324,15 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
         received = signal.SIGINT
 
     directory, console = RunDirectory(tmp_path), Console(file=io.StringIO())
-    short = run.set_up(Config(width=8, epochs=1, backend="vmap"), digits)
-    course = training.begin(short, directory, console)
-    training.train(course, console, Received())  # pyright: ignore[reportArgumentType]
+    short = set_up(Config(width=8, epochs=1, backend="vmap"), digits)
+    course = frontend.begin(short, directory, console)
+    frontend.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert directory.has_result
     directory = RunDirectory(tmp_path)
-    longer = run.set_up(Config(width=8, epochs=3, backend="vmap"), digits)
-    course = training.begin(longer, directory, console)
+    longer = set_up(Config(width=8, epochs=3, backend="vmap"), digits)
+    course = frontend.begin(longer, directory, console)
     with pytest.raises(Interrupted, match=r"resume with: gossip-jax train --resume \S+ --epochs 3$"):
-        training.train(course, console, Received())  # pyright: ignore[reportArgumentType]
+        frontend.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert not directory.has_result
     assert Checkpoints(tmp_path / "checkpoints").epochs()[-1] == 2
 
@@ -341,7 +341,7 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 def test_a_run_stops_on_a_full_disk_and_resumes_when_there_is_room(
     small_disk, train_cli, monkeypatch, tmp_path
 ):
-    out, ballast, update = small_disk / "run", small_disk / "ballast", training.EpochProgress.update
+    out, ballast, update = small_disk / "run", small_disk / "ballast", frontend.EpochProgress.update
 
     def fill_up(shown: Any, after: Sequence[Epoch]) -> None:
         update(shown, after)
@@ -351,7 +351,7 @@ def test_a_run_stops_on_a_full_disk_and_resumes_when_there_is_room(
             ballast.write_bytes(bytes(shutil.disk_usage(small_disk).free - 200_000))
 
     with monkeypatch.context() as patched:
-        patched.setattr(training.EpochProgress, "update", fill_up)
+        patched.setattr(frontend.EpochProgress, "update", fill_up)
         code, _, message = train_cli(*FLAGS, "--width", "64", "--out", str(out))
     assert code == 2
     assert f"the checkpoint {out}/checkpoints/3 cannot be written: it takes " in message

@@ -13,7 +13,8 @@ import gossip_jax as gj
 from gossip_jax import traffic, wire
 from gossip_jax.cli import demo
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer import evaluation, loop, program, run
+from gossip_jax.runner.trainer import evaluation, program, stepper
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from tests.support import oracles
 from tests.support.cases import BACKENDS, telling_peers
 from tests.support.hlo import collectives, computations
@@ -181,8 +182,8 @@ def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
     def accuracies(wire_dtype):
         for seed in range(3):
             config = dataclasses.replace(settings, wire_dtype=wire_dtype, seed=seed)
-            setup = run.set_up(config, dataset, programs)
-            *_, (progress, _) = loop.epochs_of_one(setup, run.start(setup))
+            setup = set_up(config, dataset, programs)
+            *_, (progress, _) = stepper.epochs_of_one(setup, initial_progress(setup))
             yield evaluation.result(setup, progress).scores["worker_accuracy"]
 
     whole, half = (np.array([*accuracies(wire)]) for wire in (None, "bfloat16"))

@@ -15,7 +15,9 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Metric
 from gossip_jax.runner.recovery.nonfinite import Diverged
-from gossip_jax.runner.trainer import evaluation, run
+from gossip_jax.runner.trainer import evaluation
+from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from tests.runner.test_own_task import LINE, SMALL, Y
 from tests.support.commands import PATIENCE
 
@@ -51,7 +53,7 @@ def command_with_task(folder, text, *command):
 
 def set_up(task):
     config = SMALL.replace(task="task", task_object=task).checked()
-    return run.set_up(config, config.load())
+    return set_up_run(config, config.load())
 
 
 @pytest.mark.slow
@@ -104,7 +106,7 @@ def test_a_run_is_extended_to_the_default_length_but_only_from_python(train_cli)
 
 def test_a_score_is_a_mean_whatever_its_metric_declares():
     setup = set_up(dataclasses.replace(LINE, metrics=[Metric(name="loss", is_mean=True)]))
-    found = evaluation.scores(setup, run.start(setup).state, setup.test)["loss"]
+    found = evaluation.scores(setup, initial_progress(setup).state, setup.test)["loss"]
     np.testing.assert_allclose(found, np.mean(Y[200:] ** 2), rtol=1e-5)
 
 

@@ -9,7 +9,7 @@ from gossip_jax import runner
 from gossip_jax.cli import train
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import _require_same_kind
 
 TASK = """
 import numpy as np
@@ -61,6 +61,6 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(fork, tmp_
 
 def test_processes_with_different_kinds_of_examples_are_refused():
     group = SimpleNamespace(all_gather=lambda kind, name: [kind, 1])
-    run._require_same_kind(np.zeros((3, 5), np.int32), group)
+    _require_same_kind(np.zeros((3, 5), np.int32), group)
     with pytest.raises(ValueError, match="different kinds of data"):
-        run._require_same_kind([np.zeros((2, 5), np.int32)] * 2, group)
+        _require_same_kind([np.zeros((2, 5), np.int32)] * 2, group)

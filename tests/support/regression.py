@@ -5,7 +5,9 @@ import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.runner import Config, Dataset, Task
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import stepper
+from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.setup import set_up as set_up_run
 
 X = np.random.default_rng(0).normal(size=(96, 6)).astype(np.float32)
 
@@ -30,11 +32,11 @@ def configured(**settings):
 
 def set_up(task=TASK, **settings):
     config = configured(task="task", task_object=task, **settings)
-    return run.set_up(config, config.load())
+    return set_up_run(config, config.load())
 
 
 def trained(setup):
-    *_, last = loop.epochs_of_one(setup, run.start(setup))
+    *_, last = stepper.epochs_of_one(setup, initial_progress(setup))
     return last
 
 

@@ -27,7 +27,8 @@ from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
-from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.traffic import Traffic
 
 COUNTERS = "worker_counters"

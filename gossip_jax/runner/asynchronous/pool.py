@@ -19,7 +19,7 @@ from gossip_jax.runner.asynchronous import resources
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import cache, extras, xla
 from gossip_jax.runner.util.streams import flush_output
 

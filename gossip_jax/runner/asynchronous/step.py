@@ -16,11 +16,12 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import run, scoring, streams
+from gossip_jax.runner.trainer import scoring
 from gossip_jax.runner.trainer.accumulation import accumulated
 from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.trainer.partition import ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import make_learner
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import xla
 from gossip_jax.training import WorkerState
 
@@ -42,7 +43,7 @@ class LocalTraining(NamedTuple):
     def of_setup(cls, setup: Setup) -> "LocalTraining":
         """Shares the data and the model that this process has loaded."""
         program = setup.program
-        stream = setup.stream or streams.ShardStream(setup.shards)
+        stream = setup.stream or ShardStream(setup.shards)
         step = _make_step(setup.config, program.learner, setup.updates_per_epoch)
         return cls(setup.config, step, program.frozen, stream)
 
@@ -61,14 +62,14 @@ class LocalTraining(NamedTuple):
         dataset, frozen = config.load(), config.task.frozen()
         if about and identity(dataset.about) != identity(about):
             raise ValueError(f"the driver has read {about}, but this machine has {dataset.about}")
-        parts = run.partition(config, dataset, keys.run_key(config.training.seed))
+        parts = partition(config, dataset, keys.run_key(config.training.seed))
         fixed = make_learner(config, dataset) if frozen is None else None
 
         def learner(frozen: Any) -> Learner:
             return fixed or make_learner(config, None, frozen)
 
         step = _make_step(config, learner, parts.updates_per_epoch)
-        stream = parts.stream or streams.ShardStream(parts.shards)
+        stream = parts.stream or ShardStream(parts.shards)
         return cls(config, step, frozen, stream, _make_validation(config, learner, parts.validation))
 
     def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
@@ -76,9 +77,7 @@ class LocalTraining(NamedTuple):
         settings = self.config.training
         block, skipped = divmod(steps_done, _STEPS_PER_READ)
         for first in itertools.count(block * _STEPS_PER_READ + 1, _STEPS_PER_READ):
-            examples = streams.read(
-                self.stream, settings, worker, range(first, first + _STEPS_PER_READ)
-            )
+            examples = read_stream(self.stream, settings, worker, range(first, first + _STEPS_PER_READ))
             rng = np.random.default_rng([settings.seed, worker, first])
             order = rng.permutation(len(jax.tree.leaves(examples)[0])).reshape(_STEPS_PER_READ, -1)
             for chosen in order[skipped:]:

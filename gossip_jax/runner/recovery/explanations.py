@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 from gossip_jax.runner.recovery.history import Mark, OtherRuns, Part, State, Undecided, states_of
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 
 Hint = Callable[[tuple[str, ...]], str]
 """Returns how to resume the run with these values of `--abandon`."""

@@ -19,9 +19,10 @@ from gossip_jax.runner.storage import parts, states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer import stepper
 from gossip_jax.runner.trainer.plan import Muted
-from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.position import Position
 
@@ -55,7 +56,7 @@ class Fault(NamedTuple):
 
 
 class NanRecovery:
-    """Applies --on-nan to runs that train together. It is the `recover` argument of `loop.epochs`."""
+    """Applies --on-nan to runs that train together, as the `recover` argument of `stepper.epochs`."""
 
     def __init__(self, journals: Sequence[Journal], say: Say):
         """Faults are recorded in the runs' `journals`, and reported through `say`."""
@@ -109,7 +110,7 @@ class NanRecovery:
             f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
             f"the worker and the step"
         )
-        return loop.train_to(setup, saved, setup.steps_done(began)), True
+        return stepper.train_to(setup, saved, setup.steps_done(began)), True
 
 
 def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
@@ -167,7 +168,7 @@ class _Replay:
         """Returns the epoch, and the first non-finite step of each worker that newly diverged in it."""
         setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
         start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
-        after, steps = loop.watched_epoch(setup, start, self._end, muted)
+        after, steps = stepper.watched_epoch(setup, start, self._end, muted)
         found = zip(setup.workers, steps, strict=True)
         return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
 

@@ -17,8 +17,8 @@ from gossip_jax.runner.recovery.history import Mark, OtherRuns, Part, State, Und
 from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
 from gossip_jax.training import WorkerState
@@ -73,7 +73,7 @@ def before(journal: Journal, position: Position) -> Progress:
     """Returns the run at its last complete state before a position, and leaves the journal as it is."""
     survey = _Survey(journal, lambda text: None)
     if not (chosen := survey.before(position)).parts:
-        return run.start(journal.setup)
+        return initial_progress(journal.setup)
     return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
 
 

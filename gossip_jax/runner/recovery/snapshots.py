@@ -16,7 +16,7 @@ from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.run import Progress
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
 

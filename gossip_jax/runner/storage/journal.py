@@ -14,9 +14,9 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
-from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.traffic import Traffic
@@ -113,7 +113,7 @@ class Journal:
 
         A run that begins again keeps its `name`.
         """
-        progress = run.start(self.setup)
+        progress = initial_progress(self.setup)
         self.metrics, self.provenance, self.faults = [], [], []
         self._add_provenance(progress)
         if name is not None:

@@ -20,7 +20,8 @@ import numpy as np
 from gossip_jax.runner.elastic.packing import digest
 from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.position import Position
 from gossip_jax.training import WorkerState
 

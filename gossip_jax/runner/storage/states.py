@@ -7,8 +7,7 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.training import WorkerState
 
 States = dict[int, WorkerState]
@@ -74,7 +73,7 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
     if not workers:
         return states
     kept, like, found = setup.config.spec.kept_at_restart, setup.worker_state, dict(states)
-    own = to_host(setup, run.start(setup).state) | states
+    own = to_host(setup, initial_progress(setup).state) | states
 
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)

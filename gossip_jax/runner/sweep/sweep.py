@@ -7,9 +7,11 @@ from typing import Any
 
 from rich.console import Console
 
-from gossip_jax.runner._run import Run
+from gossip_jax.runner.console import advice
+from gossip_jax.runner.console.display import EpochProgress
 from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.provenance import different_data
@@ -19,10 +21,9 @@ from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.trainer import advice, run
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.progress import EpochProgress
-from gossip_jax.runner.trainer.run import Epoch, Setup
+from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.files import lock_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
@@ -94,7 +95,7 @@ def run_missing(
             if time.monotonic() + longest.get(config.task.name, 0.0) >= deadline:
                 return False
             while batch:
-                setups = [run.set_up(job.config, *datasets[config.source]) for job in batch]
+                setups = [set_up(job.config, *datasets[config.source]) for job in batch]
                 try:
                     _train(batch, setups, results, console, should_stop, interrupts)
                     break
@@ -142,7 +143,7 @@ def _prepare(jobs: Sequence[Job], results: Path, console: Console) -> tuple[list
 def _check(job: Job, results: Path, dataset: Dataset, programs: Programs) -> list[str]:
     """Returns the warnings about a job. Raises ValueError if it cannot start or resume."""
     try:
-        setup = run.set_up(job.config, dataset, programs)
+        setup = set_up(job.config, dataset, programs)
         if job.checkpoints(results).positions():
             restore.latest([Journal(setup, job.checkpoints(results))], lambda text: None)
         return [f"{job.label}: {warning}" for warning in advice.warnings(setup)]

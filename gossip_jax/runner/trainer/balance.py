@@ -6,7 +6,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.runner.trainer.polls import Timing
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 
 SHARES = "shares"
 """In `Progress.cursor` and in the provenance: pairs of a step, and the W shares that hold after it."""

@@ -13,9 +13,10 @@ import numpy as np
 from gossip_jax import keys, metrics, traffic
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.elastic.packing import digest
-from gossip_jax.runner.trainer import bill, fsdp, run
+from gossip_jax.runner.trainer import bill, fsdp
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.run import Epoch, MeanReplica, Progress, Scores, Setup
+from gossip_jax.runner.trainer.setup import Setup, init_arguments
+from gossip_jax.runner.trainer.state import Epoch, MeanReplica, Progress, Scores
 from gossip_jax.training import WorkerState
 
 
@@ -130,7 +131,7 @@ def scores(setup: Setup, state: WorkerState, examples: Any) -> dict[str, np.ndar
 
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
-    stacked = setup.program.to_local(setup.program.init_model(*run.init_arguments(setup)))
+    stacked = setup.program.to_local(setup.program.init_model(*init_arguments(setup)))
     model = jax.tree.map(lambda leaf: _on_host(setup, leaf)[0, ...], stacked)
     found = _score(setup, None, MeanReplica(*model, distance=0.0), examples).of_mean
     assert found is not None

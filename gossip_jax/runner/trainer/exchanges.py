@@ -5,7 +5,6 @@ Any other pause waits for the correction, which is saved with the state and appl
 """
 
 import functools
-import math
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -15,10 +14,9 @@ import numpy as np
 import optax
 from jaxtyping import PyTree
 
-import gossip_jax as gj
-from gossip_jax.runner.trainer import layout, local
+from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.plan import Plan
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import FROZEN, Apart
 from gossip_jax.runner.util import xla
 from gossip_jax.training import WorkerState
@@ -44,8 +42,12 @@ class Exchanges:
         self._delay, self._last = setup.config["overlap"], setup.steps_after(setup.config["epochs"])
         self._due = np.asarray(plan.rounds.step)[plan.communicates]
         self._started, self._is_pending = cursor.get(_STARTED, 0), cursor.get(_IS_PENDING, False)
-        self._place = _beside(setup) if self._delay else setup.program.placement
-        self._state = self._move(state.opt_state[1].state, self._program.placement, self._place)
+        self._place = (
+            layout.beside(setup.program.placement, setup.group)
+            if self._delay
+            else setup.program.placement
+        )
+        self._state = layout.move(state.opt_state[1].state, self._program.placement, self._place)
         self._correction = state.opt_state[1].correction
         self._flight: Future[None] | None = None
         traced = {name: value for name, value in setup.traced.items() if name != FROZEN}
@@ -88,7 +90,7 @@ class Exchanges:
     def close(self) -> Apart:
         """Waits for the exchange in flight, and returns the protocol's part of the state."""
         self._wait()
-        return Apart(self._move(self._state, self._place, self._program.placement), self._correction)
+        return Apart(layout.move(self._state, self._place, self._program.placement), self._correction)
 
     def _wait(self) -> None:
         flight, self._flight = self._flight, None
@@ -99,11 +101,11 @@ class Exchanges:
         self._correction = self._run(snapshot, step, weights, is_at_once=False)
 
     def _run(self, snapshot: PyTree, step: int, weights: PyTree, is_at_once: bool) -> PyTree:
-        own = self._move(snapshot, self._program.placement, self._place), self._state
+        own = layout.move(snapshot, self._program.placement, self._place), self._state
         arguments = (*self._place.scatter(own), *self._shared(step, weights, is_at_once))
         exchange = self._program.exchanges[self._signature]
         result, self._state = jax.block_until_ready(exchange(*jax.block_until_ready(arguments)))
-        return self._move(result, self._place, self._program.placement)
+        return layout.move(result, self._place, self._program.placement)
 
     def _shared(self, step: int, weights: PyTree, is_at_once: bool) -> tuple[PyTree, ...]:
         rounds = self._plan.rounds
@@ -117,34 +119,10 @@ class Exchanges:
             _copy_into.lower(self._correction, params).compile()
             _add.lower(params, self._correction).compile()
         place = self._place
-        own = place.scatter((self._move(params, self._program.placement, place), self._state))
+        own = place.scatter((layout.move(params, self._program.placement, place), self._state))
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         options = xla.compiler_options(place.devices[0].platform)
         return mapped.lower(*own, *shared).compile(compiler_options=options)
-
-    @staticmethod
-    def _move(tree: PyTree, source: gj.Placement, target: gj.Placement) -> PyTree:
-        """Copies this process's rows to other devices, through the host."""
-        if source is target:
-            return tree
-        here, there = map(local.placement_of_process, (source, target))
-        rows = jax.tree.map(np.array, here.gather(local.view(tree, source, here)))
-        return local.view(there.scatter(rows), there, target)
-
-
-def _beside(setup: Setup) -> gj.Placement:
-    """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
-
-    An accelerator runs its programs in order, and so do several CPU devices.
-    """
-    placement, group = setup.program.placement, setup.group
-    counts, cpus = group.worker_counts(placement.num_workers), layout.devices_by_rank(group, "cpu")
-    fewest = [count // math.gcd(*counts) for count in counts]
-    devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
-    if group.size == 1 or len(devices) < sum(fewest):
-        return placement
-    on_cpu = gj.place(placement.num_workers, devices=devices)
-    return placement if on_cpu.mesh == placement.mesh else on_cpu
 
 
 @functools.partial(jax.jit, donate_argnums=0, keep_unused=True)

@@ -1,12 +1,16 @@
-"""Says which devices a run has, and how its workers lie on them."""
+"""Which devices a run has, how its workers lie on them, and which of them are this process's."""
 
 import collections
+import dataclasses
 import itertools
 import math
 from collections.abc import Sequence
 from typing import Any
 
 import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding
+from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
@@ -62,3 +66,64 @@ def name_devices(devices: Sequence[Any], group: ProcessGroup) -> str:
     processes = len({device.process_index for device in devices})
     named = " and ".join(f"{count} x {kind}" for kind, count in kinds.items())
     return named if processes == 1 else f"{named} in {processes} processes"
+
+
+def placement_of_process(placement: gj.Placement) -> gj.Placement:
+    """Returns the placement of this process's workers alone."""
+    if placement.mesh is None or not placement.has_several_processes:
+        return placement
+    mesh = placement.mesh
+    own = [device.process_index == jax.process_index() for device in placement.devices]
+    devices = tuple(device for device, is_own in zip(placement.devices, own, strict=True) if is_own)
+    return dataclasses.replace(
+        placement,
+        num_workers=len(devices) * placement.workers_per_device,
+        devices=devices,
+        mesh=Mesh(mesh.devices[own], mesh.axis_names, axis_types=mesh.axis_types),
+    )
+
+
+def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool = True) -> Any:
+    """Returns this process's shards of placed arrays as arrays of another placement, without a copy.
+
+    One placement is the `placement_of_process` of the other. Stacked arrays then have the rows of the
+    target's workers, and shared ones keep their shape.
+    """
+    mesh = target.mesh
+    if mesh is None or source is target:
+        return tree
+
+    def moved(leaf: jax.Array) -> jax.Array:
+        assert isinstance(leaf.sharding, NamedSharding)
+        spec, shape = leaf.sharding.spec, leaf.shape
+        if is_stacked:
+            shape = target.num_workers, *shape[1:]
+            if not leaf.size:  # JAX replicates empty results
+                return target.scatter(np.empty(shape, leaf.dtype))
+        shards = [shard.data for shard in leaf.addressable_shards]
+        return jax.make_array_from_single_device_arrays(shape, NamedSharding(mesh, spec), shards)
+
+    return jax.tree.map(moved, tree)
+
+
+def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
+    """Returns where exchanges can run during the steps: on the fewest CPU devices of each process.
+
+    An accelerator runs its programs in order, and so do several CPU devices.
+    """
+    counts, cpus = group.worker_counts(placement.num_workers), devices_by_rank(group, "cpu")
+    fewest = [count // math.gcd(*counts) for count in counts]
+    devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
+    if group.size == 1 or len(devices) < sum(fewest):
+        return placement
+    on_cpu = gj.place(placement.num_workers, devices=devices)
+    return placement if on_cpu.mesh == placement.mesh else on_cpu
+
+
+def move(tree: PyTree, source: gj.Placement, target: gj.Placement) -> PyTree:
+    """Copies this process's rows to other devices, through the host."""
+    if source is target:
+        return tree
+    here, there = map(placement_of_process, (source, target))
+    rows = jax.tree.map(np.array, here.gather(view(tree, source, here)))
+    return view(there.scatter(rows), there, target)

@@ -11,8 +11,8 @@ from gossip_jax import training
 from gossip_jax.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.rounds import routes_in_use, silent_round
 from gossip_jax.runner.config.schedules import without_one_way_edges
-from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import xla
 from gossip_jax.traffic import Traffic
 
@@ -86,7 +86,7 @@ def sent(setup: Setup, plan: Plan, start: int, stop: int) -> Traffic:
     size = stop - start
     if start or stop < len(setup.steps_of(setup.config.training.epochs)):
         size = 1 << (size.bit_length() - 1)  # counting is compiled for each length
-    found = run.sent(setup, jax.tree.map(lambda leaf: leaf[1 + start :][:size], plan.rounds))
+    found = count_traffic(setup, jax.tree.map(lambda leaf: leaf[1 + start :][:size], plan.rounds))
     return found if start + size == stop else found + sent(setup, plan, start + size, stop)
 
 

@@ -8,8 +8,8 @@ import numpy as np
 
 import gossip_jax as gj
 from gossip_jax.rounds import in_contact
-from gossip_jax.runner.trainer import plan, run
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress
 from gossip_jax.runner.trainer.stepper import Stepper
 from gossip_jax.runner.util.files import utf8_path
 
@@ -30,7 +30,7 @@ def profile(setup: Setup, directory: Path) -> None:
     rounds = plan.draw(setup, 1, min(_AMONG, setup.steps_after(setup.config.training.epochs)))
     communicates = plan.communicates(setup, rounds)
     chosen = [np.flatnonzero(communicates == kind)[:_OF_EACH_KIND] for kind in (False, True)]
-    stepper, start = Stepper([setup]), run.start(setup)
+    stepper, start = Stepper([setup]), initial_progress(setup)
     (warm,) = stepper.train([start], until=1)
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0  # Python's own calls would hide the rest
@@ -40,7 +40,7 @@ def profile(setup: Setup, directory: Path) -> None:
             traced.enter_context(trace)
         for index in sorted(np.concatenate(chosen).tolist()):
             round = jax.tree.map(lambda leaf, index=index: leaf[index : index + 1], rounds)
-            name = _name(round) if run.sent(setup, round).bytes_sent.any() else "silence"
+            name = _name(round) if count_traffic(setup, round).bytes_sent.any() else "silence"
             epoch, offset = divmod(index, setup.updates_per_epoch)
             dispatch = stepper.prepare([warm._replace(epoch=epoch, offset=offset)])
             with (

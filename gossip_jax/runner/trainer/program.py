@@ -15,8 +15,8 @@ from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, fsdp, layout, local, workload
-from gossip_jax.runner.trainer.dispatch import Block, Dispatcher
+from gossip_jax.runner.trainer import capacity, dispatch, fsdp, layout
+from gossip_jax.runner.trainer.dispatch import Block, Dispatcher, Workload
 from gossip_jax.runner.trainer.scoring import Model, Scorer, batches_of
 from gossip_jax.runner.trainer.step import FROZEN, Step, Tally
 from gossip_jax.runner.util import memory
@@ -73,7 +73,7 @@ class Program:
         """
         self._config, self._is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
-        self.local = local.placement_of_process(placement)
+        self.local = layout.placement_of_process(placement)
         self._learner = make_learner(compiled, dataset, frozen)
         self.step = Step(compiled, self._data_parallel, updates_per_epoch)
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
@@ -93,16 +93,16 @@ class Program:
     @functools.cached_property
     def scorer(self) -> Scorer:
         """Scores replicas on this process's devices."""
-        frozen = local.view(self.frozen, self.placement, self.local, is_stacked=False)
+        frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
         return Scorer(self.local, self.learner, frozen, self._config.task.metrics)
 
     def to_local(self, tree: Any) -> Any:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
-        return local.view(tree, self.placement, self.local)
+        return layout.view(tree, self.placement, self.local)
 
     def from_local(self, tree: Any) -> Any:
         """Inverts `to_local`."""
-        return local.view(tree, self.local, self.placement)
+        return layout.view(tree, self.local, self.placement)
 
     @property
     def can_write(self) -> bool:
@@ -146,7 +146,7 @@ class Program:
             memory.trim()
         return self.dispatchers[signature]
 
-    def _workload(self, state: WorkerState, block: Block) -> workload.Workload:
+    def _workload(self, state: WorkerState, block: Block) -> Workload:
         def one_of(tree: Any, axes: int) -> Any:
             return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[axes:], leaf.dtype), tree)
 
@@ -156,7 +156,9 @@ class Program:
         seeds, shared = block.shared.key.ndim, block.shared
         state, batch = one_of(state, 1 + seeds), one_of(block.batches, 2 + seeds)
         rest = one_of(shared.key, seeds), one_of(shared.traced.get(FROZEN), 0)
-        found = workload.of(jax.make_jaxpr(loss)(state, batch, *rest).jaxpr, capacity.num_bytes(state))
+        found = dispatch.workload_of(
+            jax.make_jaxpr(loss)(state, batch, *rest).jaxpr, capacity.num_bytes(state)
+        )
         return found if self._is_uniform else found._replace(is_light=False, is_uniform=False)
 
     def _data_parallel(self, frozen: Any) -> Learner:

@@ -14,7 +14,7 @@ from gossip_jax.runner import Config
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.timeline import timeline
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from tests.runner.asynchronous import line
 
 TASK = f"{Path(line.__file__)}:task"
@@ -27,7 +27,7 @@ def steps_of_workers(finished):
 
 
 def first_state(setup):
-    return jax.tree.map(lambda leaf: np.array(leaf[0]), run.start(setup).state)
+    return jax.tree.map(lambda leaf: np.array(leaf[0]), initial_progress(setup).state)
 
 
 def test_a_run_ends_after_the_total_of_steps_resumes_and_can_be_watched(train_cli, called):
@@ -53,7 +53,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path):
     finished = runner.train(config=config, quiet=True)
     assert finished.record.result.exchanges
 
-    setup = run.set_up(config, config.checked().load())
+    setup = set_up(config, config.checked().load())
     local = LocalTraining.of_setup(setup)
     workers = {f"worker-{i}": i for i in range(3)}
     states = {name: first_state(setup) for name in workers}
@@ -88,7 +88,7 @@ def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
 
 def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps():
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
-    setup = run.set_up(config.replace(backend="vmap"), config.checked().load())
+    setup = set_up(config.replace(backend="vmap"), config.checked().load())
     local = LocalTraining.of_setup(setup)
     batches = local.batches(1, 0)
     first_70 = [next(batches) for _ in range(70)]

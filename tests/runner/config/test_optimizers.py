@@ -15,9 +15,9 @@ import gossip_jax as gj
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, completed, optimizers, typed
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.trainer import run
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
 PARAMS = {"weight": jnp.arange(1.0, 5.0).reshape(2, 2)}
 GRADS = {"weight": jnp.full((2, 2), 3.0)}
@@ -148,7 +148,7 @@ def test_a_state_initialised_from_the_learning_rate_uses_that_of_the_run():
     programs = Programs(Config(**settings).load())
     for rate in (0.5, 0.25):
         config = Config(**settings, optimizer="rprop", learning_rate=rate, backend="vmap")
-        state = run.start(run.set_up(config, programs._dataset, programs)).state
+        state = initial_progress(set_up(config, programs._dataset, programs)).state
         assert rate in {float(leaf.max()) for leaf in jax.tree.leaves(state.opt_state)}
 
 

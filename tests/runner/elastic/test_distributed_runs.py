@@ -29,7 +29,9 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images import models
 from gossip_jax.runner.tasks.images.models import MLP
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import stepper
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.state import Progress
 from tests.support import shallow
 from tests.support.commands import PATIENCE, ROOT, wait_for
 from tests.support.forked import Forked
@@ -93,7 +95,7 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
     if "kill_at_save" in faults:
         start_save = Journal.start_save
 
-        def die_or_save(journal: Journal, progress: run.Progress) -> None:
+        def die_or_save(journal: Journal, progress: Progress) -> None:
             if progress.epoch == faults["kill_at_save"]:
                 os.kill(os.getppid(), signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -245,16 +247,16 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
     directory = RunDirectory(processes.out)
     config = directory.read_config().replace(backend="vmap")
     dataset = config.load()
-    three, two = (run.set_up(config, dataset, workers=these) for these in ([0, 1, 2], [0, 2]))
+    three, two = (set_up(config, dataset, workers=these) for these in ([0, 1, 2], [0, 2]))
     assert all(three.steps_after(epoch) % period for epoch in (2, 4))
-    expected = run.start(three)
+    expected = initial_progress(three)
     # The returning worker is a copy of the next one, outer state included.
     for setup, rows, epochs in ((three, [0, 1, 2], 2), (two, [0, 2], 2), (three, [0, 1, 1], 1)):
         state = jax.tree.map(lambda leaf, rows=rows: np.asarray(leaf)[rows], expected.state)
         isolated = {} if setup is three else {1: setup.steps_after(2) + 1}
         expected = expected._replace(state=setup.program.placement.scatter(state), isolated=isolated)
         for _ in range(epochs):
-            expected, _ = next(loop.epochs_of_one(setup, expected))
+            expected, _ = next(stepper.epochs_of_one(setup, expected))
     found = state_at(three, directory.checkpoints, 5)
     differences = jax.tree.map(lambda a, b: abs(a - b).max(), found.state.params, expected.state.params)
     assert max(jax.tree.leaves(differences)) < 1e-6

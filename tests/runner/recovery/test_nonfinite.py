@@ -20,18 +20,20 @@ from gossip_jax.delayed import InFlight
 from gossip_jax.keys import Purpose
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
-from gossip_jax.runner import training as runner_training
-from gossip_jax.runner._run import Run
+from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.states import adopt
 from gossip_jax.runner.tasks.images.datasets import load
-from gossip_jax.runner.trainer import loop, program, run
+from gossip_jax.runner.trainer import program, stepper
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.stepper import Stepper
 from tests.support.stored import state_at
 
@@ -84,8 +86,8 @@ def programs(digits) -> Programs:
 @pytest.fixture
 def poison(programs, monkeypatch) -> Callable[..., None]:
     """Makes workers NaN, or infinite, at certain steps."""
-    start = run.start
-    monkeypatch.setattr(run, "Programs", lambda *_: programs)
+    start = initial_progress
+    monkeypatch.setattr("gossip_jax.runner.trainer.setup.Programs", lambda *_: programs)
 
     def at(*where: tuple[int, int], value: float = np.nan) -> None:
         key = gj.keys.run_key(CONFIG.training.seed)
@@ -93,7 +95,7 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
         for number, (worker, step) in enumerate(where):
             keys[number] = jax.random.key_data(gj.keys.derive(key, Purpose.MODEL, step, worker))
 
-        def start_poisoned(setup: run.Setup) -> run.Progress:
+        def start_poisoned(setup: Setup) -> Progress:
             progress = start(setup)
             state = jax.tree.map(
                 lambda leaf: np.broadcast_to(leaf, (CONFIG.training.workers, *leaf.shape)),
@@ -102,7 +104,8 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
             model_state = setup.program.placement.scatter(state)
             return progress._replace(state=progress.state._replace(model_state=model_state))
 
-        monkeypatch.setattr(run, "start", start_poisoned)
+        for module in ("storage.journal", "storage.states", "recovery.restore"):
+            monkeypatch.setattr(f"gossip_jax.runner.{module}.initial_progress", start_poisoned)
 
     return at
 
@@ -123,14 +126,12 @@ def train(path, dataset, **changes: Any) -> str:
     console = Console(file=shown, width=300)
     config = dataclasses.replace(CONFIG, **changes)
     directory = RunDirectory(path)
-    runner_training.train(
-        runner_training.begin(run.set_up(config, dataset), directory, console), console
-    )
+    frontend.train(frontend.begin(set_up(config, dataset), directory, console), console)
     return shown.getvalue()
 
 
-def checkpoint(path, dataset, epoch: int, **changes: Any) -> run.Progress:
-    setup = run.set_up(dataclasses.replace(CONFIG, **changes), dataset)
+def checkpoint(path, dataset, epoch: int, **changes: Any) -> Progress:
+    setup = set_up(dataclasses.replace(CONFIG, **changes), dataset)
     return state_at(setup, RunDirectory(path).checkpoints, epoch)
 
 
@@ -219,11 +220,11 @@ def test_an_isolated_worker_affects_no_peer_and_no_metric(backend, poison, digit
     assert last.isolated == {2: 10}
     assert last.workers == [0, 1, 3]
     assert np.asarray(health.finite_workers(last.state)).all()
-    before = run.set_up(dataclasses.replace(CONFIG, p=1.0, epochs=1, backend=backend), digits)
-    ((first, _),) = loop.epochs_of_one(before, run.start(before))
+    before = set_up(dataclasses.replace(CONFIG, p=1.0, epochs=1, backend=backend), digits)
+    ((first, _),) = stepper.epochs_of_one(before, initial_progress(before))
     assert of_worker(last.state, 2) == of_worker(first.state, 2)
     assert of_worker(last.state, 1) != of_worker(first.state, 1)
-    setup = run.set_up(dataclasses.replace(CONFIG, p=1.0, backend=backend), digits)
+    setup = set_up(dataclasses.replace(CONFIG, p=1.0, backend=backend), digits)
     score = jax.jit(jax.vmap(setup.program.learner(None).score, (0, 0, None)))
     scored = score(last.state.params, last.state.model_state, digits.test)
     right = np.asarray(scored["accuracy"])
@@ -293,7 +294,7 @@ def test_no_replay_starts_before_an_earlier_isolation(poison, digits, monkeypatc
     """The checkpoint after that may be damaged."""
     poison((1, 12), (3, 30))
     with monkeypatch.context() as patched:
-        patched.setattr(restore, "before", lambda journal, epoch: run.start(journal.setup))
+        patched.setattr(restore, "before", lambda journal, epoch: initial_progress(journal.setup))
         with pytest.raises(Diverged, match="needs its checkpoint of epoch 2"):
             train(tmp_path, digits)
     last = RunDirectory(tmp_path).checkpoints.epochs()[-1]
@@ -361,7 +362,7 @@ def test_a_restart_also_resets_nonfinite_state_that_the_worker_would_keep(poison
 def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poison, digits, tmp_path):
     poison((1, 12))  # of seed 0: the other has keys of its own
     configs = [dataclasses.replace(CONFIG, epochs=3, seed=seed) for seed in (0, 1)]
-    setups = [run.set_up(config, digits) for config in configs]
+    setups = [set_up(config, digits) for config in configs]
     checkpoints = [RunDirectory(tmp_path / str(seed)).checkpoints for seed in (0, 1)]
     said, seen = list[str](), []
     with Run.of_seeds(setups, checkpoints, said.append) as seeds:
@@ -407,9 +408,9 @@ def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):
 def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     """It has no more than those of the model and the protocol, which `training.train_epoch` has too."""
     monkeypatch.undo()  # the fault injection
-    setup = run.set_up(dataclasses.replace(CONFIG, epochs=1), digits, Programs(digits))
-    list(loop.epochs_of_one(setup, run.start(setup)))
-    loop.watched_epoch(setup, run.start(setup))
+    setup = set_up(dataclasses.replace(CONFIG, epochs=1), digits, Programs(digits))
+    list(stepper.epochs_of_one(setup, initial_progress(setup)))
+    stepper.watched_epoch(setup, initial_progress(setup))
     plain, watched = (opcodes(one.programs["steps"]) for one in setup.program.dispatchers.values())
 
     task = program.make_learner(CONFIG.checked(), digits)
@@ -420,7 +421,7 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
 
     placed: Any = setup.program.placement.map(epoch, (0, 0, None, None, None), donate_argnums=(0,))
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
-    arguments = run.start(setup).state, setup.shards, rounds, setup.key, setup.traced
+    arguments = initial_progress(setup).state, setup.shards, rounds, setup.key, setup.traced
     assert plain["is-finite"] == opcodes(placed.lower(*arguments).compile())["is-finite"]
     assert watched["is-finite"] > plain["is-finite"]
 

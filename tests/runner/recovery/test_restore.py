@@ -12,14 +12,14 @@ from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.tasks.pretrained.settings import TASK
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.position import Position
 
 
 @pytest.fixture(scope="module")
 def setup():
     config = Config(dataset="quadratic", workers=2, backend="vmap")
-    return run.set_up(config, config.load())
+    return set_up(config, config.load())
 
 
 @pytest.fixture

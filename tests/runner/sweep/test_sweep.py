@@ -28,9 +28,11 @@ from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer import evaluation, loop, program, run
+from gossip_jax.runner.trainer import evaluation, program, stepper
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util.interrupts import Interrupted
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch", "shallow_mlp")]
@@ -111,8 +113,8 @@ def plain_outcome(digits) -> Callable[[Job], str]:
 
     @functools.cache
     def finish_plainly(job: Job) -> str:
-        setup = run.set_up(job.config, digits, of_their_own)
-        after = list(loop.epochs_of_one(setup, run.start(setup)))
+        setup = set_up(job.config, digits, of_their_own)
+        after = list(stepper.epochs_of_one(setup, initial_progress(setup)))
         return outcome(
             evaluation.result(setup, after[-1][0]), [metrics for _, metrics in after if metrics]
         )
@@ -125,7 +127,7 @@ def stop_after_each_epoch(monkeypatch):
     """Sends Ctrl-C after every epoch, and restarts. The function returns the epochs of the stops."""
     epochs = []
 
-    def update(_: Any, after: Sequence[run.Epoch]) -> None:
+    def update(_: Any, after: Sequence[Epoch]) -> None:
         epochs.append(after[0].progress.epoch)
         raise KeyboardInterrupt
 
@@ -154,7 +156,7 @@ def forbid_training(monkeypatch) -> None:
     def train(*_: Any) -> None:
         raise AssertionError("trained")
 
-    monkeypatch.setattr(loop, "epochs", train)
+    monkeypatch.setattr(stepper, "epochs", train)
 
 
 def kill(*_: Any) -> None:
@@ -263,13 +265,13 @@ def test_a_run_that_two_tables_share_trains_once(monkeypatch, tmp_path):
 
 def test_a_run_wanted_twice_trains_once(monkeypatch, tmp_path):
     trained = collections.Counter()
-    epochs = loop.epochs
+    epochs = stepper.epochs
 
-    def counted(setups: Sequence[run.Setup], *arguments: Any) -> Any:
+    def counted(setups: Sequence[Setup], *arguments: Any) -> Any:
         trained.update(setup.config.training.seed for setup in setups)
         return epochs(setups, *arguments)
 
-    monkeypatch.setattr(loop, "epochs", counted)
+    monkeypatch.setattr(stepper, "epochs", counted)
     (job,) = jobs(ROWS["no_communication"])
     finish([job, job._replace(label="B")], tmp_path, together=2)
     assert trained == {0: 1}
@@ -628,17 +630,17 @@ def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_pat
     wanted = jobs(HEALTHY, seeds=(0, 1), on_nan="isolate")
     find = faults._nonfinite_workers
 
-    def diverged(setup: Any, progress: run.Progress) -> list[int]:
+    def diverged(setup: Any, progress: Progress) -> list[int]:
         return [2] if (setup.config.training.seed, progress.epoch) == (1, 2) else find(setup, progress)
 
-    watched = loop.watched_epoch
+    watched = stepper.watched_epoch
 
-    def nonfinite_once(setup: Any, progress: run.Progress, *silent: Any) -> Any:
+    def nonfinite_once(setup: Any, progress: Progress, *silent: Any) -> Any:
         after, sick_from = watched(setup, progress, *silent)
         return after, sick_from if progress.isolated else np.array([0, 0, 12, 0])
 
     monkeypatch.setattr(faults, "_nonfinite_workers", diverged)
-    monkeypatch.setattr(loop, "watched_epoch", nonfinite_once)
+    monkeypatch.setattr(stepper, "watched_epoch", nonfinite_once)
     shown = finish(wanted, tmp_path / "together", together=2)
     assert "worker 2 became NaN or infinite at step 12, in epoch 2: isolated" in shown
     healthy, isolated = (read(job, tmp_path / "together") for job in wanted)

@@ -15,7 +15,7 @@ from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
 
 # The gradient is always 1, so the weight is minus the sum of the learning rates.
@@ -104,7 +104,7 @@ def test_frozen_parameters_may_be_arrays_of_another_library():
             return X
 
     config = with_task(dataclasses.replace(SLOPE, frozen=lambda: {"base": Tensor()})).checked()
-    np.testing.assert_array_equal(run.set_up(config, config.load()).program.frozen["base"], X)
+    np.testing.assert_array_equal(set_up_run(config, config.load()).program.frozen["base"], X)
 
 
 def with_state(change):
@@ -144,7 +144,7 @@ def looping(weight, batch):
 def test_a_mistake_is_named_in_one_line_before_training(parts, message):
     def set_up():
         config = with_task(dataclasses.replace(SLOPE, **parts)).checked()
-        run.set_up(config, config.load())
+        set_up_run(config, config.load())
 
     with pytest.raises(ValueError, match=message) as raised:
         set_up()

@@ -6,7 +6,8 @@ import pytest
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import evaluation, loop, run
+from gossip_jax.runner.trainer import evaluation, stepper
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
 pytestmark = pytest.mark.usefixtures("compiled_once")
 DATASET = quadratic.load(None)
@@ -17,8 +18,8 @@ def distances(**settings) -> np.ndarray:
     """How far each worker ends from the optimum, when all train on the whole of their shards."""
     usual = {"learning_rate": 0.3, "epochs": 400, "validate_every": 100}
     config = Config(**(WHOLE | usual | settings)).checked()
-    setup = run.set_up(config, DATASET)
-    *_, (progress, _) = loop.epochs_of_one(setup, run.start(setup))
+    setup = set_up(config, DATASET)
+    *_, (progress, _) = stepper.epochs_of_one(setup, initial_progress(setup))
     return np.array(evaluation.result(setup, progress).scores["worker_distance"])
 
 
@@ -71,9 +72,9 @@ def test_on_non_iid_data_dpsgd_is_biased_and_tracking_and_diffusion_are_exact():
 @pytest.mark.slow
 def test_a_validation_set_of_its_own_leaves_nothing_to_hold_out():
     with pytest.raises(ValueError, match="has a validation set of its own"):
-        run.set_up(Config(**WHOLE, validation_examples=8), DATASET)
-    setup = run.set_up(Config(**WHOLE, seed=1), DATASET)
-    other = run.set_up(Config(**WHOLE, seed=2), DATASET)
+        set_up(Config(**WHOLE, validation_examples=8), DATASET)
+    setup = set_up(Config(**WHOLE, seed=1), DATASET)
+    other = set_up(Config(**WHOLE, seed=2), DATASET)
     assert sorted(setup.shards.target.ravel()) == sorted(DATASET.train.target)
     assert not np.array_equal(setup.shards.target, other.shards.target)
 

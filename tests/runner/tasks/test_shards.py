@@ -14,7 +14,8 @@ from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import set_up as set_up_run
 
 DIGITS = datasets.load("digits")
 KEY = keys.run_key(0)
@@ -26,9 +27,9 @@ def divided(kind: Any, num_workers: int = 16, alpha: float = 0.1, seed: int = 0)
     return shards.divide(numbers, numbers % 10, num_workers, kind, alpha, keys.run_key(seed))
 
 
-def set_up(**settings: Any) -> run.Setup:
+def set_up(**settings: Any) -> Setup:
     config = Config(width=8, **({"backend": "vmap"} | settings))
-    return run.set_up(config, DIGITS)
+    return set_up_run(config, DIGITS)
 
 
 def skew(counts: np.ndarray) -> float:

@@ -16,14 +16,14 @@ import pytest
 import tensorflow_datasets as tfds
 
 from gossip_jax import keys
-from gossip_jax.runner import training
+from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
-from gossip_jax.runner.trainer import run
+from gossip_jax.runner.trainer.setup import Setup, set_up
 from tests.support.prepared import write_tfds
 
 LETTERS = b"abcdefghijklmnopqrstuvwxyz" * 2_000
@@ -232,7 +232,7 @@ def test_validation_and_test_use_their_own_windows(file):
     """Validation data chooses settings, so it must differ from the test data."""
     config = Config(dataset="text", text_file=file, context=16, features=32, backend="vmap")
     dataset = config.load()
-    setup = run.set_up(config, dataset)
+    setup = set_up(config, dataset)
     assert setup.validation is dataset.validation
     assert setup.test is dataset.test
 
@@ -240,10 +240,10 @@ def test_validation_and_test_use_their_own_windows(file):
 def test_processes_that_read_different_texts_get_an_error():
     group = SimpleNamespace(broadcast=lambda text, name: text)
     setup = SimpleNamespace(about={"sha256": "a"}, is_streamed=False, group=group)
-    training.require_same_data(cast(run.Setup, setup))
+    frontend.require_same_data(cast(Setup, setup))
     group.broadcast = lambda text, name: text.replace('"a"', '"b"')
     with pytest.raises(ValueError, match=r'first process has read .*"b".*this one .*"a"'):
-        training.require_same_data(cast(run.Setup, setup))
+        frontend.require_same_data(cast(Setup, setup))
 
 
 def test_unprintable_bytes_are_shown_as_question_marks():

@@ -11,9 +11,11 @@ from gossip_jax import metrics
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.tasks.images import classification, datasets
-from gossip_jax.runner.trainer import evaluation, run
+from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.run import Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
+from gossip_jax.runner.trainer.setup import set_up as set_up_run
+from gossip_jax.runner.trainer.state import Progress
 
 
 class Normed(nn.Module):
@@ -35,7 +37,7 @@ def programs() -> Programs:
 def set_up(programs: Programs, monkeypatch, **settings: Any) -> Setup:
     monkeypatch.setattr(classification, "make_model", lambda *_: Normed())
     config = Config(epochs=1, backend="vmap", **settings)
-    return run.set_up(config, datasets.load("digits"), programs)
+    return set_up_run(config, datasets.load("digits"), programs)
 
 
 def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]) -> Progress:
@@ -47,7 +49,7 @@ def progress_of(setup: Setup, rng: np.random.Generator, isolated: dict[int, int]
         )
         return drawn.astype(np.float32)
 
-    start = run.start(setup)
+    start = initial_progress(setup)
     statistics = jax.tree_util.tree_map_with_path(disturb, start.state.model_state)
     state = start.state._replace(model_state=statistics)
     return start._replace(state=state, epoch=1, seconds=1.0, isolated=isolated)

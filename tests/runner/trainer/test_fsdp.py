@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner import Config, Dataset, Task, train
-from gossip_jax.runner.trainer import fsdp, run
+from gossip_jax.runner.trainer import fsdp
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 
 X = np.random.default_rng(0).normal(size=(80, 6)).astype(np.float32)
 TASK = Task(
@@ -41,8 +42,8 @@ def test_a_sharded_run_that_is_resumed_equals_an_unsharded_one(tmp_path, protoco
 
 def test_each_device_holds_one_shard_of_state_and_frozen_weights():
     config = SETTINGS.replace(task="task", task_object=TASK, devices_per_worker=4).checked()
-    setup = run.set_up(config, config.load())
-    matrices = [leaf for leaf in jax.tree.leaves(run.start(setup).state) if leaf.ndim == 3]
+    setup = set_up(config, config.load())
+    matrices = [leaf for leaf in jax.tree.leaves(initial_progress(setup).state) if leaf.ndim == 3]
     assert len(matrices) == 3  # the parameter and Adam's moments
     assert {leaf.addressable_data(0).shape for leaf in matrices} == {(1, 2, 3)}
     shared = setup.program.placement.share(setup.program.frozen)  # as before every epoch

@@ -14,8 +14,9 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer import loop, run
+from gossip_jax.runner.trainer import stepper
 from gossip_jax.runner.trainer.profiling import profile
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from gossip_jax.runner.trainer.stepper import Stepper
 from gossip_jax.workers import Backend
 from tests.support.hlo import turns
@@ -81,9 +82,9 @@ def test_the_checker_detects_a_copy(dataset):
 
 @pytest.mark.slow
 def test_memory_does_not_grow_over_a_run(shallow_mlp):
-    setup = run.set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), datasets.load("digits"))
+    setup = set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), datasets.load("digits"))
     sizes = []
-    for progress, _ in loop.epochs_of_one(setup, run.start(setup)):
+    for progress, _ in stepper.epochs_of_one(setup, initial_progress(setup)):
         jax.block_until_ready(progress.state)
         sizes.append(sum(array.nbytes for array in jax.live_arrays()))
     sizes[-1] -= gj.traffic.num_bytes(progress.mean.params)  # which is kept for the test set
@@ -109,7 +110,7 @@ def named() -> Iterator[None]:
     ],
 )
 def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
-    setup = run.set_up(Config(width=16, **settings).checked(), datasets.load("digits"))
+    setup = set_up(Config(width=16, **settings).checked(), datasets.load("digits"))
     profile(setup, tmp_path)
     (path,) = tmp_path.rglob("perfetto_trace.json.gz")
     events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]
@@ -122,8 +123,8 @@ def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
 @pytest.mark.usefixtures("named", "shallow_mlp")
 @pytest.mark.slow
 def test_operations_are_named_after_their_purpose():
-    setup = run.set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
-    program = Stepper([setup]).prepare([run.start(setup)]).programs["steps"].as_text()
+    setup = set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
+    program = Stepper([setup]).prepare([initial_progress(setup)]).programs["steps"].as_text()
     scopes = set(re.findall(r"/(gradient|optimizer|exchange_\d-\d(?:_\d-\d)*)/", program))
     pairs = {f"exchange_{i}-{k}" for i in range(4) for k in range(i + 1, 4)}
     assert scopes == {"gradient", "optimizer"} | pairs

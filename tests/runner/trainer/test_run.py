@@ -23,10 +23,11 @@ from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.classification import classification
 from gossip_jax.runner.tasks.images.models import MLP
-from gossip_jax.runner.trainer import evaluation, loop, run
+from gossip_jax.runner.trainer import evaluation, stepper
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from tests.support.fabricated import accuracy_of
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
@@ -50,10 +51,10 @@ def workers(result: Result) -> list[float]:
 
 @functools.cache
 def finish_once(config: Config) -> tuple[Result, list[EpochMetrics]]:
-    setup = run.set_up(config, datasets.load("digits"))
-    start = progress = run.start(setup)
+    setup = set_up(config, datasets.load("digits"))
+    start = progress = initial_progress(setup)
     metrics = []
-    for progress, epoch in loop.epochs_of_one(setup, start):  # noqa: B007
+    for progress, epoch in stepper.epochs_of_one(setup, start):  # noqa: B007
         metrics.append(epoch)
     return evaluation.result(setup, progress), metrics
 
@@ -175,10 +176,10 @@ def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
 @pytest.mark.slow
 def test_a_run_can_continue_from_its_last_state(digits):
     whole, _ = finish(dataclasses.replace(SMALL, epochs=4), digits)
-    half = run.set_up(dataclasses.replace(SMALL, epochs=2), digits)
-    rest = run.set_up(dataclasses.replace(SMALL, epochs=4), digits)
-    (*_, (progress, _)) = loop.epochs_of_one(half, run.start(half))
-    (*_, (progress, _)) = loop.epochs_of_one(rest, progress)
+    half = set_up(dataclasses.replace(SMALL, epochs=2), digits)
+    rest = set_up(dataclasses.replace(SMALL, epochs=4), digits)
+    (*_, (progress, _)) = stepper.epochs_of_one(half, initial_progress(half))
+    (*_, (progress, _)) = stepper.epochs_of_one(rest, progress)
     resumed = evaluation.result(rest, progress)
     assert resumed.scores == whole.scores
     assert resumed.consensus_distance == whole.consensus_distance
@@ -270,8 +271,8 @@ def test_the_gpu_table_runs_scaled_down_on_a_cpu(label, workers, digits):
         epochs=1,
     )
     with jax.numpy_dtype_promotion("standard"):  # which optax's schedule needs
-        setup = run.set_up(dataclasses.replace(config, backend="vmap"), images)
-        ((progress, metrics),) = loop.epochs_of_one(setup, run.start(setup))
+        setup = set_up(dataclasses.replace(config, backend="vmap"), images)
+        ((progress, metrics),) = stepper.epochs_of_one(setup, initial_progress(setup))
         assert metrics is not None
         assert metrics.updates == 2
         assert 0 < evaluation.result(setup, progress).consensus_distance < np.inf
@@ -298,25 +299,25 @@ def test_augmentation_applies_to_training_and_not_to_evaluation(augment, digits)
 
 
 def test_training_on_a_subset_uses_the_given_number_of_examples(digits):
-    setup = run.set_up(dataclasses.replace(SMALL, train_examples=256), digits)
-    whole = run.set_up(SMALL, digits)
+    setup = set_up(dataclasses.replace(SMALL, train_examples=256), digits)
+    whole = set_up(SMALL, digits)
     assert setup.shards.image.shape[:2] == (4, 64)
     np.testing.assert_array_equal(
         setup.shards.label.reshape(-1), np.asarray(whole.shards.label).reshape(-1)[:256]
     )
     with pytest.raises(ValueError, match="1200 examples to train on; got --train-examples 1204"):
-        run.set_up(dataclasses.replace(SMALL, train_examples=1204), digits)
+        set_up(dataclasses.replace(SMALL, train_examples=1204), digits)
 
 
 def test_validation_runs_at_its_interval_and_after_the_last_epoch(digits):
     config = dataclasses.replace(SMALL, epochs=5, validate_every=2)
-    setup = run.set_up(config, digits)._replace(test=None)  # the test set is unused before the end
-    metrics = [metrics for _, metrics in loop.epochs_of_one(setup, run.start(setup))]
+    setup = set_up(config, digits)._replace(test=None)  # the test set is unused before the end
+    metrics = [metrics for _, metrics in stepper.epochs_of_one(setup, initial_progress(setup))]
     assert [one and one.epoch for one in metrics] == [None, 2, None, 4, 5]
 
 
 def test_a_remainder_of_fewer_examples_than_workers_is_dropped(digits):
-    setup = run.set_up(SMALL.replace(workers=7, batch_size=7), digits)
+    setup = set_up(SMALL.replace(workers=7, batch_size=7), digits)
     assert setup.shards.label.shape == (7, 1200 // 7)
 
 
@@ -337,8 +338,8 @@ def test_the_next_batches_are_read_during_an_epoch_and_their_error_waits_for_its
         loss=lambda x, batch: ((x - batch) ** 2).mean(),
     )
     config = Config(task="task", task_object=task, workers=2, steps=6, eval_every=2, backend="vmap")
-    setup = run.set_up(config, dataset := config.load(), Programs(dataset))
-    epochs = loop.epochs_of_one(setup, run.start(setup))
+    setup = set_up(config, dataset := config.load(), Programs(dataset))
+    epochs = stepper.epochs_of_one(setup, initial_progress(setup))
     next(epochs)
     assert calls[-1] == (3, threading.current_thread())
     assert next(epochs).progress.epoch == 2

@@ -15,9 +15,11 @@ from gossip_jax import runner, training
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency
-from gossip_jax.runner.trainer import batches, evaluation, loop, run, scoring, workload
+from gossip_jax.runner.trainer import batches, dispatch, evaluation, scoring, stepper
+from gossip_jax.runner.trainer.dispatch import Workload, workload_of
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.polls import Polls, Wish
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.stepper import Hooks, Stepper
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import hlo
@@ -26,7 +28,7 @@ from tests.support.regression import TASK, X, assert_close, configured, set_up, 
 
 @pytest.fixture
 def heavy(monkeypatch):
-    monkeypatch.setattr(workload, "_LIGHT_OPERATIONS", 0)
+    monkeypatch.setattr(dispatch, "_LIGHT_OPERATIONS", 0)
 
 
 def programs_of(setup):
@@ -39,7 +41,7 @@ def by_the_library(setup):
     epoch = training.train_epoch(setup.program.learner(None).loss, optimizer, 2)
     rounds = training.draw_rounds(setup.draw, setup.key, 1, setup.updates_per_epoch)
     mapped = setup.program.placement.map(epoch, (0, 0, None, None))
-    return mapped(run.start(setup).state, setup.shards, rounds, setup.key)
+    return mapped(initial_progress(setup).state, setup.shards, rounds, setup.key)
 
 
 CASES = {name: at_frequency(name, 1 / 4) for name in ("elastic_gossip", *SPECS)}
@@ -75,7 +77,7 @@ def test_heavy_steps_equal_the_librarys_epoch_and_silent_ones_hold_no_collective
 )
 def test_heavy_steps_of_one_worker_at_a_time_equal_light_ones(settings, monkeypatch):
     light = trained(set_up(p=0.25, **settings))
-    monkeypatch.setattr(workload, "of", lambda *_: workload.Workload(False, has_convolution=True))
+    monkeypatch.setattr(dispatch, "workload_of", lambda *_: Workload(False, has_convolution=True))
     heavy = trained(set_up(p=0.25, **settings))
     assert_close(heavy.progress.state, light.progress.state)
     assert heavy.metrics.training_loss == pytest.approx(light.metrics.training_loss, rel=1e-5)
@@ -105,7 +107,7 @@ def test_scoring_the_initial_model_builds_no_second_optimizer_state(monkeypatch)
 
 def test_only_small_steps_of_known_length_are_light():
     def is_light(function, size=8, state=0):
-        return workload.of(jax.make_jaxpr(function)(np.ones((size, size))).jaxpr, state).is_light
+        return workload_of(jax.make_jaxpr(function)(np.ones((size, size))).jaxpr, state).is_light
 
     assert is_light(lambda x: x @ x)
     assert not is_light(lambda x: x @ x, size=512)
@@ -118,11 +120,11 @@ def test_only_small_steps_of_known_length_are_light():
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("operations", [0, 2**24], ids=["heavy", "light"])
 def test_pauses_and_a_shorter_last_interval_change_no_bit_and_compile_nothing(operations, monkeypatch):
-    monkeypatch.setattr(workload, "_LIGHT_OPERATIONS", operations)
+    monkeypatch.setattr(dispatch, "_LIGHT_OPERATIONS", operations)
     setup = set_up(p=0.25, steps=12, eval_every=7)
-    whole, paused = trained(setup).progress, run.start(setup)
+    whole, paused = trained(setup).progress, initial_progress(setup)
     for step in (1, 4, 9, 12):
-        paused = loop.train_to(setup, paused, step)
+        paused = stepper.train_to(setup, paused, step)
     assert_close(paused.state, whole.state, 0)
     assert (paused.cursor, paused.traffic.exchanges) == (whole.cursor, whole.traffic.exchanges)
     assert len(setup.program.dispatchers) == 1
@@ -229,7 +231,7 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, monkeypatch):
         loss=lambda params, batch, state: (TASK.loss(params, batch, state), jax.random.split(state)[0]),
     )
     light = trained(set_up(task, p=0.25, backend=backend))
-    monkeypatch.setattr(workload, "of", lambda *_: workload.Workload(False, has_convolution=True))
+    monkeypatch.setattr(dispatch, "workload_of", lambda *_: Workload(False, has_convolution=True))
     heavy = trained(set_up(task, p=0.25, backend=backend))
     assert_close(heavy.progress.state.params, light.progress.state.params)
 
@@ -241,7 +243,7 @@ def test_pieces_of_a_stream_with_other_shapes_are_not_joined():
 
 def test_steps_are_reported_with_their_loss():
     seen, setup = [], set_up()
-    Stepper([setup], Hooks(on_step=lambda *now: seen.append(now))).train([run.start(setup)])
+    Stepper([setup], Hooks(on_step=lambda *now: seen.append(now))).train([initial_progress(setup)])
     assert seen == [(12, pytest.approx(trained(setup).metrics.training_loss))]
 
 

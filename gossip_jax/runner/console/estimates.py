@@ -5,9 +5,9 @@ import math
 import jax
 from rich.filesize import decimal
 
-from gossip_jax.runner.trainer import bill, plan, run
+from gossip_jax.runner.trainer import bill, plan
 from gossip_jax.runner.trainer.capacity import num_bytes
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup
 
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
@@ -23,7 +23,7 @@ def _parameters(setup: Setup) -> str:
         return f"{count:,} ({decimal(num_bytes(tree))})"
 
     frozen = setup.program.frozen
-    trained = f"parameters: {size(run.replica(setup))} trained"
+    trained = f"parameters: {size(setup.worker_state.params)} trained"
     return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
 
 
@@ -43,7 +43,7 @@ def _traffic(setup: Setup) -> str:
     counted = min(steps, max(_MAX_COUNTED_STEPS, setup.config["period"]))
     config = setup.config
     rounds = plan.draw(setup, 1, counted)
-    sent = config.spec.count(rounds, run.replica(setup), **config.protocol_options)
+    sent = config.spec.count(rounds, setup.worker_state.params, **config.protocol_options)
     protocol = float(sent.bytes_sent.mean()) * steps / counted
     others = _other_traffic(setup, protocol)
     if not protocol:

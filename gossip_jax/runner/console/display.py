@@ -13,7 +13,8 @@ from rich.progress import Progress as Bar
 
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import Result
-from gossip_jax.runner.trainer.run import Epoch, Setup
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.grids import Grid, megabytes, percent
 

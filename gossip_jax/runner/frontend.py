@@ -14,12 +14,14 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from gossip_jax.runner import resume
-from gossip_jax.runner._run import OnPhase, Run
 from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.validation import check_ranges
+from gossip_jax.runner.console import advice, estimates
+from gossip_jax.runner.console.display import EpochProgress, format_rate, result_grid
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.run import OnPhase, Run
 from gossip_jax.runner.storage import export, logs
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
@@ -27,11 +29,11 @@ from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_it
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
-from gossip_jax.runner.trainer import advice, estimates, evaluation, layout
+from gossip_jax.runner.trainer import evaluation, layout
 from gossip_jax.runner.trainer.profiling import profile
-from gossip_jax.runner.trainer.progress import EpochProgress, format_rate, result_grid
 from gossip_jax.runner.trainer.results import EpochMetrics
-from gossip_jax.runner.trainer.run import Epoch, Setup, set_up
+from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import cache, strict_json
 from gossip_jax.runner.util.cli import DoesNotFitError, flag, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory

@@ -17,9 +17,10 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
-from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer import evaluation, stepper
 from gossip_jax.runner.trainer.balance import SHARES
-from gossip_jax.runner.trainer.run import Epoch, Progress, Setup
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.stepper import Hooks
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped
 from gossip_jax.runner.util.position import Position
@@ -193,7 +194,7 @@ class Run:
                 hooks.on_phase,
             )
         setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals, self._say)
-        return loop.epochs(setups, self.progress, recover, hooks)
+        return stepper.epochs(setups, self.progress, recover, hooks)
 
     def save(self) -> None:
         """Saves the present epoch, if that has not been done, and waits for it. OSError if it fails."""

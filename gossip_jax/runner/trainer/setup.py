@@ -1,7 +1,7 @@
-"""The fixed parts of a run (`Setup`) and its changing state (`Progress`)."""
+"""The fixed parts of a run, and how they are built from its settings."""
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -15,14 +15,13 @@ from gossip_jax import keys, traffic
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.tasks import data
-from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import capacity, streams
+from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.bill import Bill
+from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import Program, Programs
-from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util.position import Position
 from gossip_jax.training import WorkerState
@@ -67,7 +66,7 @@ class Setup(NamedTuple):
     @property
     def is_streamed(self) -> bool:
         """Whether the task provides its own stream, whose data may differ between processes."""
-        return self.stream is not None and not isinstance(self.stream, streams.ShardStream)
+        return self.stream is not None and not isinstance(self.stream, ShardStream)
 
     @property
     def has_own_data(self) -> bool:
@@ -108,65 +107,6 @@ class Setup(NamedTuple):
     def steps_done(self, at: "Position | Progress") -> int:
         """Returns the number of steps that a run has taken."""
         return self.steps_after(at.epoch) + at.offset
-
-
-class MeanReplica(NamedTuple):
-    """The mean of the active workers, on the devices of this process's first worker."""
-
-    params: Any
-    model_state: Any
-    distance: float  # the consensus distance
-    equals: tuple[int, ...] = ()  # the workers whose models are the same
-
-
-class Scores(NamedTuple):
-    """The scores of the present workers and their mean on one set of examples."""
-
-    by_metric: dict[str, np.ndarray]  # each [W]
-    counts: np.ndarray | None = None  # [W]: what each was averaged over, if their data differ
-    of_mean: dict[str, float] | None = None
-
-
-class Progress(NamedTuple):
-    """The state of a run between two steps."""
-
-    state: Any  # a stacked WorkerState, [W, ...]; None if workers on Ray have not sent theirs
-    epoch: int  # the number of complete epochs
-    traffic: traffic.Traffic
-    seconds: float  # of training, without compilation and evaluation
-    isolated: Mapping[int, int]  # isolated or lost workers, and the step from which they are
-    metrics: EpochMetrics | None = None  # of the latest validation
-    mean: MeanReplica | None = None  # of this state, if several processes have formed it
-    offset: int = 0  # the steps trained since the last complete epoch
-    cursor: Mapping[str, Any] = {}  # the loop's own state: JSON values, equal in all processes
-    scores: Scores | None = None  # of this state on the validation set
-
-    @property
-    def position(self) -> Position:
-        """How far the run has trained."""
-        return Position(self.epoch, self.offset)
-
-    @property
-    def workers(self) -> list[int]:
-        """The workers that are neither isolated nor lost."""
-        return [worker for worker in range(len(self.traffic.bytes_sent)) if worker not in self.isolated]
-
-
-class Epoch(NamedTuple):
-    """A run's state and metrics after an epoch."""
-
-    progress: Progress
-    metrics: EpochMetrics | None  # None if the epoch was not validated
-
-
-class Partition(NamedTuple):
-    """A dataset, prepared for the workers of a run."""
-
-    shards: Any  # [W, n, ...] on the host; None if the task provides a stream
-    validation: Any
-    label_counts: np.ndarray | None
-    stream: Stream | None  # with --steps
-    updates_per_epoch: int
 
 
 def set_up(
@@ -226,66 +166,6 @@ def set_up(
     return setup
 
 
-def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
-    """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
-    settings, how = config.training, config.data
-    if isinstance(dataset.train, Stream):
-        if settings.eval_every is None:
-            raise ValueError("the task streams its training data, so it needs --steps")
-        if how.shards != "iid" or how.train_examples or how.validation_examples:
-            raise ValueError(
-                "the task streams its training data: leave out --shards, --train-examples and "
-                "--validation-examples"
-            )
-        validation = dataset.test if dataset.validation is None else dataset.validation
-        return Partition(None, validation, None, dataset.train, settings.eval_every)
-    train, validation = _split(config, dataset, key)
-    labels_of = config.task.labels or (lambda _: None)
-    labels = labels_of(train)
-    if labels is None and how.shards != "iid":
-        raise ValueError(f"--shards {how.shards} needs classes, and the task has no labels function")
-    shards = sharding.divide(train, labels, settings.workers, how.shards, how.dirichlet_alpha, key)
-    shard_size, local_batch = (
-        jax.tree.leaves(shards)[0].shape[1],
-        settings.batch_size // settings.workers,
-    )
-    if local_batch > shard_size:
-        raise ValueError(
-            f"--batch-size {settings.batch_size} takes {local_batch} examples from each worker, whose "
-            f"shard has {shard_size}: at most {shard_size * settings.workers} can be taken in all"
-        )
-    counts = None
-    if labels is not None:
-        flat = labels_of(jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), shards))
-        counts = sharding.label_counts(np.asarray(flat).reshape(settings.workers, shard_size))
-    if settings.eval_every is None:
-        return Partition(shards, validation, counts, None, shard_size // local_batch)
-    return Partition(shards, validation, counts, streams.ShardStream(shards), settings.eval_every)
-
-
-def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
-    """Returns the training examples in random order, and the validation examples."""
-    settings = config.data
-    if dataset.validation is None:
-        held_out = settings.validation_examples or dataset.num_validation
-        held_out = held_out or max(data.number_of(dataset.train) // 10, 1)
-        train, validation = data.hold_out(dataset.train, held_out, key)
-        train = data.first(train, settings.train_examples)
-    elif settings.validation_examples is None:
-        train = data.shuffled(data.first(dataset.train, settings.train_examples), key)
-        validation = dataset.validation
-    else:
-        raise ValueError(
-            f"{config.task.name} has a validation set of its own: --validation-examples must be left "
-            f"out; got {settings.validation_examples}"
-        )
-    # Shards are equal. The user's own data has any size, so the remainder of fewer than W is dropped.
-    total, workers = data.number_of(train), config.training.workers
-    if settings.train_examples is None and total > workers:
-        train = data.first(train, total - total % workers)
-    return train, validation
-
-
 def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
     """Raises ValueError unless the examples of all processes consist of equally many arrays."""
     if len({*group.all_gather(len(jax.tree.leaves(examples)), "the kind of the data")}) > 1:
@@ -325,7 +205,7 @@ def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> An
         examples = jax.tree.map(lambda leaf: leaf[worker], parts.shards)
     else:
         assert parts.stream is not None
-        examples = streams.read(parts.stream, settings, worker, range(1, 2))
+        examples = read_stream(parts.stream, settings, worker, range(1, 2))
     size, dtype_of = settings.batch_size // settings.workers, jax.dtypes.canonicalize_dtype
     return jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), dtype_of(leaf.dtype)), examples
@@ -347,7 +227,7 @@ def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
     return setup.program.placement.share((keys.derive(setup.key, Purpose.INITIALISE), setup.traced))
 
 
-def start(setup: Setup) -> Progress:
+def initial_progress(setup: Setup) -> Progress:
     """Returns the state before the first step: every worker holds the same replica."""
     num_workers = setup.config.training.workers
     state = setup.program.init(*init_arguments(setup))
@@ -355,15 +235,10 @@ def start(setup: Setup) -> Progress:
     return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost)
 
 
-def sent(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
+def count_traffic(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts the traffic of all W workers in stacked rounds of the present ones."""
     config = setup.config
-    found = config.spec.count(rounds, replica(setup), **config.protocol_options)
+    found = config.spec.count(rounds, setup.worker_state.params, **config.protocol_options)
     bytes_sent = np.zeros(config.training.workers)  # a lost worker sends nothing
     bytes_sent[list(setup.workers)] = found.bytes_sent
     return dataclasses.replace(found, bytes_sent=bytes_sent)
-
-
-def replica(setup: Setup) -> Any:
-    """Returns the shapes and dtypes of one worker's parameters."""
-    return setup.worker_state.params

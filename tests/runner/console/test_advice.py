@@ -13,8 +13,9 @@ from gossip_jax import absence, training
 from gossip_jax.rounds import initiated
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
+from gossip_jax.runner.console import advice
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer import advice, run
+from gossip_jax.runner.trainer.setup import set_up
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
 pytestmark = pytest.mark.usefixtures("compiled_once")
@@ -56,7 +57,7 @@ def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, p
 def test_a_run_that_lost_a_worker_warns_of_unequal_weights(digits):
     def said(**settings: Any) -> str | None:
         config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
-        return first_warning(run.set_up(config, digits, workers=(0, 1, 3)))
+        return first_warning(set_up(config, digits, workers=(0, 1, 3)))
 
     directed = said(protocol="dpsgd", graph="exponential")
     assert directed is not None
@@ -71,7 +72,7 @@ def test_a_run_warns_of_unequal_weights_with_unequal_pace(digits):
         config = dataclasses.replace(
             SMALL, protocol="dpsgd", alpha=None, workers=4, peers="graph", graph=graph, pace=pace
         )
-        return first_warning(run.set_up(config, digits))
+        return first_warning(set_up(config, digits))
 
     directed = said("exponential")
     assert directed is not None
@@ -88,7 +89,7 @@ def test_a_run_warns_of_send_only_workers_between_the_steps_of_stragglers(digits
             "graph": graph,
             "pace": pace,
         }
-        return first_warning(run.set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
+        return first_warning(set_up(dataclasses.replace(SMALL, workers=4, **settings), digits))
 
     directed = said("exponential", 1, 1, 10, 10)
     assert directed is not None
@@ -101,7 +102,7 @@ def test_a_run_warns_of_send_only_workers_between_the_steps_of_stragglers(digits
 def test_a_run_warns_if_its_protocol_needs_more_frequent_exchanges(protocol, digits):
     def said(period: int, **settings: Any) -> str | None:
         settings = {"protocol": protocol, "alpha": None, "momentum": 0, "period": period} | settings
-        return first_warning(run.set_up(dataclasses.replace(SMALL, **settings), digits))
+        return first_warning(set_up(dataclasses.replace(SMALL, **settings), digits))
 
     picked = said(1, peers="pairing", p=1 / 16)  # a worker that picks no peer may still be picked
     assert picked is not None
@@ -118,7 +119,7 @@ def test_a_run_warns_which_groups_the_lost_workers_disconnect(protocol, digits):
     config = dataclasses.replace(
         SMALL, protocol=protocol, alpha=None, workers=8, peers="graph", graph="ring"
     )
-    said = first_warning(run.set_up(config, digits, workers=(0, 1, 4, 5)))
+    said = first_warning(set_up(config, digits, workers=(0, 1, 4, 5)))
     assert said is not None
     assert "the groups of workers (0 1) and (4 5) never learn from each other: ring(8) does not" in said
 
@@ -128,12 +129,12 @@ def test_a_run_warns_which_groups_unequal_pace_disconnects(digits):
         dataclasses.replace(SMALL, protocol="dpsgd", alpha=None, graph="base", workers=4, pace=pace)
         for pace in [(1, 1, 2, 2), (1, 1, 3, 3)]
     )
-    said = first_warning(run.set_up(apart, digits))
+    said = first_warning(set_up(apart, digits))
     assert said is not None
     assert said.startswith(
         "with --pace 1 1 2 2, the groups of workers (0 1) and (2 3) never learn from each other"
     )
-    assert first_warning(run.set_up(whole, digits)) is None
+    assert first_warning(set_up(whole, digits)) is None
 
 
 def test_diloco_warns_of_its_outer_momentum_only_with_few_synchronisations(digits):
@@ -141,7 +142,7 @@ def test_diloco_warns_of_its_outer_momentum_only_with_few_synchronisations(digit
         config = dataclasses.replace(
             SMALL, protocol="diloco", alpha=None, period=5, steps=steps, **settings
         )
-        return first_warning(run.set_up(config, digits))
+        return first_warning(set_up(config, digits))
 
     assert "only 4 synchronisation(s), an outer momentum of 0.9 overshoots" in (said(20) or "")
     assert said(20, outer_momentum=0.0) is None
@@ -149,6 +150,6 @@ def test_diloco_warns_of_its_outer_momentum_only_with_few_synchronisations(digit
 
 
 def test_wire_bits_warn_if_small_leaves_are_most_of_the_bytes(digits):
-    small, large = (run.set_up(SMALL.replace(wire_bits=4, width=one), digits) for one in (16, 256))
+    small, large = (set_up(SMALL.replace(wire_bits=4, width=one), digits) for one in (16, 256))
     assert "sends 100% of a replica's bytes" in first_warning(small)
     assert first_warning(large) is None

@@ -8,8 +8,7 @@ from gossip_jax import traffic, training
 from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
-from gossip_jax.runner.trainer import run
-from gossip_jax.runner.trainer.run import Setup
+from gossip_jax.runner.trainer.setup import Setup, count_traffic
 
 
 def warnings(setup: Setup) -> list[str]:
@@ -62,7 +61,7 @@ def _period_too_long(setup: Setup) -> str | None:
         or not setup.are_all_there
     ):
         return None
-    if run.sent(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).bytes_sent.any():
+    if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).bytes_sent.any():
         return None  # some protocols also communicate within a period
     return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
 
@@ -162,7 +161,7 @@ def _unequal_weights(setup: Setup) -> str | None:
 def _wire_bits_save_little(setup: Setup) -> str | None:
     if not (bits := setup.config.protocol_options.get("wire_bits")):
         return None
-    leaves = jax.tree.leaves(run.replica(setup))
+    leaves = jax.tree.leaves(setup.worker_state.params)
     sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
     whole, ideal = traffic.num_bytes(leaves), sum(leaf.size for leaf in leaves) * bits / 8
     if sent < 2 * ideal:

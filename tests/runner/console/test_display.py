@@ -11,10 +11,10 @@ from rich.console import Console
 
 from gossip_jax.cli import main
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.console import display as console
+from gossip_jax.runner.console.display import EpochProgress
 from gossip_jax.runner.trainer import evaluation
-from gossip_jax.runner.trainer import progress as console
-from gossip_jax.runner.trainer.progress import EpochProgress
-from gossip_jax.runner.trainer.run import Epoch
+from gossip_jax.runner.trainer.state import Epoch
 
 
 class Clock:

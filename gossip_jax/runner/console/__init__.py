@@ -1,0 +1,1 @@
+"""What a run prints: warnings, estimates, progress and results."""

@@ -1,0 +1,124 @@
+"""Divides a dataset among the workers: into shards, or as a stream."""
+
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+from jax import Array
+
+from gossip_jax.runner.config import Config, TrainingConfig
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks import shards as sharding
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.task import Stream
+
+
+class Partition(NamedTuple):
+    """A dataset, prepared for the workers of a run."""
+
+    shards: Any  # [W, n, ...] on the host; None if the task provides a stream
+    validation: Any
+    label_counts: np.ndarray | None
+    stream: Stream | None  # with --steps
+    updates_per_epoch: int
+
+
+def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
+    """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
+    settings, how = config.training, config.data
+    if isinstance(dataset.train, Stream):
+        if settings.eval_every is None:
+            raise ValueError("the task streams its training data, so it needs --steps")
+        if how.shards != "iid" or how.train_examples or how.validation_examples:
+            raise ValueError(
+                "the task streams its training data: leave out --shards, --train-examples and "
+                "--validation-examples"
+            )
+        validation = dataset.test if dataset.validation is None else dataset.validation
+        return Partition(None, validation, None, dataset.train, settings.eval_every)
+    train, validation = _split(config, dataset, key)
+    labels_of = config.task.labels or (lambda _: None)
+    labels = labels_of(train)
+    if labels is None and how.shards != "iid":
+        raise ValueError(f"--shards {how.shards} needs classes, and the task has no labels function")
+    shards = sharding.divide(train, labels, settings.workers, how.shards, how.dirichlet_alpha, key)
+    shard_size, local_batch = (
+        jax.tree.leaves(shards)[0].shape[1],
+        settings.batch_size // settings.workers,
+    )
+    if local_batch > shard_size:
+        raise ValueError(
+            f"--batch-size {settings.batch_size} takes {local_batch} examples from each worker, whose "
+            f"shard has {shard_size}: at most {shard_size * settings.workers} can be taken in all"
+        )
+    counts = None
+    if labels is not None:
+        flat = labels_of(jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), shards))
+        counts = sharding.label_counts(np.asarray(flat).reshape(settings.workers, shard_size))
+    if settings.eval_every is None:
+        return Partition(shards, validation, counts, None, shard_size // local_batch)
+    return Partition(shards, validation, counts, ShardStream(shards), settings.eval_every)
+
+
+def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
+    """Returns the training examples in random order, and the validation examples."""
+    settings = config.data
+    if dataset.validation is None:
+        held_out = settings.validation_examples or dataset.num_validation
+        held_out = held_out or max(data.number_of(dataset.train) // 10, 1)
+        train, validation = data.hold_out(dataset.train, held_out, key)
+        train = data.first(train, settings.train_examples)
+    elif settings.validation_examples is None:
+        train = data.shuffled(data.first(dataset.train, settings.train_examples), key)
+        validation = dataset.validation
+    else:
+        raise ValueError(
+            f"{config.task.name} has a validation set of its own: --validation-examples must be left "
+            f"out; got {settings.validation_examples}"
+        )
+    # Shards are equal. The user's own data has any size, so the remainder of fewer than W is dropped.
+    total, workers = data.number_of(train), config.training.workers
+    if settings.train_examples is None and total > workers:
+        train = data.first(train, total - total % workers)
+    return train, validation
+
+
+class ShardStream:
+    """Cycles through shards that are in memory, in a new random order at each pass."""
+
+    def __init__(self, shards: Any):
+        """Takes a pytree of arrays [W, n, ...]."""
+        self._shards = shards
+
+    def batches(
+        self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
+    ) -> Any:
+        """See `Stream.batches`."""
+        chosen = self.indices(worker, first_step, num_steps, batch_size, seed)
+        return jax.tree.map(lambda leaf: leaf[worker, chosen.reshape(-1, batch_size)], self._shards)
+
+    def indices(
+        self, worker: int, first_step: int, num_steps: int, batch_size: int, seed: int
+    ) -> np.ndarray:
+        """Returns the places of those batches' examples in the worker's shard."""
+        size = jax.tree.leaves(self._shards)[0].shape[1]
+        start, count = (first_step - 1) * batch_size, num_steps * batch_size
+        passes = range(start // size, (start + count - 1) // size + 1)
+        orders = [np.random.default_rng([seed, worker, one]).permutation(size) for one in passes]
+        return np.concatenate(orders)[start % size :][:count]
+
+
+def read_stream(stream: Stream, settings: TrainingConfig, worker: int, steps: range) -> Any:
+    """Returns one worker's examples for these steps: arrays [len(steps) * batch size, ...]."""
+    shape = len(steps), settings.batch_size // settings.workers
+    with user_code("the task's stream"):
+        batches = stream.batches(worker, settings.workers, steps.start, *shape, settings.seed)
+        batches = jax.tree.map(np.asarray, batches)
+    for leaf in jax.tree.leaves(batches):
+        if leaf.shape[:2] != shape:
+            raise ValueError(
+                f"the task's stream must return arrays [num_steps, batch_size, ...], here "
+                f"{shape}; got {leaf.shape}"
+            )
+    return jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), batches)

@@ -1,0 +1,59 @@
+"""The state of a run between two steps."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gossip_jax import traffic
+from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.util.position import Position
+
+
+class MeanReplica(NamedTuple):
+    """The mean of the active workers, on the devices of this process's first worker."""
+
+    params: Any
+    model_state: Any
+    distance: float  # the consensus distance
+    equals: tuple[int, ...] = ()  # the workers whose models are the same
+
+
+class Scores(NamedTuple):
+    """The scores of the present workers and their mean on one set of examples."""
+
+    by_metric: dict[str, np.ndarray]  # each [W]
+    counts: np.ndarray | None = None  # [W]: what each was averaged over, if their data differ
+    of_mean: dict[str, float] | None = None
+
+
+class Progress(NamedTuple):
+    """The state of a run between two steps."""
+
+    state: Any  # a stacked WorkerState, [W, ...]; None if workers on Ray have not sent theirs
+    epoch: int  # the number of complete epochs
+    traffic: traffic.Traffic
+    seconds: float  # of training, without compilation and evaluation
+    isolated: Mapping[int, int]  # isolated or lost workers, and the step from which they are
+    metrics: EpochMetrics | None = None  # of the latest validation
+    mean: MeanReplica | None = None  # of this state, if several processes have formed it
+    offset: int = 0  # the steps trained since the last complete epoch
+    cursor: Mapping[str, Any] = {}  # the loop's own state: JSON values, equal in all processes
+    scores: Scores | None = None  # of this state on the validation set
+
+    @property
+    def position(self) -> Position:
+        """How far the run has trained."""
+        return Position(self.epoch, self.offset)
+
+    @property
+    def workers(self) -> list[int]:
+        """The workers that are neither isolated nor lost."""
+        return [worker for worker in range(len(self.traffic.bytes_sent)) if worker not in self.isolated]
+
+
+class Epoch(NamedTuple):
+    """A run's state and metrics after an epoch."""
+
+    progress: Progress
+    metrics: EpochMetrics | None  # None if the epoch was not validated
