@@ -125,7 +125,7 @@ class RunDirectory:
         require_local(self.path, "the run")
         path = self.path / "config.json"
         try:
-            config = from_stored(strict_json.read(path))
+            config = from_stored(self._with_given_shares(strict_json.read(path)))
             if config.data.task is not None and config.data.task_info is None:
                 raise KeyError("task_info")  # without it, checking would run the task's code
             return config.checked()
@@ -250,7 +250,9 @@ class RunDirectory:
             return
         (self.path / "result.json").unlink(missing_ok=True)
         started, *resumed = journal.provenance
-        content = to_stored(journal.setup.config) | started | {"resumed": resumed}
+        settings = to_stored(journal.setup.config)
+        started = {name: value for name, value in started.items() if name not in settings}
+        content = settings | started | {"resumed": resumed}
         write_atomically(self.path / "config.json", strict_json.dumps(content, indent=2) + "\n")
         lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in journal.metrics]
         write_atomically(self.path / "metrics.jsonl", "".join(lines))
@@ -271,6 +273,20 @@ class RunDirectory:
         """Writes `result.json` atomically, which marks the run as finished."""
         if self.writes:
             records.write(self.path / "result.json", record)
+
+    def _with_given_shares(self, stored: dict[str, Any]) -> dict[str, Any]:
+        """On resuming, release 0.5.0 wrote the history of the shares over the setting of that name."""
+        match stored:
+            case {"shares": [[0, [*first]], *_]}:
+                checkpoints = self.checkpoints
+                for position in checkpoints.positions():
+                    with contextlib.suppress(ValueError):
+                        notes = checkpoints.notes(position, checkpoints.parts(position)[0])
+                        return stored | {"shares": notes["settings"]["shares"]}
+                return stored | {
+                    "shares": first if len({*first}) > 1 else []
+                }  # measured ones start equal
+        return stored
 
     def _record_of_0_1_0(self, result: dict[str, Any]) -> Record:
         """Release 0.1.0 wrote the bare result; the other two files hold the rest of the record."""
