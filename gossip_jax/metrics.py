@@ -11,7 +11,7 @@ from jaxtyping import Float, Int, Int32, Shaped
 
 from gossip_jax._util import _buckets, _finite
 from gossip_jax._util._mesh import on_own_mesh
-from gossip_jax._util._typing import jitted
+from gossip_jax._util._typing import Values, jitted
 from gossip_jax.wire import at_least_float32
 
 _LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this
@@ -59,27 +59,36 @@ def num_correct(
     return lax.scan(score, jnp.int32(0), batches)[0]
 
 
-def mean_replica(params: Any) -> Any:
+def mean_replica(params: Any, weights: Values | None = None) -> Any:
     """Averages stacked parameters over workers: leaves [W, ...] become [...].
 
     The mean is computed in float32 or wider, and returned in the leaf's dtype. Leaves that are not
     floating point, such as counters and keys, are taken from worker 0. Leaves that are not arrays, such
     as a function in a module, are unchanged.
 
+    Args:
+      params: stacked parameters.
+      weights: positive numbers [W], what each replica counts. Default: all count equally.
+
     Raises:
-      ValueError: the arrays' leading axes differ, as they do in a single replica.
+      ValueError: the arrays' leading axes differ, as they do in a single replica; or `weights` has
+        another shape.
     """
     leaves, structure = jax.tree.flatten(params)
     arrays = _stacked("mean_replica", leaves)
-    means = iter(_means(arrays, _buckets.of_stacked(arrays)))
+    if weights is not None and arrays and np.shape(weights) != arrays[0].shape[:1]:
+        raise ValueError(
+            f"mean_replica: weights must have shape {arrays[0].shape[:1]}; got {np.shape(weights)}"
+        )
+    means = iter(_means(arrays, _buckets.of_stacked(arrays), weights))
     return structure.unflatten([next(means) if _is_array(leaf) else leaf for leaf in leaves])
 
 
 @on_own_mesh
 @jitted("buckets")
-def _means(leaves: list[Array], buckets: _buckets.Buckets) -> list[Array]:
+def _means(leaves: list[Array], buckets: _buckets.Buckets, weights: Values | None) -> list[Array]:
     def reduce(leaf: Array) -> Array:
-        return _mean(leaf).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
+        return _mean(leaf, weights).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
 
     return _by_bucket(reduce, leaves, buckets)
 
@@ -203,8 +212,13 @@ def _first(leaf: Array) -> Array:
     return leaf[0]
 
 
-def _mean(leaf: Array) -> Array:
+def _mean(leaf: Array, weights: Values | None = None) -> Array:
     if jnp.iscomplexobj(leaf):
-        return leaf.mean(axis=0)
-    total = (at_least_float32(leaf) * _finite.summand_scale(len(leaf))).sum(axis=0)
+        return lax.complex(_mean(leaf.real, weights), _mean(leaf.imag, weights))
+    leaf = at_least_float32(leaf)
+    if weights is not None:
+        weights = jnp.asarray(weights, leaf.dtype)
+        excess = jnp.expand_dims(weights / weights.mean() - 1, range(1, leaf.ndim))
+        leaf += excess * _finite.without_masks(leaf)
+    total = (leaf * _finite.summand_scale(len(leaf))).sum(axis=0)
     return _finite.mean_from_scaled_sum(total, len(leaf))

@@ -189,7 +189,7 @@ def protocol_program(config: Config, dataset: Dataset) -> Program:
         return (stepper(rounds).train([start._replace(state=state)])[0].state,)
 
     before = time.perf_counter()
-    compiled = Stepper([setup]).prepare([start]).programs.values()
+    compiled = Stepper([setup]).prepare([start]).dispatch.programs.values()
     return Program([*compiled], start.state, train, time.perf_counter() - before)
 
 

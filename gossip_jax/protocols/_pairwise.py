@@ -4,6 +4,8 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
+import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array
 
@@ -58,9 +60,8 @@ def mixing(
         if round.is_silent:
             return updates, state
         needed, all_weights = weights(round)
-        if (own := extra_args.get("worker_weights")) is not None:  # the heavier of a pair moves less
-            theirs = own[needed.graph.sources]
-            all_weights *= (2 * theirs / (own[None] + theirs)).astype(all_weights.dtype)
+        if (masses := extra_args.get("worker_weights")) is not None:
+            all_weights *= _by_mass(all_weights, masses, needed.graph.sources).astype(all_weights.dtype)
         if order == "atc":
             params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
         updates = exchange.mix(updates, params, needed, all_weights, axis_name, wire_dtype, wire_bits)
@@ -68,3 +69,22 @@ def mixing(
 
     halves = SendReceive(send, take) if order == "awc" and wire_bits is None else None
     return Protocol(optax.init_empty_state, update, "after", axis_name, halves)
+
+
+def _by_mass(weights: Array, masses: Array, sources: np.ndarray) -> Array:
+    """Returns factors of the weights [E, W] by which the heavier of two workers moves less.
+
+    The mean weighted by the masses m is preserved. With `2 m_k / (m_i + m_k)`, a pair closes its gap as
+    fast as equal workers do, but a light worker with several peers can overshoot. A round in which that
+    would amplify the disagreement takes `min(1, m_k / m_i)`, which is as stable as equal masses.
+    """
+    own, theirs = masses[None], masses[sources]
+    factors = 2 * theirs / (own + theirs)
+    if len(masses) <= 2:
+        return factors
+    # The round maps θ to θ - M⁻¹Lθ, which is stable if 2M - L is positive semidefinite.
+    edges = own * factors * weights.astype(factors.dtype)
+    diagonal = 2.001 * masses - edges.sum(axis=0)  # a pair with α = 1 is on the border
+    margin = jnp.diag(diagonal).at[np.arange(len(masses))[None], sources].add(edges)
+    is_stable = jnp.isfinite(jnp.linalg.cholesky(margin)).all()
+    return jnp.where(is_stable, factors, jnp.minimum(1, theirs / own))

@@ -199,4 +199,5 @@ SPEC = Spec(
     make=_make,
     needs_all=True,
     can_resize=True,
+    can_overlap=True,
 )

@@ -177,4 +177,5 @@ SPEC = Spec(
     options=(moving_rate(0.5), WIRE_DTYPE, _WIRE_BITS),
     check=_check,
     can_be_late=True,
+    can_overlap=True,
 )

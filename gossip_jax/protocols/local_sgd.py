@@ -101,4 +101,5 @@ SPEC = Spec(
     options=(communication_period(), WIRE_DTYPE),
     needs_all=True,
     can_resize=True,
+    can_overlap=True,
 )

@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import jax
 from rich.console import Console
 
 from gossip_jax.runner import frontend, resume
@@ -47,8 +48,9 @@ def train(
         task given by name can later be resumed or exported by the command line.
       config: the settings. With `resume`, those that were given override the stored ones.
       quiet: print nothing.
-      callback: gets the `EpochMetrics` of each validation. If it returns True, the run ends there: it
-        is saved and tested as if that had been its last epoch.
+      callback: gets the `EpochMetrics` of each validation. If it returns True (also NumPy's or JAX's),
+        the run ends there: it is saved and tested as if that had been its last epoch, and can be
+        resumed. Any other result is ignored.
 
     Raises:
       ValueError: the settings, the task or the data are invalid.
@@ -73,7 +75,7 @@ def train(
         require_devices()  # warns if an accelerator is installed, but not in use
     frontend.connect(config)
     out = frontend.directory_of(config)
-    with contextlib.ExitStack() as held:
+    with jax.set_mesh(None), contextlib.ExitStack() as held:  # the run has a mesh of its own
         run = frontend.prepare(config, out, console, held)
         interrupts = None
         if threading.current_thread() is threading.main_thread():

@@ -39,7 +39,7 @@ from gossip_jax.runner.util.cli import DoesNotFitError, flag, make_cpu_devices, 
 from gossip_jax.runner.util.files import lock_directory, make_directory
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 
-Callback = Callable[[EpochMetrics], bool | None]
+Callback = Callable[[EpochMetrics], object]
 
 
 def configure(given: Config, console: Console) -> Config:
@@ -193,7 +193,9 @@ def train(
         def on_epoch(after: Sequence[Epoch]) -> bool:
             log(after)
             shown.update(after)
-            return bool(callback and after[0].metrics and callback(after[0].metrics))
+            answer = callback(after[0].metrics) if callback and after[0].metrics else None
+            is_array = isinstance(answer, np.generic | np.ndarray | jax.Array)
+            return answer.dtype == bool and bool(answer) if is_array else answer is True
 
         def show(phase: str) -> None:
             nonlocal is_estimate_due
@@ -223,6 +225,12 @@ def train(
     (progress,) = run.progress
     for worker, step in progress.isolated.items():
         say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
+    if (
+        progress.shares
+        and len(progress.shares.history) > 1
+        and (cost := advice.unequal_data(setup, progress.shares, run.step))
+    ):
+        say(f"warning: {cost}")
     if setup.has_own_data:
         say("each worker is scored on its own process's data, and the mean replica on that of all")
     if (text := evaluation.sample(setup, progress)) is not None:

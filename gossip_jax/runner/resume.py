@@ -65,7 +65,8 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
         raise ValueError(f"{differs}: {why_fixed} it cannot be changed; leave it out")
     if now < before:
         raise ValueError(f"{differs}: it can only be made longer")
-    if now == before and RunDirectory(path).has_result:
+    directory, epochs = RunDirectory(path), stored.training.epochs
+    if now == before and directory.has_result and (directory.ended_after() or epochs) >= epochs:
         extend = f"give it more {flag(unit)} than {before} to continue it"
         remedy = f"{why_fixed.rstrip(',')}, it cannot be made longer" if why_fixed else extend
         raise ValueError(f"the run in {path} has finished; {remedy}")

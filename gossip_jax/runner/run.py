@@ -18,7 +18,6 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.trainer import evaluation, stepper
-from gossip_jax.runner.trainer.balance import SHARES
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.stepper import Hooks
@@ -171,9 +170,7 @@ class Run:
                 self.progress = [epoch.progress for epoch in after]
                 with writing:
                     for journal, (progress, metrics) in zip(self.journals, after, strict=True):
-                        journal.metrics += [] if metrics is None else [metrics]
-                        if SHARES in progress.cursor:
-                            journal.provenance[-1][SHARES] = progress.cursor[SHARES]
+                        journal.add(progress, metrics)
                         snapshots.take(journal, progress)  # first, since the disk may be full
                         if metrics is not None and self.directory is not None:
                             self.directory.append_metrics(metrics)
@@ -201,13 +198,22 @@ class Run:
         self._saver.save_now(self.progress)
 
     def finish(self, on_phase: OnPhase = lambda phase: None) -> list[Record]:
-        """Evaluates each seed on the test set, and returns its record. A directory gets the result.
+        """Ends the run here, and returns the record of each seed with its test scores.
+
+        A directory gets the result.
 
         Raises:
           OSError: a file cannot be written.
         """
-        if self.epoch < self.setup.config.training.epochs:  # it was stopped early
-            self.save()
+        config = self.setup.config
+        # A callback has stopped the run, or it was resumed after its last step.
+        if is_open := self.progress[0].exchange is not None:
+            on_phase("scoring")
+            (journal,), ended = self.journals, stepper.end(self.setup, self.progress[0])
+            self.progress = [ended.progress]
+            journal.add(*ended)
+        if self.epoch < config.training.epochs or (is_open and config.output.checkpoint_every != 0):
+            self._saver.save_now(self.progress, again=is_open)
         if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
@@ -218,7 +224,7 @@ class Run:
         on_phase("saving")
         self._saver.confirm()
         if self.directory is not None:
-            self._rewrite()
+            self.directory.rewrite(self.journals[0], again=is_open)
             self.directory.write_result(records[0])
         return records
 
@@ -233,7 +239,7 @@ class Run:
         self._saver.save_now(self.progress, again=progress.mean is None)
         if not self.setup.config.output.collect_models:
             return
-        best = journal.best_epoch(journal.checkpoints.epochs())
+        best = journal.ranking.best(journal.checkpoints.epochs())
         for epoch in (self.epoch, None if best == self.epoch else best):
             parts.collect_replicas(self.setup, journal.checkpoints, epoch)
 

@@ -35,9 +35,6 @@ LIMITS = {
 memory.
 """
 
-PROTOCOLS_APART = ("elastic_gossip", "local_sgd", "diloco", "sparse_loco")
-"""The protocols that take --overlap and --balance."""
-
 _COUNTS = ("epochs", "validate_every", "text_bytes", "period", "validation_examples", "train_examples")
 _MILESTONES = ("halve_after", "tenth_after")
 _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
@@ -122,6 +119,7 @@ def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
     bits, spec = config.options.wire_bits, config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
     _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
+    _require(bits is None or not config["delayed"], "wire_bits", "left out with --delayed", bits)
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other)} {needed}"
@@ -198,8 +196,8 @@ def _check_exchanges_apart(config: "Config") -> None:
     if not config.exchanges_apart:
         return
     given = flag(next(name for name in ("overlap", "shares", "balance") if config[name]))
-    protocols = f"one of {', '.join(PROTOCOLS_APART)} with {given}"
-    _require(settings.protocol in PROTOCOLS_APART, "protocol", protocols, settings.protocol)
+    protocols = ", ".join(name for name, spec in SPECS.items() if spec.can_overlap)
+    _require(config.spec.can_overlap, "protocol", f"one of {protocols} with {given}", settings.protocol)
     for name in ("asynchronous", "delayed", "drop_rate", "pace", "profile"):
         _require(not config[name], name, f"left out with {given}", config[name])
 

@@ -3,12 +3,17 @@
 from collections.abc import Iterable, Sequence
 
 import jax
+import numpy as np
 
 from gossip_jax import traffic, training
 from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
+from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.shares import Shares
+
+_MOST_CLAUSES, _MOST_WORKERS = 4, 8  # that one warning names
 
 
 def warnings(setup: Setup) -> list[str]:
@@ -24,6 +29,8 @@ def warnings(setup: Setup) -> list[str]:
         _mixes_too_rarely,
         _unequal_weights,
         _wire_bits_save_little,
+        _unequal_shares,
+        _own_schedule_lags,
     )
     return [warning for check in checks if (warning := check(setup))]
 
@@ -171,6 +178,59 @@ def _wire_bits_save_little(setup: Setup) -> str | None:
         f"--wire-bits {bits} sends {sent / whole:.0%} of a replica's bytes instead of about "
         f"{ideal / whole:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
         f"entries, and sends smaller leaves as they are{remedy}"
+    )
+
+
+def _unequal_shares(setup: Setup) -> str | None:
+    config = setup.config
+    if config.communication.shares:
+        return unequal_data(setup, Shares.initial(config), setup.steps_after(config.training.epochs))
+    if config.communication.balance and setup.group.size == 1 and setup.are_all_there:
+        return "--balance compares the speeds of processes, and there is only one; --shares fixes them"
+    if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
+        return (
+            "the machines have different data, and with --balance each one's counts by the square of "
+            "its speed: of two machines, one of a quarter of the speed supplies 20% of the examples, "
+            "counts 6%, and leaves 75% of its batches unread"
+        )
+    return None
+
+
+def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
+    """Says what the data of slower workers counts in a run of so many steps, if there are any."""
+    starts, weights = map(np.array, zip(*shares.up_to(steps).history, strict=True))
+    between = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
+    taken = between.sum(axis=0)
+    # A slow worker takes fewer steps, and its replica weighs less in each exchange.
+    influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
+    settings, clauses = setup.config.training, list[str]()
+    for count in np.unique(taken[taken < steps])[:_MOST_CLAUSES]:
+        workers = np.flatnonzero(taken == count)
+        named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
+        unread = f"{1 - count / steps:.0%} of its batches stay unread"
+        if setup.shards is not None:
+            shard = jax.tree.leaves(setup.shards)[0].shape[1]
+            passes = count * (settings.batch_size // settings.workers) / shard
+            unread = (
+                f"{1 - passes:.0%} of it stays unread" if passes < 1 else f"it gets {passes:.1f} passes"
+            )
+        clauses.append(
+            f"the data of worker{'s' * (len(workers) > 1)} {named} is "
+            f"{taken[workers].sum() / taken.sum():.0%} of the examples trained on, counts "
+            f"{influence[workers].sum() / influence.sum():.0%} in the model, and {unread}"
+        )
+    return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
+
+
+def _own_schedule_lags(setup: Setup) -> str | None:
+    config = setup.config
+    if not (config.communication.balance or config.skips_steps):
+        return None
+    if config.optimization.schedule != OWN or config.task.schedule() is not None:
+        return None
+    return (
+        "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "
+        "that skip some: give the optimizer as a function of the learning rate, and Task(schedule=...)"
     )
 
 

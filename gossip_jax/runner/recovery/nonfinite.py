@@ -22,7 +22,8 @@ from gossip_jax.runner.storage.states import donor_of
 from gossip_jax.runner.trainer import stepper
 from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.trainer.shares import Shares
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.position import Position
 
@@ -62,8 +63,8 @@ class NanRecovery:
         """Faults are recorded in the runs' `journals`, and reported through `say`."""
         self._journals, self._say = journals, say
 
-    def __call__(self, began: Position, after: list[Epoch]) -> list[Epoch]:
-        """Returns each run's epoch; if workers diverged in it, as it turns out without them.
+    def __call__(self, began: Position, after: list[Progress]) -> list[Progress]:
+        """Returns each run; if workers diverged since `began`, as it turns out without them.
 
         Raises:
           Diverged: --on-nan is stop, or all workers of a run diverged.
@@ -72,11 +73,13 @@ class NanRecovery:
         pairs = zip(self._journals, after, strict=True)
         return [_restart(journal, self._recover(journal, one, began)) for journal, one in pairs]
 
-    def _recover(self, journal: Journal, after: Epoch, began: Position) -> Epoch:
-        setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after.progress)
-        diverged = _nonfinite_workers(setup, after.progress)
+    def _recover(self, journal: Journal, after: Progress, began: Position) -> Progress:
+        setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
+        diverged = _nonfinite_workers(setup, after)
         if diverged and setup.config.faults.on_nan != "continue":
-            return _Replay(journal, *self._before(journal, began), step, self._say).run(diverged)
+            return _Replay(journal, *self._before(journal, began, after.shares), step, self._say).run(
+                diverged
+            )
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(diverged) - known):
             # There is no replay to find the step, so the last one is recorded.
@@ -84,8 +87,12 @@ class NanRecovery:
             self._say(f"worker {worker} is NaN or infinite since epoch {epoch}")
         return after
 
-    def _before(self, journal: Journal, began: Position) -> tuple[Progress, bool]:
+    def _before(
+        self, journal: Journal, began: Position, shares: Shares | None
+    ) -> tuple[Progress, bool]:
         """Returns the run as it was at its last pause, and whether that state still has to be saved.
+
+        It gets the `shares` that have been recorded since, so that a replay takes the same steps.
 
         Raises:
           Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
@@ -94,8 +101,8 @@ class NanRecovery:
         if setup.group.snapshots:
             own, notes = snapshots.read(journal, began)
             state = states.to_devices(setup, own)
-            return journal.progress(began, notes)._replace(state=state), bool(began)
-        saved = restore.before(journal, began._replace(offset=began.offset + 1))
+            return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
+        saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
         missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
         last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
         if saved.position < last_change:
@@ -148,8 +155,8 @@ class _Replay:
         self._before = before._replace(state=None)
         self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
 
-    def run(self, observed: Sequence[int]) -> Epoch:
-        """Returns the epoch after recovery. `observed` are the workers that diverged the first time."""
+    def run(self, observed: Sequence[int]) -> Progress:
+        """Returns the run after recovery. `observed` are the workers that diverged the first time."""
         first_step = self._setup.steps_done(self._before) + 1
         if self._nonfinite_before:
             self._exclude(dict.fromkeys(self._nonfinite_before, first_step))
@@ -160,12 +167,12 @@ class _Replay:
             self._exclude(self._origins(steps))
         if not self._excluded:
             self._report_transient(observed)
-        faults = self._report(after.progress.workers)
+        faults = self._report(after.workers)
         self._journal.faults += [fault._asdict() for fault in faults]
         return after
 
-    def _train(self, muted: Muted | None = None) -> tuple[Epoch, dict[int, int]]:
-        """Returns the epoch, and the first non-finite step of each worker that newly diverged in it."""
+    def _train(self, muted: Muted | None = None) -> tuple[Progress, dict[int, int]]:
+        """Returns the run, and the first non-finite step of each worker that newly diverged."""
         setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
         start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
         after, steps = stepper.watched_epoch(setup, start, self._end, muted)
@@ -211,19 +218,20 @@ class _Replay:
     def _stop(self, reason: str) -> NoReturn:
         if self._is_unsaved:
             journal, state = self._journal, states.to_devices(self._setup, self._states)
-            journal.start_save(self._before._replace(state=state))
+            shares, step = self._before.shares, self._setup.steps_done(self._before)
+            journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
             journal.checkpoints.finish()
         message = f"{reason}; the run is as it was after {self._before.position}"
         raise Diverged(message, self._setup.config.training.seed)
 
 
-def _restart(journal: Journal, after: Epoch) -> Epoch:
+def _restart(journal: Journal, progress: Progress) -> Progress:
     """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
-    setup, progress = journal.setup, after.progress
+    setup = journal.setup
     faults = [Fault(**one) for one in journal.faults if one["epoch"] == progress.epoch]
     waiting = {one.worker for one in faults if one.action.startswith("restarted")} & {*setup.workers}
     if progress.offset or not waiting:
-        return after
+        return progress
     # If one was non-finite before this epoch, what it keeps for itself may be so too.
     nonfinite = waiting & {*_nonfinite_workers(setup, progress._replace(isolated={}))}
     own = {
@@ -233,9 +241,7 @@ def _restart(journal: Journal, after: Epoch) -> Epoch:
     }
     state = states.to_devices(setup, states.restarted(setup, own, waiting, progress.workers))
     isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
-    return after._replace(
-        progress=progress._replace(state=state, isolated=isolated, mean=None, scores=None)
-    )
+    return progress._replace(state=state, isolated=isolated)
 
 
 def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:

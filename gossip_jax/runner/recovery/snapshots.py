@@ -27,7 +27,7 @@ def take(journal: Journal, progress: Progress) -> None:
     """Saves this process's part of the run in memory, if it has a supervisor."""
     if not (snapshots := journal.setup.group.snapshots):
         return
-    own = states.to_host(journal.setup, progress.state)
+    own = states.to_host(journal.setup, progress.resumable.state)
     arrays = [leaves.to_host(state) for state in own.values()]
     notes = journal.notes(progress)
     if journal.setup.config.spec.survives_process_loss:  # else a loss leads back to a checkpoint

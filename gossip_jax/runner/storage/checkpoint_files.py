@@ -1,16 +1,10 @@
 """The files of one checkpoint: named arrays, JSON notes, a format and checksums.
 
-| format | written by | content |
-| --- | --- | --- |
-| 1 | 0.1.0 and 0.2.0 | no `format.json`; `migrations` converts its leaves |
-| 2 | 0.3.0 | protocol states keep the tree of the parameters |
-| 3 | 0.4.0 | several processes write parts (see `parts`); notes and metrics count all other bytes |
-| 4 | 0.5.0 | plain files in place of orbax's; a checkpoint may lie within an epoch |
-
 `arrays.json` gives each array's dtype and shape, by name. `arrays.bin` holds their values in that
 order, row-major and without padding. Unlike safetensors, this can hold every dtype of JAX.
 
-Every future format must keep `format.json`, so that this version can refuse it.
+docs/architecture.md lists the formats. Every future one must keep `format.json`, so that this version
+can refuse it.
 """
 
 import contextlib
@@ -31,7 +25,7 @@ from gossip_jax.runner.elastic import packing
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import checksum, files_below, sync
 
-FORMAT = 4
+FORMAT = 5
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"

@@ -26,6 +26,7 @@ from gossip_jax.runner.util.position import Position
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
 _CONFIRMED = "confirmed"  # an empty file
+_BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
 _NAME = re.compile(
     r"(0|[1-9][0-9]*)(?:\.plus-([1-9][0-9]*))?(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?"
 )
@@ -65,7 +66,7 @@ class Checkpoint:
             return checkpoint_files.read_leaves(self.path, prefixes)
 
     def state(self, like: Any) -> Any:
-        """Returns the state as NumPy arrays, migrated from an earlier format if necessary.
+        """Returns the state to resume from as NumPy arrays, migrated if it has an earlier format.
 
         Args:
           like: a state of the same structure, or its shapes and dtypes.
@@ -78,6 +79,10 @@ class Checkpoint:
         with _reading(self.path):
             if self.format == 1:
                 return migrations.from_format_1(stored, self.notes.get("settings", {}), like)
+            if self.format == 4:
+                stored = migrations.from_format_4(stored, self.notes.get("settings", {}))
+            for name in [name for name in stored if name.startswith(_BEFORE_END)]:
+                stored[name.removeprefix(_BEFORE_END)] = stored.pop(name)
             return leaves.to_tree(stored, like)
 
 

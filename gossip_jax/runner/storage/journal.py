@@ -2,27 +2,32 @@
 
 import datetime
 import secrets
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change, portable
 from gossip_jax.runner.storage import frozen, parts, records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
+from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import is_outdated
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.exchange_state import ExchangeState, InFlight, Scheduled
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.shares import Shares
+from gossip_jax.runner.trainer.state import EpochLoss, Progress
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.traffic import Traffic
 
 # The --on-nan policy that was applied, by the first word of a fault's action.
 _POLICY_OF = {"isolated": "isolate", "restarted": "restart", "continued": "continue"}
+_TYPED_NOTES = {"loss": EpochLoss, "exchange": ExchangeState, "shares": Shares | None}  # of `Progress`
 
 
 class Journal:
@@ -58,8 +63,10 @@ class Journal:
         """
         group, saved = self.setup.group, self.checkpoints.positions()
         group.barrier(f"the checkpoint of {progress.position}")
-        best = self.best_epoch({epoch for epoch, offset in (*saved, progress.position) if not offset})
-        spared = [] if best is None else [Position(best)]
+        # If the run ends here with an exchange to complete, this epoch gets another score.
+        rivals = [*saved, progress.position] if progress.exchange is None else saved
+        epochs = [epoch for epoch, offset in rivals if not offset]
+        spared = [*map(Position, self.ranking.worth_keeping(epochs))]
         if group.size > 1:  # until a save is confirmed, any earlier one may be the last that all have
             spared += saved if self._last_saved is None else [self._last_saved]
         self.confirmed = self._last_saved or self.confirmed
@@ -73,14 +80,24 @@ class Journal:
             if self.setup.group.size > 1:
                 self.checkpoints.confirm(self.confirmed)
 
-    def best_epoch(self, epochs: Collection[int]) -> int | None:
-        """Returns the one of these epochs whose checkpoint is kept for its validation score."""
-        if not self._has_directory:
-            return None
-        return records.best_epoch(self.metrics, epochs, self.setup.config.task.metric)
+    @property
+    def ranking(self) -> Ranking:
+        """Ranks the epochs whose checkpoints may be kept for their validation scores."""
+        metrics = self.metrics if self._has_directory else []
+        return Ranking(metrics, self.provenance, self.setup.config.task.metric)
+
+    def add(self, progress: Progress, metrics: EpochMetrics | None) -> None:
+        """Records a pause. An epoch that is validated again keeps only the new metrics."""
+        if metrics is not None:
+            if self.metrics and self.metrics[-1].epoch == metrics.epoch:
+                self.metrics.pop()
+            self.metrics.append(metrics)
+        if progress.shares is not None:
+            self.provenance[-1]["shares"] = [[step, [*own]] for step, own in progress.shares.history]
 
     def notes(self, progress: Progress) -> dict[str, Any]:
         """Returns everything that resuming needs besides the workers' state, as JSON values."""
+        progress, weights = progress.resumable, self.setup.mean_weights(progress)
         return {
             "settings": self._settings(),
             "exchanges": progress.traffic.exchanges,
@@ -88,7 +105,8 @@ class Journal:
             "other_bytes": self.setup.bill.total,
             "seconds": progress.seconds,
             "confirmed": self.confirmed,
-            "cursor": dict(progress.cursor),
+            **{name: msgspec.to_builtins(getattr(progress, name)) for name in _TYPED_NOTES},
+            "mean_weights": None if weights is None else weights.tolist(),
             "isolated": self._inactive(progress, are_present=True),
             "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
@@ -141,8 +159,11 @@ class Journal:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
         sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
         last = self.metrics[-1] if self.metrics else None
-        seconds, cursor = float(notes["seconds"]), notes.get("cursor", {})
-        return Progress(None, epoch, sent, seconds, isolated, last, offset=offset, cursor=cursor)
+        progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
+        if "loss" not in notes:
+            return _with_cursor(setup, progress, notes.get("cursor", {}))
+        typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
+        return progress._replace(**typed)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
         """Returns the notes of the checkpoint at `path`, with those that earlier releases lack.
@@ -164,7 +185,7 @@ class Journal:
                     f"{self.setup.about} here. Resume with the same data; or, "
                     f"{self.checkpoints.how_to_start_over}"
                 )
-        except (KeyError, TypeError, AttributeError) as error:
+        except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
         return notes
 
@@ -224,3 +245,21 @@ class Journal:
         before = dict(item for data in used for item in identities_by_worker(data, num_workers).items())
         now = identities_by_worker(self.setup.about, num_workers)
         return used[-1] if any(before.get(one, key) != key for one, key in now.items()) else None
+
+
+def _with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Progress:
+    """Adds the loop's state from the note `cursor` of format 4. Earlier formats have none."""
+    progress = progress._replace(loss=EpochLoss((*cursor.get("losses", ()),), cursor.get("counted", 0)))
+    if "shares" in cursor:
+        history = tuple((step, (*shares,)) for step, shares in cursor["shares"])
+        progress = progress._replace(shares=Shares(history, weigh_mean=False))
+    step, delay = setup.steps_done(progress), setup.config.communication.overlap
+    if delay and cursor["is_pending"]:
+        return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
+    if delay and step > cursor["exchanged"]:
+        (planned,) = plan.of_next_epoch([setup], [progress])
+        if planned.communicates_at(step):  # it was counted before it had started
+            total, early = progress.traffic, plan.sent(setup, planned, [step])
+            sent = Traffic(total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent)
+            return progress._replace(exchange=Scheduled(step), traffic=sent)
+    return progress

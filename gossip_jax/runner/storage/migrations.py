@@ -33,3 +33,12 @@ def from_format_1(stored: Mapping[str, np.ndarray], settings: Mapping[str, Any],
         upgraded = jax.tree.leaves_with_path(upgrade_state(dict(stored), like))
         stored = {jax.tree_util.keystr(path): leaf for path, leaf in upgraded}
     return leaves.to_tree(stored, like)
+
+
+def from_format_4(stored: leaves.Arrays, settings: Mapping[str, Any]) -> leaves.Arrays:
+    """Drops the correction that a run with --balance alone gained when a worker returned."""
+    if not settings.get("balance") or settings["overlap"]:
+        return stored
+    return {
+        name: one for name, one in stored.items() if not name.startswith(".opt_state[1].correction")
+    }

@@ -13,13 +13,19 @@ stacked states.
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+from jaxtyping import PyTree
 
 from gossip_jax.runner.elastic.packing import digest
 from gossip_jax.runner.storage import leaves, states
-from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.storage.checkpoints import (
+    WHOLE,
+    Checkpoint,
+    Checkpoints,
+    DamagedCheckpointError,
+)
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.position import Position
@@ -31,6 +37,15 @@ START_ID = "start_id"
 """The key, in a provenance entry, of a random name that the processes of one start have in common."""
 RUN_ID = "run_id"
 """The key, in the first provenance entry of a run that began again, of the name that it had."""
+
+
+class _Stored(NamedTuple):
+    """A `WorkerState`, and those of its leaves that the run's end has changed, as they were before."""
+
+    params: PyTree
+    opt_state: PyTree
+    model_state: PyTree
+    before_end: WorkerState | None
 
 
 def run_of(first: Mapping[str, Any]) -> str:
@@ -71,11 +86,12 @@ def start_save(
     spared: Collection[Position],
 ) -> None:
     """Starts to save this process's share of a checkpoint. All processes must call it."""
+    before_end = progress.before_end and WorkerState(progress.before_end.state.params, (), ())
+    state: PyTree = _Stored(**progress.state._asdict(), before_end=before_end)
     if len(setup.local_workers) == setup.config.training.workers:
-        state = setup.program.placement.gather(progress.state)
-        checkpoints.start_save(progress.position, state, notes, spared)
+        checkpoints.start_save(progress.position, setup.program.placement.gather(state), notes, spared)
         return
-    own, parts = states.to_host(setup, progress.state), dict[str, leaves.Arrays]()
+    own, parts = states.to_host(setup, state), dict[str, leaves.Arrays]()
     is_gathered = setup.config.output.checkpoints == "gathered"
     for worker in setup.workers if is_gathered else setup.local_workers:
         arrays = leaves.to_host(own[worker]) if worker in own else None

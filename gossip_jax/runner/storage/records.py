@@ -3,7 +3,6 @@
 import dataclasses
 import hashlib
 import json
-from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -115,13 +114,6 @@ def require_scored(path: Path, record: Record, metric: Metric) -> None:
             f"{path} has no score of the metric {metric.name}, which is now the first one of its "
             f"task: move the file elsewhere to have it run again, or make that metric the second"
         )
-
-
-def best_epoch(metrics: Iterable[EpochMetrics], epochs: Collection[int], metric: Metric) -> int | None:
-    """Returns the first of `epochs` with the best mean validation score; None if none has a score."""
-    key = f"validation_{metric.name}_mean"
-    scores = {one.epoch: metric.or_worst(one.scores[key]) for one in metrics if one.epoch in epochs}
-    return metric.best(scores, key=scores.get, default=None)
 
 
 def metrics_from(stored: dict[str, Any]) -> EpochMetrics:

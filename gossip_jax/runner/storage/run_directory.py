@@ -108,6 +108,12 @@ class RunDirectory:
         """Whether the run has finished."""
         return exists(self.path / "result.json")
 
+    def ended_after(self) -> int | None:
+        """Returns the last epoch of a finished run, which a callback may have stopped; else None."""
+        with contextlib.suppress(ValueError, IndexError):
+            return self.read_result().metrics[-1].epoch
+        return None
+
     def read_name(self) -> str | None:
         """Returns the name of the run that has started here, if any. Raises like `read_config`."""
         if not self.has_config:
@@ -240,13 +246,13 @@ class RunDirectory:
 
             pictures.plot_shards({"": label_counts}).savefig(self.path / "shards.png", dpi=110)
 
-    def rewrite(self, journal: "Journal") -> None:
-        """Rewrites the files from the journal, once after each start or resumption.
+    def rewrite(self, journal: "Journal", again: bool = False) -> None:
+        """Rewrites the files from the journal, once after each start or resumption, or `again`.
 
         This drops the result and any epochs after the checkpoint that was resumed, so call it only when
         a new checkpoint is complete.
         """
-        if not (self.writes and self._is_stale):
+        if not (self.writes and (self._is_stale or again)):
             return
         (self.path / "result.json").unlink(missing_ok=True)
         started, *resumed = journal.provenance

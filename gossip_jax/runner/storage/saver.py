@@ -41,6 +41,7 @@ class Saver:
         self._began = self._decided_at = time.monotonic()
         self._training_since: float | None = None  # without a pause
         self._saved = Position()
+        self._scored: list[int] = []  # the validated epochs that were saved
         self._saved_at: float | None = None  # the start of the last save
         self._blocked = 0.0  # seconds for which it held up training, to copy or fetch the states
 
@@ -105,6 +106,8 @@ class Saver:
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
         self._saved_at, self._saved = began, runs[0].position
+        if self._is_validated(self._saved):
+            self._scored.append(self._saved.epoch)
         self._blocked = time.monotonic() - began
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
@@ -113,7 +116,17 @@ class Saver:
             return True  # the processes have changed
         if every is not None:
             return bool(every) and (is_last or epoch % every == 0)
-        return is_last or self._saved_at is None or self._is_time()
+        return is_last or self._saved_at is None or self._is_time() or self._is_owed(epoch)
+
+    def _is_owed(self, epoch: int) -> bool:
+        """After a timed checkpoint without a score, the next better validation gets one, for --best."""
+        is_unscored = self._saved not in map(Position, self._scored[-1:])
+        if not (is_unscored and self._is_validated(Position(epoch))):
+            return False
+        return self._journals[0].ranking.best([*self._scored, epoch]) == epoch
+
+    def _is_validated(self, position: Position) -> bool:
+        return any(Position(last.epoch) == position for last in self._journals[0].metrics[-1:])
 
     def _is_time(self) -> bool:
         checkpoints = [journal.checkpoints for journal in self._journals]

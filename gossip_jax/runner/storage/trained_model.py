@@ -17,6 +17,7 @@ from gossip_jax.runner.storage import leaves, records
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.frozen import are_same, fingerprint
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
+from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
@@ -170,7 +171,7 @@ class TrainedModel:
                     self._warn_if_not_final(last.position)
                     return last
                 epochs = [epoch for epoch, offset in positions if not offset]
-                wanted = Position(self._best_epoch(_metrics(last.notes), epochs))
+                wanted = Position(self._best_epoch(last.notes, epochs))
                 return last if wanted == last.position else Saved.open(checkpoints, wanted)
             except DamagedCheckpointError as error:
                 self.warnings.append(f"{brief(error)}; it is skipped")
@@ -186,7 +187,7 @@ class TrainedModel:
         return f"there is no checkpoint in {checkpoints.path}: {why}"
 
     def _warn_if_not_final(self, position: Position) -> None:
-        if position.epoch < self.config.training.epochs:
+        if position.epoch < (self._directory.ended_after() or self.config.training.epochs):
             state = "has finished" if self._directory.has_result else "has not finished"
             self.warnings.append(
                 f"this is not the final model: the last checkpoint is at {self.describe(position)}, "
@@ -201,17 +202,26 @@ class TrainedModel:
         step = position.epoch * training.eval_every + position.offset
         return f"step {min(step, training.steps)} of {training.steps}"
 
-    def _best_epoch(self, metrics: list[EpochMetrics], saved: Collection[int]) -> int:
-        metric = self.config.task.metric
-        best = records.best_epoch(metrics, saved, metric)
-        if best is None:
+    def _best_epoch(self, notes: Mapping[str, Any], saved: Collection[int]) -> int:
+        ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
+        if (best := ranking.best(saved)) is None:
             raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")
-        overall = records.best_epoch(metrics, {one.epoch for one in metrics}, metric)
-        scores = {one.epoch: one.scores[f"validation_{metric.name}_mean"] for one in metrics}
-        if overall is not None and metric.or_worst(scores[overall]) != metric.or_worst(scores[best]):
+        held_out = ranking.held_out(best)
+        overall = ranking.best([best, *(one.epoch for one in ranking.metrics)], held_out)
+        if overall is not None and overall not in saved:
             self.warnings.append(
                 f"validation was better at {self.describe(Position(overall))}, which has no "
                 f"checkpoint; --checkpoint-every 1 always keeps the best one"
+            )
+        if any(ranking.held_out(one.epoch) - held_out for one in ranking.metrics):
+            self.warnings.append(
+                "a machine with its own held-out data is absent, so this is the best of the "
+                "validations without it"
+            )
+        if len(held_out) > 1 and (count := sum(not ranking.has_mean(one) for one in ranking.metrics)):
+            self.warnings.append(
+                f"{count} of {len(ranking.metrics)} validations did not score the mean replica, which "
+                f"may have been better then; --evaluate-mean always scores it each time"
             )
         return best
 
@@ -273,10 +283,11 @@ class TrainedModel:
                 averaged = (
                     (PARAMS, MODEL_STATE) if settings.aggregate_statistics == "mean" else (PARAMS,)
                 )
-            replica = {}
+            replica, weights = {}, saved.notes.get("mean_weights")
+            weights = None if weights is None else np.array(weights, np.float32)[self.workers]
             for name in list(stacked):
                 leaf = stacked.pop(name)  # frees the other replicas as it goes
-                replica[name] = _mean(leaf) if name.startswith(averaged) else np.array(leaf[0])
+                replica[name] = _mean(leaf, weights) if name.startswith(averaged) else np.array(leaf[0])
         if any(np.isnan(leaf).any() for leaf in replica.values()):
             self.warnings.append("the model holds NaN: training diverged")
         return replica
@@ -367,7 +378,7 @@ def _as_float(weight: np.ndarray) -> np.ndarray:
     return weight.view(jnp.bfloat16) if weight.dtype == np.uint16 else weight
 
 
-def _mean(stacked: np.ndarray) -> np.ndarray:
+def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
     """Returns the mean over workers, rounded as in the run's own evaluation."""
     with jax.enable_x64(stacked.dtype.itemsize >= 8):
-        return np.array(mean_replica(stacked))
+        return np.array(mean_replica(stacked, weights))

@@ -1,74 +1,71 @@
-"""`--balance`: a slower worker skips some of the run's steps, but no exchange and none of its data."""
+"""`--balance`: sets the workers' shares by their speeds, and says why processes wait."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
-from jaxtyping import PyTree
 
-from gossip_jax.runner.trainer.polls import Timing
+from gossip_jax.runner.trainer.polls import Polls, Timing
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.shares import Shares, full_share
 
-SHARES = "shares"
-"""In `Progress.cursor` and in the provenance: pairs of a step, and the W shares that hold after it."""
-
-_SHORTEST_PERIOD, _RESOLUTION = 8, 32  # shares count the steps of a period, unless that is too short
+_SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
 _TOLERANCE = 0.08  # by which a speed may be off, before the shares change
 
 
-class Balance:
-    """Each worker's share of the steps, relative to the largest. It is the same in all processes."""
+class Balancer:
+    """Acts on the measured speeds. It decides alike in all processes.
 
-    def __init__(self, setup: Setup, cursor: Mapping[str, PyTree]):
-        self._setup, period = setup, setup.config["period"]
-        self._given = setup.config.communication.shares
-        self._whole = period if period >= _SHORTEST_PERIOD else _RESOLUTION
-        first = self._given or [self._whole] * setup.config.training.workers
-        self.history: list[PyTree] = [*cursor.get(SHARES, [[0, [*first]]])]
+    Attributes:
+      may_advise: whether it may still say why processes wait, for which exchanges must be timed.
+    """
 
-    @property
-    def shares(self) -> np.ndarray:
-        """Those of the present workers."""
-        return np.array(self.history[-1][1])[[*self._setup.workers]]
+    def __init__(self, setup: Setup, say: Callable[[str], object], is_replay: bool = False):
+        self._setup, self._say, self._is_replay = setup, say, is_replay
+        self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
 
-    def own_steps(self, steps: np.ndarray) -> np.ndarray:
-        """Returns int [n, W]: how many of the run's first `steps` each present worker has taken."""
-        total, ends = 0, [*(start for start, _ in self.history[1:]), None]
-        for (start, shares), end in zip(self.history, ends, strict=True):
-            shares = np.array(shares, np.int64)
-            within = np.clip(steps, start, end)[:, None]
-            total += -start * shares // shares.max() - -within * shares // shares.max()
-        return np.asarray(total)[:, [*self._setup.workers]]
+    def follow(
+        self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls
+    ) -> Shares | None:
+        """Returns the shares after a step if they change, given the IDs of the workers that train."""
+        setup = self._setup
+        if shares is not None and not self._is_replay:
+            timings = polls.timings if polls.seconds >= _SECONDS_BEFORE_SHARES else []
+            wanted = np.array(
+                setup.config["shares"] or _measured(setup, shares.latest, active, timings)
+            )
+            # If the fastest workers are lost or isolated, the next take every step.
+            wanted = np.minimum(wanted, wanted[active].max()).tolist()
+            if wanted != shares.latest.tolist():
+                self._say(
+                    f"from step {step + 1}, the workers take these of every {max(wanted)} steps: "
+                    f"--shares {' '.join(map(str, wanted))}"
+                )
+                return shares.changed(step, wanted)
+        is_advice_due = self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE
+        if is_advice_due and (advice := why_waiting(setup, polls.timings)):
+            self.may_advise = False
+            self._say(advice)
+        return None
 
-    def adapt(self, step: int, timings: Sequence[Timing]) -> str | None:
-        """Follows the speeds of the processes after a step. Returns a line to print, on a change."""
-        setup, shares = self._setup, self._given or self._measured(timings)
-        # If the fastest workers are lost, the next take every step.
-        shares = np.minimum(shares, max(shares[worker] for worker in setup.workers)).tolist()
-        if shares == self.history[-1][1]:
-            return None
-        self.history.append([step, shares])
-        return (
-            f"from step {step + 1}, the workers take these of every {max(shares)} steps: "
-            f"--shares {' '.join(map(str, shares))}"
-        )
 
-    def _measured(self, timings: Sequence[Timing]) -> list[int]:
-        setup, shares = self._setup, np.array(self.history[-1][1])
-        if not (speeds := _speeds(timings)):
-            return shares.tolist()
-        ideal = (
-            np.array([speeds[setup.rank_of(one)] for one in setup.workers]) / max(speeds) * self._whole
-        )
-        # With a margin, and rounded down, since one step too many keeps all others waiting.
-        is_fast = ideal * (1 + _TOLERANCE) >= self._whole
-        low, best, high = (
-            np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int) for margin in (2, 1, 0)
-        )
-        best, high = (np.where(is_fast, self._whole, one) for one in (best, high))
-        is_off = (self.shares < low) | (self.shares > high)
-        if is_off.any() or self.shares.max() < self._whole:
-            shares[[*setup.workers]] = best
-        return shares.tolist()
+def _measured(
+    setup: Setup, shares: np.ndarray, active: np.ndarray, timings: Sequence[Timing]
+) -> np.ndarray:
+    """Returns the shares of all W workers, with new ones for the active if any of those is off."""
+    if not timings or not (speeds := _speeds([timings[setup.rank_of(one)] for one in active])):
+        return shares
+    full = full_share(setup.config)
+    ideal = np.array(speeds) / max(speeds) * full
+    # With a margin, and rounded down, since one step too many keeps all others waiting.
+    low, best, high = (
+        np.maximum(ideal * (1.01 - margin * _TOLERANCE), 1).astype(int) for margin in (2, 1, 0)
+    )
+    is_fast = ideal * (1 + _TOLERANCE) >= full
+    best, high = (np.where(is_fast, full, one) for one in (best, high))
+    shares, own = shares.copy(), shares[active]
+    if ((own < low) | (own > high)).any() or own.max() < full:
+        shares[active] = best
+    return shares
 
 
 def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:

@@ -1,13 +1,14 @@
-"""The training examples of this process's workers, on the host and in the order of their steps."""
+"""The examples of this process's workers, in the order of their steps: read, and put on devices."""
 
 import contextlib
 import functools
 import itertools
 import os
+import queue
 import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from typing import NamedTuple
 
 import jax
@@ -19,15 +20,18 @@ from jaxtyping import PyTree
 from gossip_jax import keys
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.tasks.data import number_of
-from gossip_jax.runner.trainer.balance import Balance
+from gossip_jax.runner.tasks.loading import UserCodeError
+from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.dispatch import Block
 from gossip_jax.runner.trainer.partition import ShardStream, read_stream
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.step import WORKERS, Shared
+from gossip_jax.runner.trainer.shares import Shares
+from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
 from gossip_jax.runner.util import xla
 
+_MOST_STEPS, _MOST_BYTES = 64, 2**20  # of one worker's batches in a block
 _IN_MEMORY = 2**24  # bytes of one worker's epoch of a stream; a larger one waits in temporary files
 
 
@@ -69,8 +73,9 @@ class Batches:
     One thread may `take` batches while another calls `load`, which alone runs a user's stream.
     """
 
-    def __init__(self, setup: Setup):
-        self._setup = setup
+    def __init__(self, setup: Setup, request: Callable[[Callable[[], None]], None]):
+        """`request` has that other thread call a function."""
+        self._setup, self._request = setup, request
         self._epochs: dict[tuple[int, int], Future[_Epoch]] = {}  # by worker and epoch
 
     def seek(self, steps_done: Mapping[int, int]) -> PyTree:
@@ -88,12 +93,19 @@ class Batches:
         first, *_ = (self._epochs[key].result() for key in present)
         return jax.tree.map(lambda leaf: leaf[first.order[0]], first.examples)
 
-    def load(self, epochs: Iterable[tuple[int, int]] = ()) -> None:
-        """Reads epochs; by default all that `seek` has left. Errors wait until the epoch is needed."""
+    def load(
+        self, epochs: Iterable[tuple[int, int]] = (), must_stop: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Reads epochs; by default all that `seek` has left. Errors wait until the epoch is needed.
+
+        Once it `must_stop`, it begins no further call of a user's stream.
+        """
         for key in epochs or self._epochs:
             if not (future := self._epochs[key]).done():
                 try:
-                    future.set_result(self._read(*key))
+                    future.set_result(self._read(*key, must_stop))
+                except CancelledError:
+                    return
                 except (ValueError, OSError) as error:
                     future.set_exception(error)
 
@@ -106,15 +118,24 @@ class Batches:
         """Writes the batches of a worker's steps, counted from 1, to the rows `at` of leaves."""
         epochs, offsets = np.divmod(steps - 1, self._setup.updates_per_epoch)
         for epoch in {*epochs.tolist()}:
-            examples, order = self._epochs[worker, epoch + 1].result()
+            if not (future := self._epochs[worker, epoch + 1]).done():
+                self._request(functools.partial(self.load, [(worker, epoch + 1)]))
+            examples, order = future.result()
             for target, leaf in zip(into, jax.tree.leaves(examples), strict=True):
-                target[at[epochs == epoch]] = leaf[order[offsets[epochs == epoch]]]
+                rows = leaf[order[offsets[epochs == epoch]]]
+                if rows.shape[1:] != target.shape[1:]:
+                    raise UserCodeError(
+                        f"the task's stream gives batches of the shapes {target.shape[1:]} and "
+                        f"{rows.shape[1:]}: pad them to one shape for all workers, and with --balance "
+                        f"or --shares for all steps"
+                    )
+                target[at[epochs == epoch]] = rows
 
-    def _read(self, worker: int, epoch: int) -> _Epoch:
+    def _read(self, worker: int, epoch: int, must_stop: Callable[[], bool]) -> _Epoch:
         setup, settings = self._setup, self._setup.config.training
         steps, size = setup.steps_of(epoch), settings.batch_size // settings.workers
         if setup.is_streamed:
-            examples, chosen = self._read_stream(worker, steps), np.arange(len(steps) * size)
+            examples, chosen = self._read_stream(worker, steps, must_stop), np.arange(len(steps) * size)
         else:
             examples = jax.tree.map(lambda leaf: leaf[worker], setup.shards)
             chosen = np.arange(number_of(examples))
@@ -123,8 +144,10 @@ class Batches:
         order = np.asarray(_permutation(setup.key, steps.start, worker, len(chosen)))
         return _Epoch(examples, chosen[order[: len(steps) * size]].reshape(len(steps), size))
 
-    def _read_stream(self, worker: int, steps: range) -> PyTree:
+    def _read_stream(self, worker: int, steps: range, must_stop: Callable[[], bool]) -> PyTree:
         def read(steps: range) -> PyTree:
+            if must_stop():
+                raise CancelledError
             assert self._setup.stream is not None
             return read_stream(self._setup.stream, self._setup.config.training, worker, steps)
 
@@ -166,59 +189,84 @@ def _permutation(key: Array, first_step: int, worker: int, size: int) -> Array:
     return jax.random.permutation(keys.derive(key, Purpose.SHUFFLE, first_step, worker), size)
 
 
-_MOST_STEPS, _MOST_BYTES = 64, 2**20  # of one worker's batches
+class Loaded(NamedTuple):
+    """A block on the devices. What lies after its last step is padding."""
+
+    block: Block
+    steps: range  # for each of its steps, the number of steps before it
+    is_active: np.ndarray  # bool [seeds, K, W]: who takes which of them
 
 
 class Blocks:
-    """The blocks of runs that differ only in their seed.
-
-    Attributes:
-      batches: the examples of each seed.
-      block: the one that was loaded last. What lies after the epoch's end is padding.
-      steps: for each of its steps, the number of steps before it.
-      is_active: bool [seeds, K, W]: who takes which of them.
-    """
+    """Puts the inputs of runs that differ only in their seed on the devices, a few steps at a time."""
 
     def __init__(self, setups: Sequence[Setup]):
         self._setup = setup = setups[0]
-        self.batches, traced = [*map(Batches, setups)], setup.traced
-        if not setup.are_all_there:
-            traced = traced | {WORKERS: np.array(setup.workers, np.int32)}
-        self._constants = setup.program.placement.share((stack([one.key for one in setups]), traced))
+        self._requests = queue.SimpleQueue[Callable[[], None] | None]()
+        self._batches, self._batch = [Batches(one, self._requests.put) for one in setups], setup.batch
         self._rows = dict(zip(setup.local_workers, setup.rows(setup.local_workers), strict=True))
+        program, traced = setup.program, setup.traced
+        workers = setup.workers if program.stepping is program.placement else setup.local_workers
+        if len(workers) < setup.config.training.workers:
+            traced[WORKERS] = np.array(workers, np.int32)
+        if FROZEN in traced:
+            traced[FROZEN] = layout.view(
+                program.frozen, program.placement, program.stepping, is_stacked=False
+            )
+        self._constants = program.stepping.share((stack([one.key for one in setups]), traced))
 
-    def seek(self, step: int, end: int, plans: Sequence[Plan], balance: Balance) -> None:
-        """Reads the data of the epoch that ends at `end`, and loads the block after a step."""
-        self._end, self._plans, self._balance = end, plans, balance
-        (done,) = balance.own_steps(np.array([step])).tolist()
-        for batches in self.batches:
+    def seek(self, step: int, shares: Shares | None) -> None:
+        """Reads what each worker needs after a step. Raises like `Batches.seek`."""
+        (done,) = self._own_steps(np.array([step]), shares).tolist()
+        for batches in self._batches:
             self._batch = batches.seek({worker: done[row] for worker, row in self._rows.items()})
-            if self._setup.config.communication.balance:  # a block can reach into a worker's next epoch
-                batches.load()
-        self.load(step)
 
-    def load(self, step: int) -> None:
+    def serve(self, steps: Future[PyTree], must_stop: Callable[[], bool]) -> None:
+        """Reads ahead while another thread takes `steps`; once it `must_stop`, only what they need."""
+        steps.add_done_callback(lambda _: self._requests.put(None))
+        for batches in self._batches:
+            batches.load(must_stop=must_stop)
+        while read := self._requests.get():
+            read()
+
+    def cancel(self) -> None:
+        """Ends any wait for examples."""
+        for batches in self._batches:
+            batches.cancel()
+
+    def load(self, step: int, plans: Sequence[Plan], shares: Shares | None) -> Loaded:
         """Loads the block after a step."""
-        setup, program, plans = self._setup, self._setup.program, self._plans
+        setup, program = self._setup, self._setup.program
         length = min(_MOST_STEPS, setup.updates_per_epoch, _MOST_BYTES // num_bytes(self._batch) or 1)
-        self.steps = range(step, min(step + length, self._end))
-        steps = np.minimum(step + np.arange(1 + length), self._end)
-        own_steps = self._balance.own_steps(steps)
-        is_taken, indices = np.diff(own_steps, axis=0) > 0, steps[1:] - plans[0].rounds.step[0]
+        steps = np.minimum(step + np.arange(1 + length), plans[0].last_step)
+        # It ends before a slow worker's next epoch, which may still be being read.
+        own_steps = self._own_steps(steps, shares)
+        epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
+        kept = np.minimum(np.arange(1 + length), (own_steps[1:] <= epoch_ends).all(axis=1).sum())
+        steps, own_steps = steps[kept], own_steps[kept]
+        is_taken, indices = np.diff(own_steps, axis=0) > 0, steps[1:] - plans[0].first_step
         rounds, absent = stack([jax.tree.map(lambda leaf: leaf[indices], one[:2]) for one in plans])
-        if setup.config.communication.balance:
-            absent = ~is_taken if absent is None else absent | ~is_taken
         shape = len(plans), *is_taken.shape
-        self.is_active = np.ones(shape, bool) if absent is None else ~absent.reshape(shape)
+        is_active = np.ones(shape, bool) if absent is None else ~absent.reshape(shape)
+        if shares is not None:  # then there is one seed, and the program has this process's workers
+            is_active &= is_taken
+            absent = ~is_active[0][:, [*self._rows.values()]]
         like, structure = jax.tree.flatten(self._batch)
         leaves = [np.zeros((len(self._rows), *shape[:2], *one.shape), one.dtype) for one in like]
         for index, (worker, row) in enumerate(self._rows.items()):
             at = np.flatnonzero(is_taken[:, row])
-            for seed, batches in enumerate(self.batches):
+            for seed, batches in enumerate(self._batches):
                 batches.take(worker, own_steps[1 + at, row], [leaf[index, seed] for leaf in leaves], at)
         own = structure.unflatten(leaves if len(plans) > 1 else [leaf[:, 0] for leaf in leaves])
-        shared = Shared(*program.placement.share((rounds, absent)), *self._constants)
-        self.block = Block(program.from_local(program.local.scatter(own)), shared)
+        own = layout.view(program.local.scatter(own), program.local, program.stepping)
+        shared = Shared(*program.stepping.share((rounds, absent)), *self._constants)
+        return Loaded(Block(own, shared), range(step, steps[-1]), is_active)
+
+    def _own_steps(self, steps: np.ndarray, shares: Shares | None) -> np.ndarray:
+        """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""
+        if shares is None:
+            return np.broadcast_to(steps[:, None], (len(steps), len(self._setup.workers)))
+        return shares.own_steps(steps)[:, [*self._setup.workers]]
 
 
 def stack(trees: Sequence[PyTree], axis: int = 0) -> PyTree:

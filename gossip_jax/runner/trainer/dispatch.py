@@ -136,6 +136,16 @@ class Dispatcher:
         """Whether one call can take several steps."""
         return "steps" in self.programs
 
+    @functools.cached_property
+    def may_skip(self) -> bool:
+        """Whether a process whose workers all skip a silent step may leave out its launch, to catch up.
+
+        The hosts of a TPU pod must launch a common program equally often, and so must all processes
+        one that holds collectives.
+        """
+        is_strict = self.is_light or self._placement.devices[0].platform == "tpu"
+        return not (is_strict and self._placement.has_several_processes)
+
     def __call__(
         self, state: WorkerState, tally: Tally, block: Block, indices: range, is_silent: bool
     ) -> tuple[WorkerState, Tally]:

@@ -186,13 +186,14 @@ def _mean_replica(setup: Setup, progress: Progress, may_skip: bool) -> MeanRepli
         if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
             return None
         setup.bill.add(cost)
-    model_state = state.model_state
+    model_state, weights = state.model_state, setup.mean_weights(progress)
+    weights = None if weights is None else weights[progress.workers]
     if placement.has_several_processes:  # in a few messages, however many leaves it has
         model_state = placement.gather(model_state)
     if is_first_state:
         model_state = jax.tree.map(lambda leaf: _on_host(setup, leaf)[rows[0], ...].copy(), model_state)
     else:
-        model_state = metrics.mean_replica(_select(model_state, rows))
+        model_state = metrics.mean_replica(_select(model_state, rows), weights)
     model_state = fsdp.on_local_worker(setup.program.local, model_state)
     if common is not None:
         equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
@@ -200,8 +201,9 @@ def _mean_replica(setup: Setup, progress: Progress, may_skip: bool) -> MeanRepli
             fsdp.on_local_worker(setup.program.local, common), model_state, 0.0, (*equals,)
         )
     active = _select(state.params, rows)
-    params = metrics.mean_replica(active)
-    distance = metrics.consensus_distance(active, params if setup.group.spans_hosts else None)
+    params = metrics.mean_replica(active, weights)
+    needs_mean = setup.group.spans_hosts or weights is not None
+    distance = metrics.consensus_distance(active, params if needs_mean else None)
     return MeanReplica(fsdp.on_local_worker(placement, params), model_state, float(distance))
 
 

@@ -1,117 +1,85 @@
-"""The exchanges of `--overlap` and `--balance`, which are apart from the steps (see `gj.overlap`).
-
-An exchange starts with the step after its own, so a pause at the end of a period waits for no message.
-Any other pause waits for the correction, which is saved with the state and applied when it is due.
-"""
+"""Carries out the transitions of `exchange_state` on the devices (see `gj.overlap`)."""
 
 import functools
-from collections.abc import Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 from jaxtyping import PyTree
+from optax import Params
 
-from gossip_jax.runner.trainer import layout
+from gossip_jax.runner.trainer import exchange_state, layout, plan
+from gossip_jax.runner.trainer.exchange_state import Action
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.shares import Shares
+from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN, Apart
-from gossip_jax.runner.util import xla
-from gossip_jax.training import WorkerState
-
-# Keys of `Progress.cursor`.
-_STARTED = "exchanged"  # the step of the last exchange that has started
-_IS_PENDING = "is_pending"  # whether its correction has yet to be applied
+from gossip_jax.runner.util import awake, threads, xla
 
 
 class Exchanges:
-    """Holds the protocol's state from one pause to the next, and runs one exchange at a time."""
+    """Holds the protocol's state from one pause to the next, and runs one exchange at a time.
 
-    def __init__(
-        self,
-        setup: Setup,
-        plan: Plan,
-        cursor: Mapping[str, PyTree],
-        state: WorkerState,
-        weights: PyTree,
-    ):
-        """Takes over the protocol's part of `state`, and compiles the exchange if that is new."""
+    Attributes:
+      ran: the steps whose exchanges it has run.
+    """
+
+    def __init__(self, setup: Setup, plan: Plan, params: Params, apart: Apart, shares: Shares | None):
+        """Takes over the buffers of `apart`, and compiles the exchange if that is new."""
         self._setup, self._program, self._plan = setup, setup.program, plan
-        self._delay, self._last = setup.config["overlap"], setup.steps_after(setup.config["epochs"])
-        self._due = np.asarray(plan.rounds.step)[plan.communicates]
-        self._started, self._is_pending = cursor.get(_STARTED, 0), cursor.get(_IS_PENDING, False)
-        self._place = (
-            layout.beside(setup.program.placement, setup.group)
-            if self._delay
-            else setup.program.placement
-        )
-        self._state = layout.move(state.opt_state[1].state, self._program.placement, self._place)
-        self._correction = state.opt_state[1].correction
-        self._flight: Future[None] | None = None
+        self._delay, placement = setup.config["overlap"], setup.program.placement
+        self._place = layout.beside(placement, setup.group) if self._delay else placement
+        self._state = layout.move(apart.state, placement, self._place)
+        self._correction = apart.correction
+        self._flight: Future[Params] | None = None
+        self.ran: list[int] = []
         traced = {name: value for name, value in setup.traced.items() if name != FROZEN}
         self._constants = self._place.share((setup.key, traced))
-        shared = self._shared(int(plan.rounds.step[0]), weights, is_at_once=False)
-        self._signature = jax.tree.structure(shared)
-        if self._signature not in self._program.exchanges:
-            self._program.exchanges[self._signature] = self._compile(state.params, shared)
+        shared = self._shared(plan.first_step, shares, is_at_once=False)
+        if (signature := jax.tree.structure(shared)) not in self._program.exchanges:
+            self._program.exchanges[signature] = self._compile(params, shared)
+        self._exchange = self._program.exchanges[signature]
 
-    @property
-    def cursor(self) -> dict[str, PyTree]:
-        """What a later `Exchanges` continues from."""
-        return {_STARTED: self._started, _IS_PENDING: self._is_pending}
-
-    @property
-    def is_in_flight(self) -> bool:
-        """Whether a pause might have to wait for a message."""
-        return self._flight is not None
-
-    def start(self, params: PyTree, step: int, weights: PyTree) -> int:
-        """Starts the exchange of the step just taken, if any. Returns when to call `finish`."""
-        if step > self._started and step in self._due:
-            self._started, self._is_pending = step, True
-            snapshot = jax.block_until_ready(_copy_into(self._correction, params))
-            thread = ThreadPoolExecutor(1)
-            self._flight = thread.submit(self._correct, snapshot, step, weights)
-            thread.shutdown(wait=False)
-        lands = [self._started + self._delay] if self._is_pending else []
-        return int(min([*self._due[self._due > step][:1], *lands, self._last]))
-
-    def finish(self, params: PyTree, step: int, weights: PyTree) -> PyTree:
-        """Applies the pending correction. An exchange that has no steps to overlap follows at once."""
-        self._wait()
-        if self._is_pending:
-            params, self._is_pending = _add(params, self._correction), False
-        if step in self._due and (not self._delay or step == self._last):
-            params, self._started = self._run(params, step, weights, is_at_once=True), step
+    def do(self, action: Action, params: Params, step: int, shares: Shares | None) -> Params:
+        """Returns the stacked parameters after an action that follows a step. They are donated."""
+        match action:
+            case Action.START:
+                snapshot = jax.block_until_ready(_copy_into(self._correction, params))
+                self._flight = threads.start(
+                    lambda: self._run(snapshot, step, shares, is_at_once=False)
+                )
+            case Action.APPLY:
+                params = _add(params, self._arrived())
+            case Action.RUN:
+                params = self._run(params, step, shares, is_at_once=True)
         return self._program.placement.scatter(params)
 
     def close(self) -> Apart:
         """Waits for the exchange in flight, and returns the protocol's part of the state."""
-        self._wait()
-        return Apart(layout.move(self._state, self._place, self._program.placement), self._correction)
+        correction = self._arrived()
+        return Apart(layout.move(self._state, self._place, self._program.placement), correction)
 
-    def _wait(self) -> None:
-        flight, self._flight = self._flight, None
-        if flight is not None:
-            flight.result()
+    def _arrived(self) -> Params:
+        """Waits for the correction."""
+        if self._flight is not None:
+            self._correction, self._flight = self._flight.result(), None
+        return self._correction
 
-    def _correct(self, snapshot: PyTree, step: int, weights: PyTree) -> None:
-        self._correction = self._run(snapshot, step, weights, is_at_once=False)
-
-    def _run(self, snapshot: PyTree, step: int, weights: PyTree, is_at_once: bool) -> PyTree:
+    def _run(self, snapshot: Params, step: int, shares: Shares | None, is_at_once: bool) -> Params:
         own = layout.move(snapshot, self._program.placement, self._place), self._state
-        arguments = (*self._place.scatter(own), *self._shared(step, weights, is_at_once))
-        exchange = self._program.exchanges[self._signature]
-        result, self._state = jax.block_until_ready(exchange(*jax.block_until_ready(arguments)))
+        arguments = (*self._place.scatter(own), *self._shared(step, shares, is_at_once))
+        result, self._state = jax.block_until_ready(self._exchange(*jax.block_until_ready(arguments)))
+        self.ran.append(step)
         return layout.move(result, self._place, self._program.placement)
 
-    def _shared(self, step: int, weights: PyTree, is_at_once: bool) -> tuple[PyTree, ...]:
-        rounds = self._plan.rounds
-        round = jax.tree.map(lambda leaf: leaf[step - rounds.step[0]], rounds)
+    def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
+        round = self._plan.rounds_at(step)
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
+        weights = None if shares is None else shares.weights(step)[[*self._setup.workers]]
         return *self._place.share((round, weights, np.bool_(is_at_once))), *self._constants
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
@@ -123,6 +91,38 @@ class Exchanges:
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         options = xla.compiler_options(place.devices[0].platform)
         return mapped.lower(*own, *shared).compile(compiler_options=options)
+
+
+def ended(setup: Setup, progress: Progress) -> Progress:
+    """Returns a run as it is if no step follows, with `progress` intact as its `before_end`.
+
+    All processes must call it.
+    """
+    if progress.exchange is None:
+        return progress
+    (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
+    exchange, actions = exchange_state.at_end(progress.exchange, planned.communicates_at(step))
+    apart, scatter = progress.state.opt_state[1], setup.program.placement.scatter
+    params, protocol_state = scatter(_copy((progress.state.params, apart.state)))
+    exchanges = Exchanges(setup, planned, params, apart._replace(state=protocol_state), progress.shares)
+    setup.group.barrier("the last exchange")
+    began = awake.seconds()
+    for action in actions:
+        params = exchanges.do(action, params, step, progress.shares)
+    progress = progress._replace(
+        mean=None, scores=None, seconds=progress.seconds + awake.seconds() - began
+    )
+    return progress._replace(
+        state=progress.state._replace(params=params),
+        traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
+        exchange=exchange,
+        before_end=progress,
+    )
+
+
+@jax.jit
+def _copy(tree: PyTree) -> PyTree:
+    return jax.tree.map(jnp.copy, tree)
 
 
 @functools.partial(jax.jit, donate_argnums=0, keep_unused=True)

@@ -1,5 +1,6 @@
 """What happens at each step of an epoch, which the host knows in advance."""
 
+import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
@@ -28,6 +29,27 @@ class Plan(NamedTuple):
     rounds: gj.Round  # [1 + T], without lost and skipping workers
     absent: np.ndarray | None  # bool [1 + T, W]: who skips which step; None if nobody can
     communicates: np.ndarray  # bool [1 + T]: whether the protocol acts
+    epoch: int
+    last_step: int  # a shorter last epoch ends before the arrays do
+    active: np.ndarray  # the workers that are present, and were not isolated before this epoch
+
+    @property
+    def first_step(self) -> int:
+        """The step at index 0."""
+        return int(self.rounds.step[0])
+
+    def rounds_at(self, steps: int | np.ndarray) -> gj.Round:
+        """Returns the round of a step, or the stacked rounds of several."""
+        return jax.tree.map(lambda leaf: leaf[steps - self.first_step], self.rounds)
+
+    def communicates_at(self, step: int) -> bool:
+        """Returns whether the protocol acts at a step."""
+        return bool(self.communicates[step - self.first_step])
+
+    def next_round(self, step: int) -> int:
+        """Returns the first later step at which it does, or else the epoch's last step."""
+        later = self.communicates[1 + step - self.first_step :]
+        return step + 1 + int(later.argmax()) if later.any() else self.last_step
 
 
 class Muted(NamedTuple):
@@ -68,7 +90,11 @@ def of_next_epoch(
             away = tuple(setup.rows(sorted(isolated[0])))
             rounds = rounds.replace(graph=without_one_way_edges(rounds.graph, away))
         rounds = jax.device_get(rounds)
-        plans.append(Plan(rounds, absent, communicates(setup, rounds)))
+        epoch, began = progress.epoch + 1, setup.steps_after(progress.epoch)
+        active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
+        plans.append(
+            Plan(rounds, absent, communicates(setup, rounds), epoch, setup.steps_after(epoch), active)
+        )
     return plans
 
 
@@ -81,13 +107,17 @@ def communicates(setup: Setup, rounds: gj.Round) -> np.ndarray:
     return np.ones(len(rounds.step), bool)
 
 
-def sent(setup: Setup, plan: Plan, start: int, stop: int) -> Traffic:
-    """Counts the traffic of the epoch's steps after the first `start`, up to the first `stop`."""
-    size = stop - start
-    if start or stop < len(setup.steps_of(setup.config.training.epochs)):
-        size = 1 << (size.bit_length() - 1)  # counting is compiled for each length
-    found = count_traffic(setup, jax.tree.map(lambda leaf: leaf[1 + start :][:size], plan.rounds))
-    return found if start + size == stop else found + sent(setup, plan, start + size, stop)
+def sent(setup: Setup, plan: Plan, steps: Sequence[int]) -> Traffic:
+    """Counts the traffic of some of the plan's steps."""
+    total = Traffic.zero(setup.config.training.workers)
+    while size := len(steps):
+        if size != plan.last_step - plan.first_step:
+            size = 1 << (size.bit_length() - 1)  # counting is compiled for each length
+        total, steps = (
+            total + count_traffic(setup, plan.rounds_at(np.array(steps[:size]))),
+            steps[size:],
+        )
+    return total
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:

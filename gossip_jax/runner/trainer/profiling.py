@@ -42,13 +42,13 @@ def profile(setup: Setup, directory: Path) -> None:
             round = jax.tree.map(lambda leaf, index=index: leaf[index : index + 1], rounds)
             name = _name(round) if count_traffic(setup, round).bytes_sent.any() else "silence"
             epoch, offset = divmod(index, setup.updates_per_epoch)
-            dispatch = stepper.prepare([warm._replace(epoch=epoch, offset=offset)])
+            segment = stepper.prepare([warm._replace(epoch=epoch, offset=offset)])
             with (
                 jax.profiler.StepTraceAnnotation("update", step_num=index + 1),
                 jax.profiler.TraceAnnotation(name),
             ):
-                stepper.advance(dispatch, index + 1)
-                warm = warm._replace(state=stepper.wait())
+                segment.take(segment.upcoming(index + 1))
+                warm = warm._replace(state=segment.close())
 
 
 def _name(round: gj.Round) -> str:

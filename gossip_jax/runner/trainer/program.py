@@ -74,6 +74,8 @@ class Program:
         self._config, self._is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
         self.local = layout.placement_of_process(placement)
+        # Where the steps run. With --balance, processes take different ones, and none communicates.
+        self.stepping = self.local if compiled.communication.balance else placement
         self._learner = make_learner(compiled, dataset, frozen)
         self.step = Step(compiled, self._data_parallel, updates_per_epoch)
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
@@ -139,9 +141,9 @@ class Program:
         if signature not in self.dispatchers:
             on_compile()
             made = Dispatcher(
-                self.step, self.placement, self._workload(state, block), state, tally, block
+                self.step, self.stepping, self._workload(state, block), state, tally, block
             )
-            capacity.require_steps_fit(made.memory, state, self.placement, self._config)
+            capacity.require_steps_fit(made.memory, state, self.stepping, self._config)
             self.dispatchers[signature] = made
             memory.trim()
         return self.dispatchers[signature]

@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.bill import Bill
 from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import Program, Programs
+from gossip_jax.runner.trainer.shares import Shares
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util.position import Position
@@ -107,6 +108,13 @@ class Setup(NamedTuple):
     def steps_done(self, at: "Position | Progress") -> int:
         """Returns the number of steps that a run has taken."""
         return self.steps_after(at.epoch) + at.offset
+
+    def mean_weights(self, progress: Progress) -> np.ndarray | None:
+        """Returns what each of the W workers counts in the mean replica; None if all count equally."""
+        if progress.shares is None or not progress.shares.weigh_mean:
+            return None
+        weights = progress.shares.weights(self.steps_done(progress))
+        return weights if np.ptp(weights) else None
 
 
 def set_up(
@@ -232,7 +240,8 @@ def initial_progress(setup: Setup) -> Progress:
     num_workers = setup.config.training.workers
     state = setup.program.init(*init_arguments(setup))
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
-    return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost)
+    shares = Shares.initial(setup.config) if setup.config.communication.balance else None
+    return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost, shares=shares)
 
 
 def count_traffic(setup: Setup, rounds: gj.Round) -> traffic.Traffic:

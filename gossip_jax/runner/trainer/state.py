@@ -1,12 +1,15 @@
 """The state of a run between two steps."""
 
+import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from gossip_jax import traffic
+from gossip_jax.runner.trainer.exchange_state import ExchangeState
 from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.shares import Shares
 from gossip_jax.runner.util.position import Position
 
 
@@ -27,6 +30,18 @@ class Scores(NamedTuple):
     of_mean: dict[str, float] | None = None
 
 
+class EpochLoss(NamedTuple):
+    """The training loss of the epoch that was trained last."""
+
+    sums: tuple[str, ...] = ()  # of each of the W workers; as text, since JSON has no infinity
+    steps: int = 0  # in these sums
+
+    @property
+    def mean(self) -> float:
+        """The mean over workers and steps."""
+        return sum(map(float, self.sums)) / (self.steps or math.nan)
+
+
 class Progress(NamedTuple):
     """The state of a run between two steps."""
 
@@ -38,8 +53,16 @@ class Progress(NamedTuple):
     metrics: EpochMetrics | None = None  # of the latest validation
     mean: MeanReplica | None = None  # of this state, if several processes have formed it
     offset: int = 0  # the steps trained since the last complete epoch
-    cursor: Mapping[str, Any] = {}  # the loop's own state: JSON values, equal in all processes
     scores: Scores | None = None  # of this state on the validation set
+    loss: EpochLoss = EpochLoss()
+    exchange: ExchangeState = None  # of --overlap
+    shares: Shares | None = None  # of --balance
+    before_end: "Progress | None" = None  # if the run's end has completed an exchange
+
+    @property
+    def resumable(self) -> "Progress":
+        """The state from which further steps continue."""
+        return self.before_end or self
 
     @property
     def position(self) -> Position:

@@ -25,7 +25,7 @@ from gossip_jax.spec import Protocol
 from gossip_jax.training import WorkerState
 
 # Keys of `traced`, the programs' shared arguments, beside the traced settings.
-WORKERS = "workers"  # int32 [W]: the original IDs of the present workers, if some were lost
+WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all
 FROZEN = "frozen"  # the task's frozen parameters, if it has any
 
 Traced = dict[str, PyTree]

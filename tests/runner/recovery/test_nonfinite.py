@@ -182,7 +182,7 @@ def test_a_nan_that_does_not_recur_in_the_replay_is_reported(policy, digits, mon
 
     def flip(stepper: Stepper, *arguments: Any) -> Any:
         (progress,) = take_steps(stepper, *arguments)
-        if progress.epoch == 2 and not stepper._is_watched:
+        if progress.epoch == 2:
             params = jax.tree.map(lambda leaf: leaf.at[1].set(np.nan), progress.state.params)
             progress = progress._replace(state=progress.state._replace(params=params))
         return [progress]
@@ -386,8 +386,8 @@ def test_a_worker_restarts_at_the_end_of_its_epoch_wherever_the_run_pauses(
     train(tmp_path / "whole", digits, on_nan="restart", epochs=3)
     take_steps = Stepper.train
 
-    def four_steps(stepper, runs, until=None, muted=None):
-        return take_steps(stepper, runs, until or stepper._setup.steps_done(runs[0]) + 4, muted)
+    def four_steps(stepper, runs, until=None):
+        return take_steps(stepper, runs, until or stepper._setup.steps_done(runs[0]) + 4)
 
     monkeypatch.setattr(Stepper, "train", four_steps)
     assert "step 12, in epoch 2: restarted" in train(

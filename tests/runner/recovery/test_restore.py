@@ -12,7 +12,10 @@ from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.tasks.pretrained.settings import TASK
+from gossip_jax.runner.trainer.exchange_state import InFlight
 from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.trainer.shares import Shares
+from gossip_jax.runner.trainer.state import EpochLoss
 from gossip_jax.runner.util.position import Position
 
 
@@ -55,10 +58,15 @@ def test_a_run_resumes_from_the_newest_epoch_with_all_parts_of_one_origin(journa
 
 
 @pytest.mark.parametrize("epoch", [0, 2])
-def test_a_run_resumes_within_an_epoch_with_its_cursor(epoch, journal):
-    journal.start_save(journal.start()._replace(epoch=epoch, offset=7, cursor={"losses": [0.1]}))
+def test_a_run_resumes_within_an_epoch_with_the_state_of_its_loop(epoch, journal):
+    loop = {
+        "loss": EpochLoss(("0.1", "inf"), 3),
+        "exchange": InFlight(99),
+        "shares": Shares(((0, (2, 1)),)),
+    }
+    journal.start_save(journal.start()._replace(epoch=epoch, offset=7, **loop))
     (progress,) = restore.latest([journal], pytest.fail)
-    assert (progress.position, progress.cursor) == ((epoch, 7), {"losses": [0.1]})
+    assert (progress.position, {name: getattr(progress, name) for name in loop}) == ((epoch, 7), loop)
     assert restore.before(journal, Position(epoch, 8)).offset == 7
     assert not restore.before(journal, Position(epoch, 7)).position
 

@@ -124,7 +124,7 @@ def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
 @pytest.mark.slow
 def test_operations_are_named_after_their_purpose():
     setup = set_up(Config(width=16, backend="pmap", p=0.125), datasets.load("digits"))
-    program = Stepper([setup]).prepare([initial_progress(setup)]).programs["steps"].as_text()
+    program = Stepper([setup]).prepare([initial_progress(setup)]).dispatch.programs["steps"].as_text()
     scopes = set(re.findall(r"/(gradient|optimizer|exchange_\d-\d(?:_\d-\d)*)/", program))
     pairs = {f"exchange_{i}-{k}" for i in range(4) for k in range(i + 1, 4)}
     assert scopes == {"gradient", "optimizer"} | pairs

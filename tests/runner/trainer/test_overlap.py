@@ -10,9 +10,10 @@ import gossip_jax as gj
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.console import advice
 from gossip_jax.runner.trainer import plan, stepper
-from gossip_jax.runner.trainer.balance import Balance, why_waiting
+from gossip_jax.runner.trainer.balance import Balancer, why_waiting
 from gossip_jax.runner.trainer.polls import Timing
 from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.shares import Shares
 from tests.support.regression import assert_close, configured, set_up, trained
 
 STEPS, EVERY, RATE = 24, 7, 0.25
@@ -82,7 +83,7 @@ def test_a_run_follows_the_rule_and_a_pause_after_any_step_changes_no_bit(settin
     assert_close(whole.state.params, by_hand(setup))
     for step in range(1, STEPS + 1):
         paused = stepper.train_to(setup, paused, step)
-    assert_close(paused.state, whole.state, 0)
+    assert_close(paused.state, whole.resumable.state, 0)
 
 
 @pytest.mark.slow
@@ -136,17 +137,28 @@ def timings(pace, *step_seconds):
     return [Timing(10 * pace, 10, 10 * seconds, 10) for seconds in step_seconds]
 
 
+class Balance:
+    def __init__(self, setup):
+        self.setup, self.shares = setup, Shares.initial(setup.config)
+
+    def adapt(self, step, timings, active=(0, 1)):
+        said, polls = [], SimpleNamespace(seconds=1, timings=timings)
+        changed = Balancer(self.setup, said.append).follow(self.shares, step, np.array(active), polls)
+        self.shares = changed or self.shares
+        return said[0] if said else None
+
+
 def test_shares_follow_speeds_but_not_noise_and_skip_no_data():
-    balance = Balance(two_machines(balance=True), {})
+    balance = Balance(two_machines(balance=True))
     assert balance.adapt(5, timings(1, 1, 1.05)) is None
     assert balance.adapt(7, timings(4, 1, 3.6)).endswith("--shares 20 5")
     assert balance.adapt(30, timings(1, 1, 3.9)) is None
     assert balance.adapt(47, timings(1, 1.8, 1)).endswith("--shares 10 20")
-    own = balance.own_steps(np.arange(68))
+    own = balance.shares.own_steps(np.arange(68))
     assert own[[7, 47, 67]].tolist() == [[7, 7], [47, 17], [57, 37]]
     assert {*np.diff(own, axis=0).flat} == {0, 1}
     assert balance.adapt(70, timings(1, 1, 4)).endswith("--shares 20 4")  # 5 would leave no margin
-    assert Balance(two_machines(shares=(2, 1)), {}).adapt(7, timings(4, 1, 4)) is None
+    assert Balance(two_machines(shares=(2, 1))).adapt(7, timings(4, 1, 4)) is None
 
 
 @pytest.mark.parametrize(

@@ -126,7 +126,7 @@ def test_pauses_and_a_shorter_last_interval_change_no_bit_and_compile_nothing(op
     for step in (1, 4, 9, 12):
         paused = stepper.train_to(setup, paused, step)
     assert_close(paused.state, whole.state, 0)
-    assert (paused.cursor, paused.traffic.exchanges) == (whole.cursor, whole.traffic.exchanges)
+    assert (paused.loss, paused.traffic.exchanges) == (whole.loss, whole.traffic.exchanges)
     assert len(setup.program.dispatchers) == 1
 
 
