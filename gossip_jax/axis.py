@@ -44,6 +44,10 @@ class Axis(NamedTuple):
         """W, the number of workers."""
         return self.num_devices * self.num_replicas
 
+    def device(self) -> Array | int:
+        """The index of this worker's device."""
+        return 0 if self.devices is None else lax.axis_index(self.devices)
+
     def worker(self) -> Array:
         """The index of this worker: an int32 scalar."""
         if self.replicas is None:

@@ -218,7 +218,6 @@ def _mean(leaf: Array, weights: Values | None = None) -> Array:
     leaf = at_least_float32(leaf)
     if weights is not None:
         weights = jnp.asarray(weights, leaf.dtype)
-        excess = jnp.expand_dims(weights / weights.mean() - 1, range(1, leaf.ndim))
-        leaf += excess * _finite.without_masks(leaf)
+        leaf = _finite.weighted(leaf, weights / weights.mean())
     total = (leaf * _finite.summand_scale(len(leaf))).sum(axis=0)
     return _finite.mean_from_scaled_sum(total, len(leaf))

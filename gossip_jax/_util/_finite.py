@@ -37,6 +37,12 @@ def without_masks(array: Array) -> Array:
     return jnp.where(jnp.abs(array) > _MASK_RATIO * float(jnp.finfo(array.dtype).max), 0, array)
 
 
+def weighted(array: Array, weights: Array) -> Array:
+    """Multiplies an array by a weight, or each row by its own. Masks stay as they are."""
+    excess = jnp.expand_dims(weights - 1, range(weights.ndim, array.ndim))
+    return array + excess.astype(array.dtype) * without_masks(array)
+
+
 def summand_scale(count: int) -> float:
     """Returns a power of two by which `count` values can be scaled exactly, so that their sum fits."""
     return 2.0 ** -(count - 1).bit_length()

@@ -39,7 +39,9 @@ def _needs_buckets(workers: Axis) -> bool:
     return workers.num_devices > 1 and uses_gloo() and not inner_axes()
 
 
-def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> Any:
+def mean(
+    tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None, weights: Array | None = None
+) -> Any:
     """Returns the mean of every leaf over workers, on every worker, with the bytes of one all-reduce.
 
     The mean of finite values is finite, even if their sum would overflow.
@@ -49,6 +51,8 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
       axis_name: the worker axis.
       wire_dtype: the dtype in which floating-point leaves are sent. Both the values and their mean are
         rounded to it. Default: each leaf's own dtype.
+      weights: positive numbers [W], equal on all workers: what each counts. They are applied after the
+        rounding, so the mean of equal values is their rounded value. Default: all count equally.
 
     Raises:
       ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
@@ -63,11 +67,16 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
                 f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
             )
 
+    of_rows = of_devices = None
+    if weights is not None:
+        by_device = weights.reshape(workers.num_devices, -1)
+        of_rows, of_devices = by_device[workers.device()], by_device.sum(axis=1)
+
     def mean_on_device(leaf: Array) -> Array:
         leaf = wire.round_to(jnp.asarray(leaf), wire_dtype)
         if workers.replicas is None:
             return leaf
-        return wire.round_to(_mean_of_rows(stack_replicas(leaf, workers)), wire_dtype)
+        return wire.round_to(_mean_of_rows(stack_replicas(leaf, workers), of_rows), wire_dtype)
 
     leaves, structure = jax.tree.flatten(jax.tree.map(mean_on_device, tree))
     # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
@@ -76,23 +85,34 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
     messages, unpack = leaves, list
     if _needs_buckets(workers):
         messages, unpack = wire.pack(leaves, _buckets.MAX_BYTES)
-    means = [_mean_over_devices(message, workers, wire_dtype) for message in messages]
+    means = [_mean_over_devices(message, workers, wire_dtype, of_devices) for message in messages]
     return structure.unflatten(unpack(means))
 
 
-def _mean_over_devices(leaf: Array, workers: Axis, wire_dtype: np.dtype | None) -> Array:
+def _mean_over_devices(
+    leaf: Array, workers: Axis, wire_dtype: np.dtype | None, weights: Array | None
+) -> Array:
     if not jnp.issubdtype(leaf.dtype, jnp.floating):
-        return lax.pmean(leaf, workers.devices)
+        return lax.pmean(_own_term(leaf, workers, weights), workers.devices)
     dtype, count = np.dtype(wire_dtype or leaf.dtype), workers.num_devices
     is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
-    # Splitting a leaf that is sharded within a worker would gather it first.
-    if is_narrow and count > 1 and leaf.size and not inner_axes():
-        return _scattered_mean(leaf, workers, dtype)
-    total = lax.psum((leaf * _finite.summand_scale(count)).astype(dtype), workers.devices)
+    # Splitting a leaf that is sharded within a worker gathers it, which only weights justify.
+    if is_narrow and count > 1 and leaf.size and (weights is not None or not inner_axes()):
+        return _scattered_mean(leaf, workers, dtype, weights)
+    summand = (_own_term(leaf, workers, weights) * _finite.summand_scale(count)).astype(dtype)
+    if dtype == jnp.bfloat16 and inner_axes() and axis.is_on_cpu():
+        summand = summand.astype(jnp.float32)  # XLA would do that too, but aborts beside automatic axes
+    total = lax.psum(summand, workers.devices).astype(dtype)
     return _finite.cast(_finite.mean_from_scaled_sum(total, count), leaf.dtype)
 
 
-def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype) -> Array:
+def _own_term(leaf: Array, workers: Axis, weights: Array | None) -> Array:
+    return (
+        leaf if weights is None else _finite.weighted(leaf, weights[workers.device()] / weights.mean())
+    )
+
+
+def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
     """A mean that is sent in a narrow dtype but summed in float32: each device reduces one slice.
 
     An all-reduce would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32.
@@ -100,26 +120,31 @@ def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype) -> Array:
     count = workers.num_devices
 
     @jax.custom_jvp
-    def scattered(leaf: Array) -> Array:
+    def scattered(leaf: Array, weights: Array | None) -> Array:
         slices = jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
         received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
-        own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype))
+        own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
         means = lax.all_gather(wire.encode(own, dtype, True), workers.devices, tiled=True)
         return wire.decode(means, dtype, leaf.dtype)[: leaf.size].reshape(leaf.shape)
 
     @scattered.defjvp
     def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
-        return scattered(*primals), varying(lax.pmean(tangents[0], workers.devices), workers.devices)
+        tangent = lax.pmean(
+            tangents[0] * _own_term(jnp.ones((), leaf.dtype), workers, primals[1]), workers.devices
+        )
+        return scattered(*primals), varying(tangent, workers.devices)
 
-    return scattered(leaf)
+    return scattered(leaf, weights)
 
 
-def _mean_of_rows(rows: Array) -> Array:
+def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
     """The mean over the first axis. On CPU, XLA adds rows many times faster than it reduces an axis."""
     dtype, count = rows.dtype, len(rows)
     # In float32 at least, because a bfloat16 sum of many equal values stops growing.
     rows = wire.at_least_float32(rows)
     is_floating = jnp.issubdtype(rows.dtype, jnp.floating)
+    if weights is not None:
+        rows = _finite.weighted(rows, weights / weights.mean())
     if is_floating:
         rows = rows * _finite.summand_scale(count)
     # Many rows are added pairwise first, which is more accurate and compiles faster.

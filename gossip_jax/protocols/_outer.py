@@ -34,6 +34,7 @@ def periodic(
     is_collective: bool = True,
     finish: OuterStep | None = None,
     start: int | None = None,
+    takes_weights: bool = False,
 ) -> Protocol:
     """Creates a protocol that replaces each worker's parameters at every τ-th step.
 
@@ -53,6 +54,8 @@ def periodic(
       finish: if given, maps all results of `communicate`, as one tree, to the new parameters. It also
         gets the extra arguments of `update`.
       start: if given, only steps after this one synchronise.
+      takes_weights: whether `communicate` also gets the workers' weights, or None, and applies them.
+        Otherwise it gets weighted values.
 
     Raises:
       ValueError: τ is out of range.
@@ -72,10 +75,12 @@ def periodic(
             own, values = _select(state, part), [replica.read(Piece(i)) for i in part]
             if has_outer:
                 values = displacement(own.params, values, [replica.like(i) for i in part])
-            if (weights := extra_args.get("worker_weights")) is not None:  # their mean is 1
-                excess = weights[axis.worker_index(axis_name)] - 1
-                values = [one + excess.astype(one.dtype) * _finite.without_masks(one) for one in values]
-            values, own = communicate(values, own, round)
+            weights = extra_args.get("worker_weights")  # their mean is 1
+            if weights is not None and not takes_weights:
+                values = [
+                    _finite.weighted(one, weights[axis.worker_index(axis_name)]) for one in values
+                ]
+            values, own = communicate(values, own, round, *[weights] * takes_weights)
             return values, _merge(state, part, own)
 
         def finished(values: list[Array], state: Any) -> tuple[list[Array], Any]:

@@ -70,15 +70,17 @@ def averaging(
     """Creates a protocol that averages the parameters every τ steps; only after `start`, if given."""
     wire_dtype = checks.wire_dtype(owner, wire_dtype)
 
-    def average(point: Any, state: Any, round: Round) -> tuple[Any, Any]:
-        mean = exchange.mean(point, axis_name, wire_dtype)
+    def average(point: Any, state: Any, round: Round, weights: Array | None) -> tuple[Any, Any]:
+        mean = exchange.mean(point, axis_name, wire_dtype, weights)
         return mean if wire_dtype is None else jax.tree.map(keep_residual, point, mean), state
 
     def keep_residual(own: Array, mean: Array) -> Array:
         """Keeps what rounding left out, so that progress below the wire precision is not lost."""
         return mean + _finite.difference(own, wire.round_to(own, wire_dtype))
 
-    return periodic(owner, period, axis_name, optax.init_empty_state, average, start=start)
+    return periodic(
+        owner, period, axis_name, optax.init_empty_state, average, start=start, takes_weights=True
+    )
 
 
 def count_traffic(rounds: Round, params: Any, period: int, wire_dtype: Any = None) -> Traffic:

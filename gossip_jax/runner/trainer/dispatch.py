@@ -98,6 +98,7 @@ class Dispatcher:
     ):
         """Compiles for arguments like the last three, which may be shapes with shardings."""
         self._placement, self._has_seeds = placement, bool(block.shared.key.ndim)
+        self._is_delayed = step.config["delayed"]
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         self.programs: dict[str, jax.stages.Compiled] = {}
         batches, shared = block
@@ -196,6 +197,9 @@ class Dispatcher:
             *stacked, shared, *numbers
         )
         options = xla.compiler_options(placement.devices[0].platform)
+        if self._is_delayed and name in ("steps", "exchange"):
+            # With it, XLA can overwrite the parameters before they are sent, as nothing waits for that.
+            options.pop(xla.REGION_ANALYSIS, None)
         compiled = self.programs[name] = lowered.compile(compiler_options=options)
         return jax.tree.map(self._placed, compiled.out_info)
 

@@ -9,6 +9,8 @@ import jaxlib.version
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _FUSION_TYPE = "xla_cpu_experimental_ynn_fusion_type"
 
+REGION_ANALYSIS = "xla_cpu_copy_insertion_use_region_analysis"
+"""A compiler option by which XLA finds that the parameters need no copy."""
 QUICK_TO_COMPILE = {_OPTIMIZATION_LEVEL: 0}
 """Compiler options for a program that takes far longer to compile than all its calls take to run."""
 
@@ -52,8 +54,7 @@ def compiler_options(platform: str) -> dict[str, Any]:
     """Returns the options for the training program. They were measured on CPU and apply only there."""
     if platform != "cpu":
         return {}
-    # Region analysis finds that the parameters need no copy.
-    options: dict[str, Any] = {"xla_cpu_copy_insertion_use_region_analysis": True}
+    options: dict[str, Any] = {REGION_ANALYSIS: True}
     if _OPTIMIZATION_LEVEL not in flags():
         options[_OPTIMIZATION_LEVEL] = 2  # compiles faster than level 3, into bit-identical results
     return options

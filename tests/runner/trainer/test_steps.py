@@ -65,6 +65,13 @@ def test_heavy_steps_equal_the_librarys_epoch_and_silent_ones_hold_no_collective
         assert not any(map(hlo.collectives, parts.values()))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
+def test_heavy_steps_on_one_device_overwrite_nothing_that_is_still_read(name, heavy):
+    setup = set_up(**CASES[name], backend="vmap")
+    assert_close(trained(setup).progress.state, by_the_library(setup)[0])
+
+
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     "settings",
