@@ -1,11 +1,13 @@
 """Kills machines that have separate disks: `python -m tools.kill_machines TIMES`, as root on Linux.
 
-Three processes in network namespaces train one run, and write checkpoints continuously. At a random
+Three processes in network namespaces train a run, and write checkpoints continuously. At a random
 moment, one machine loses power, or all do. The run is then continued as its messages say, and the
 machine joins again. It exits with 1 if the run stops, or goes back before a checkpoint that all had.
+Every few kills, the run is stopped and exported on each machine, and one with other settings begins.
 """
 
 import contextlib
+import itertools
 import os
 import random
 import re
@@ -15,14 +17,19 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network
+from gossip_jax.runner.util.cli import flag
+from tests.support import pairs
 
 ROOT = Path(__file__).parents[1]
 EVERYONE = (0, 1, 2)
-SETTINGS = "--workers 3 --batch-size 96 --width 8 --epochs 1000000 --p 0.2 --checkpoint-seconds 0"
+SETTINGS = "--workers 3 --batch-size 96 --width 8 --epochs 1000000 --checkpoint-seconds 0"
+KILLS_OF_A_RUN = 5
+# The other factors of the test of pairs are drawn. These are fixed by the machines and the endless run.
+FIXED = ("event", "schedule", "length", "devices", "dispatch", "checkpoints", "export")
 PATIENCE = 600  # seconds
 
 
@@ -73,6 +80,16 @@ class Machines:
         process.terminate()
         process.wait(PATIENCE)
 
+    def stop_and_export(self) -> None:
+        """Stops the run with a signal. Raises CalledProcessError unless every machine can export it."""
+        self.stop(self.coordinator)
+        for process in self._processes.values():
+            process.wait(PATIENCE)
+        for machine in EVERYONE:
+            disk = self._disks / str(machine)
+            arguments = ["export", disk / "run", "--out", disk / "model.safetensors"]
+            subprocess.run([sys.executable, "-m", "gossip_jax", *arguments], cwd=ROOT, check=True)
+
     def log(self, machine: int) -> str:
         """Returns what a machine's latest command has printed."""
         return (self._disks / str(machine) / "log").read_text()
@@ -101,8 +118,9 @@ class Machines:
                 sys.exit("\n".join(f"machine {one}:\n{self.log(one)[-2000:]}" for one in EVERYONE))
             time.sleep(0.05)
 
-    def until_saved_after(self, epoch: int, machines: Sequence[int]) -> None:
-        """Waits until these machines have trained together beyond an epoch."""
+    def until_ahead(self, machines: Sequence[int]) -> None:
+        """Waits until these machines have trained together beyond what any has saved."""
+        epoch = max(self.saved([machine]) for machine in EVERYONE) + 1
         self.until(lambda: self.saved(machines) > epoch)
 
 
@@ -119,19 +137,34 @@ def continue_without(machines: Machines, victims: Sequence[int]) -> int:
         for machine in left:
             machines.stop(machine)
             machines.start(machine, re.findall(advice, machines.log(machine))[-1])
-    machines.until_saved_after(max(machines.saved([machine]) for machine in EVERYONE) + 1, left)
+    machines.until_ahead(left)
     return int(re.findall(r"resumed at epoch (\d+)", machines.log(left[0]))[-1])
 
 
-def main(times: int) -> None:
-    """Runs the command."""
-    rng, failed = random.Random(0), 0
+def drawn_flags(rng: random.Random) -> Iterator[str]:
+    """Yields settings with pairs that have not occurred yet. Every second run measures its shares."""
+    factors = {name: one for name, one in pairs.FACTORS.items() if name not in FIXED}
+    uncovered = {*pairs.PAIRS}
+    for given in itertools.cycle([{"balance": "balance"}, {}]):
+        case = pairs.completed(given, factors | pairs.ACROSS_MACHINES, rng, uncovered)
+        uncovered -= {*pairs.pairs_in(case.items())}
+        words = []
+        for name, value in pairs.settings_of(case).items():
+            values = value[: len(EVERYONE)] if isinstance(value, tuple) else [value]
+            words += [flag(name), *(str(one) for one in values if one is not True)]
+        yield " ".join(words)
+
+
+def kill_run(flags: str, numbers: range, rng: random.Random) -> int:
+    """Trains one run through some kills, and returns how many of them lost a checkpoint."""
+    print(flags, flush=True)
+    failed = 0
     with tempfile.TemporaryDirectory() as disks, network(3, UNLIMITED) as namespaces:
         machines = Machines(namespaces, Path(disks))
         for machine in EVERYONE:
-            machines.join(machine, f"{SETTINGS} --out run")
-        for number in range(1, times + 1):
-            machines.until_saved_after(max(machines.saved([one]) for one in EVERYONE) + 1, EVERYONE)
+            machines.join(machine, f"{SETTINGS} {flags} --out run")
+        for number in numbers:
+            machines.until_ahead(EVERYONE)
             time.sleep(rng.uniform(0, 1))
             victims, confirmed = rng.choice([(0,), (1,), (2,), EVERYONE]), machines.saved(EVERYONE)
             what = f"machines {victims}{', with the coordinator' * (machines.coordinator in victims)}"
@@ -142,7 +175,16 @@ def main(times: int) -> None:
             print(f"{number}: {what}: all had epoch {confirmed}, continued from {resumed}", flush=True)
             if len(victims) == 1:
                 machines.join(victims[0])
-        machines.kill(EVERYONE)
+        machines.until_ahead(EVERYONE)
+        machines.stop_and_export()
+    return failed
+
+
+def main(times: int) -> None:
+    """Runs the command."""
+    rng, numbers = random.Random(0), range(1, times + 1)
+    runs = zip(range(0, times, KILLS_OF_A_RUN), drawn_flags(random.Random(0)), strict=False)
+    failed = sum(kill_run(flags, numbers[first:][:KILLS_OF_A_RUN], rng) for first, flags in runs)
     print(f"{times - failed} of {times} lost no checkpoint")
     sys.exit(failed > 0)
 

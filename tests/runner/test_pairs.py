@@ -1,0 +1,228 @@
+"""Every pair of settings and events is refused, or gives what a NumPy trainer gives without a pause."""
+
+import json
+import signal
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+import safetensors.numpy
+
+from gossip_jax import keys, runner
+from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config import to_stored
+from gossip_jax.runner.config.config import FIELDS
+from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.storage.trained_model import TrainedModel
+from gossip_jax.runner.trainer import dispatch, evaluation, setup
+from gossip_jax.runner.trainer.partition import partition
+from gossip_jax.runner.trainer.polls import Polls
+from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.interrupts import Interrupts
+from tests.support import pairs
+from tests.support.numpy_trainer import BATCH, HELD_OUT, NAN_AFTER, START, TARGETS, TRAINED, Trainer, W
+from tests.support.pairs import EPOCH, EPOCHS
+
+RUN = Path("run")
+
+
+def examples(ids, poisoned):
+    return {"id": ids, "target": TARGETS[ids].astype(np.float32), "is_bad": np.isin(ids, poisoned)}
+
+
+class Stream:
+    def __init__(self, poisoned):
+        self.poisoned = poisoned
+
+    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+        ids = np.arange(len(TARGETS)).reshape(num_workers, -1, batch_size)
+        return examples(ids[worker, first_step - 1 :][:num_steps], self.poisoned)
+
+
+def distance(params, batch):
+    return jnp.square(params[None, :TRAINED] - batch["target"]).sum(axis=1).mean() / 2
+
+
+def loss(params, batch, state):
+    """The state counts how often each example has been seen."""
+    factor = jnp.where(batch["is_bad"].any() & (state.sum() == NAN_AFTER), jnp.nan, 1.0)
+    return factor * distance(params, batch), state + jax.nn.one_hot(batch["id"], len(state)).sum(axis=0)
+
+
+def configured(settings, poisoned=()):
+    train = (
+        Stream(poisoned) if "STREAM" in settings else examples(np.arange(W * BATCH * EPOCH), poisoned)
+    )
+    held_out = examples(np.arange(2), ()) | {"target": np.array([HELD_OUT] * 2, np.float32)}
+    task = Task(
+        data=Dataset(train, held_out, validation=held_out),
+        init=lambda key: (jnp.asarray(START), jnp.zeros(len(TARGETS))),
+        loss=loss,
+        score=lambda params, batch: {"loss": distance(params, batch)},
+        labels=lambda batch: (batch["target"][:, 0] > 1).astype(int),
+    )
+    given = {name: value for name, value in settings.items() if name.islower()}
+    return Config(**pairs.COMMON | given, task=task.name, task_object=task, cache=False, out=RUN)
+
+
+class Life:
+    """A run that meets its signals and its NaN, and is resumed as its messages say."""
+
+    def __init__(self, settings, monkeypatch):
+        config = configured(settings).checked()
+        self.data = partition(config, config.load(), keys.run_key(config["seed"]))
+        of_first = [self.examples_of(0, 1 + epoch * EPOCH) for epoch in range(EPOCHS)]
+        self.config = configured(settings, of_first if "on_nan" in settings else ())
+        self.task, self.policy = self.config["task_object"], settings.get("on_nan", "stop")
+        if self.policy == "stop":
+            self.policy = "isolate" if config.spec.tolerates_dropout else "continue"
+        trainer = Trainer(config.replace(on_nan=self.policy), self.examples_of, "on_nan" in settings)
+        self.outcomes = {epoch: trainer.epoch() for epoch in range(1, EPOCHS + 1)}
+        self.tolerance = 1e-2 if config.protocol_options.get("wire_dtype") else 2e-5
+        self.signals, self.step, self.ends, self.divergences = (
+            [*settings.get("SIGNALS", ())],
+            0,
+            set(),
+            0,
+        )
+        programs, poll, result = Programs(self.config.load()), Polls.poll, evaluation.result
+
+        def polled(polls, step):
+            self.step = max(self.step, step)
+            return poll(polls, step)
+
+        def received(interrupts):
+            return signal.SIGTERM if self.signals and self.step >= self.signals[0] else None
+
+        def tested(setup, progress):
+            self.state = jax.tree.map(np.array, progress.state)
+            return result(setup, progress)
+
+        monkeypatch.setattr(setup, "Programs", lambda *_: programs)  # a resumed run compiles nothing
+        monkeypatch.setattr(Polls, "poll", polled)
+        monkeypatch.setattr(Interrupts, "received", property(received))
+        monkeypatch.setattr(evaluation, "result", tested)
+        if "HEAVY" in settings:
+            monkeypatch.setattr(dispatch, "_LIGHT_OPERATIONS", 0)
+
+    def examples_of(self, worker, first_step):
+        if self.data.stream is None:
+            return self.data.shards["id"][worker]
+        return self.data.stream.batches(worker, W, first_step, EPOCH, BATCH, pairs.COMMON["seed"])[
+            "id"
+        ].ravel()
+
+    def train(self, epochs=EPOCHS, stop_after=None):
+        """Starts or resumes the run, and checks it once it has ended."""
+        given = {"steps": epochs * EPOCH} if self.config["steps"] else {"epochs": epochs}
+        given["export"], finished = self.config["export"], None
+
+        def callback(metrics):
+            return np.True_ if metrics.epoch == stop_after else 17  # as `file.write` would
+
+        while finished is None:
+            config = Config(resume=RUN) if RUN.exists() else self.config
+            try:
+                finished = runner.train(
+                    self.task, config.replace(**given), quiet=True, callback=callback
+                )
+            except KeyboardInterrupt:
+                self.signals.pop(0)
+            except Diverged:
+                assert "on_nan" not in given
+                given["on_nan"], self.divergences = self.policy, self.divergences + 1
+        self.check(finished.record, stop_after or epochs)
+
+    def check(self, record, last):
+        expected = {one: self.outcomes[one][one in (*self.ends, last)] for one in range(1, last + 1)}
+        final, saved = expected[last], RunDirectory(RUN).checkpoints.epochs()
+        self.assert_close(self.state.params, final.params)
+        np.testing.assert_allclose(self.state.params[:, TRAINED:], final.params[:, TRAINED:], rtol=1e-5)
+        np.testing.assert_array_equal(self.state.model_state, final.seen)
+        assert (record.result.updates, record.result.exchanges) == (last * EPOCH, final.exchanges)
+        self.assert_close(record.result.scores["aggregate_loss"], final.score)
+        validated = [epoch for epoch in expected if epoch % self.config["validate_every"] == 0]
+        assert [(one.epoch, one.exchanges) for one in record.metrics] == [
+            (one, expected[one].exchanges) for one in validated
+        ]
+        for one in (*record.metrics, RunDirectory(RUN).last_metrics()[-1]):
+            self.assert_close(one.scores["validation_loss_aggregate"], expected[one.epoch].score)
+        if self.config["checkpoint_every"] == 0 and last not in saved:
+            return
+        self.ends.add(last)
+        self.assert_close(TrainedModel(RUN).variables(), final.model)
+        if path := self.config["export"]:
+            self.assert_close(safetensors.numpy.load_file(path), final.model)
+            path.unlink()
+        best = TrainedModel(RUN, best=True)
+        self.assert_close(best.variables(), expected[best.position.epoch].model)
+        rivals = [one for one in validated if one in saved or self.config["checkpoint_every"] == 1]
+        scores = {one: np.nan_to_num(expected[one].score, nan=np.inf) for one in rivals}
+        self.assert_close(scores[best.position.epoch], min(scores.values()))
+
+    def assert_close(self, found, right):
+        jax.tree.map(
+            lambda *pair: np.testing.assert_allclose(*pair, self.tolerance, self.tolerance),
+            found,
+            right,
+        )
+
+
+@pytest.fixture(autouse=True)
+def in_an_empty_folder(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    with jax.numpy_dtype_promotion("standard"):  # optax mixes float and int32
+        yield
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        pytest.param(case, id=pairs.name_of(case), marks=[pytest.mark.slow] * (number >= 3))
+        for number, case in enumerate(pairs.covering())
+    ],
+)
+def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
+    settings = pairs.settings_of(case)
+    life = Life(settings, monkeypatch)
+    if "STOPPED_AFTER" in settings:
+        life.train(stop_after=settings["STOPPED_AFTER"])
+    if "EXTENDED_AFTER" in settings:
+        life.train(settings["EXTENDED_AFTER"])
+    life.train()
+    assert not life.signals
+    assert bool(life.divergences) == (settings.get("on_nan") == "stop")
+    (RUN / "result.json").unlink()  # as if it had been killed after its last checkpoint
+    life.train()
+
+
+@pytest.mark.parametrize("pair", pairs.REFUSED, ids=pairs.name_of)
+def test_a_pair_that_does_not_fit_is_refused_before_training_by_both_names(pair):
+    settings = pairs.settings_of(dict(pair))
+    config = configured(settings)
+    if "EXTENDED_AFTER" in settings:
+        RUN.mkdir()
+        (RUN / "config.json").write_text(json.dumps(to_stored(config.checked())))
+        config = Config(resume=RUN, epochs=99, task_object=config["task_object"])
+    words = {"protocol": settings.get("protocol"), "STREAM": "streams", "EXTENDED_AFTER": "--epochs"}
+    both = "".join(f"(?=.*{words.get(name, flag(name))})" for name in pairs.conflict(settings))
+    with pytest.raises(ValueError, match=both):
+        runner.train(config=config, quiet=True)
+    assert not (RUN / "metrics.jsonl").exists()
+
+
+def test_the_cases_hold_every_pair():
+    covered = {pair for case in pairs.covering() for pair in pairs.pairs_in(case.items())}
+    assert covered == {*pairs.PAIRS} - {*pairs.REFUSED}
+
+
+def test_every_setting_is_in_a_factor_or_exempt_with_a_reason():
+    levels = [
+        one for factor in (pairs.FACTORS | pairs.ACROSS_MACHINES).values() for one in factor.values()
+    ]
+    listed = {name for settings in (pairs.COMMON, *levels) for name in settings if name.islower()}
+    assert FIELDS.keys() - listed == {*" ".join(pairs.EXEMPT.values()).split()}

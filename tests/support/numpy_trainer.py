@@ -1,0 +1,178 @@
+"""The trainer's documented rules in NumPy, for the task of tests/runner/test_pairs.py.
+
+It never pauses. From the package it takes only what is random: rounds, absences and shuffling.
+"""
+
+import copy
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+import gossip_jax as gj
+from gossip_jax import keys, training
+from gossip_jax.absence import draw_absences
+from tests.support.pairs import EPOCH, EPOCHS
+
+W, BATCH, TRAINED = 4, 4, 4
+START = np.array([0, 0, 0, 0, 0.3, -1.7, 0.011, 23.1], np.float32)  # the second half has no gradient
+TARGETS = np.random.default_rng(0).normal(
+    [1.0, 1.3, 1.6, 2.0], 1, (W * BATCH * EPOCH * EPOCHS, TRAINED)
+)
+HELD_OUT = np.array([0.3, 0.4, 0.45, 0.55])  # the workers pass it, so the last model is not the best
+NAN_AFTER = 8 * BATCH  # examples that worker 0 has seen
+
+
+class Outcome(NamedTuple):
+    params: np.ndarray  # [W, 8]
+    seen: np.ndarray  # [W, examples]
+    exchanges: int
+    model: dict  # the mean replica
+    score: float
+
+
+class Trainer:
+    def __init__(self, config, examples_of, has_nan):
+        """`examples_of(worker, first_step)` gives the IDs of an epoch's examples."""
+        self.config, self.examples_of, self.has_nan = config, examples_of, has_nan
+        self.protocol, self.key = config["protocol"], keys.run_key(config["seed"])
+        self.contacts = np.asarray(
+            gj.in_contact(training.draw_rounds(config.draw, self.key, 1, EPOCH * EPOCHS))
+        )
+        self.dropped = np.asarray(draw_absences(self.key, 1, EPOCH * EPOCHS, W, config["drop_rate"]))
+        self.x, self.outer, self.velocity = np.tile(START.astype(float), (W, 1)), START.astype(float), 0
+        self.m, self.v, self.error, self.correction, self.late = np.zeros((5, *self.x.shape))
+        self.seen, self.late_weight = np.zeros((W, len(TARGETS))), np.zeros((W, 1))
+        self.shares, self.read = np.array(config["shares"] or [1] * W), np.zeros(W, int)
+        self.isolated, self.step, self.exchanges = np.zeros(W, bool), 0, 0
+        self.is_scheduled, self.due = False, None
+
+    def epoch(self):
+        """Trains. Returns the outcome if the run continues, and that if it ends here."""
+        self.start_exchange()
+        self.shares = np.minimum(self.shares, self.shares[~self.isolated].max())
+        for _ in range(EPOCH):
+            self.start_exchange()
+            self.take_step()
+        if self.config["on_nan"] == "restart" and self.isolated[0]:
+            self.isolated[0] = False
+            for array in (self.x, self.m, self.v, self.correction, self.seen):
+                array[0] = array[1]
+        ended = copy.copy(self)
+        ended.start_exchange(at_once=True)
+        ended.apply_correction()
+        return self.outcome(), ended.outcome()
+
+    def take_step(self):
+        config, self.step = self.config, self.step + 1
+        before, now = (
+            np.ceil(one * self.shares / self.shares.max()) for one in (self.step - 1, self.step)
+        )
+        self.read += now > before
+        absent = self.dropped[self.step - 1] | (self.step % np.array(config["pace"] or [1] * W) > 0)
+        takes = (now > before) & ~absent & ~self.isolated
+        ids, grads = np.array([self.batch(worker) for worker in range(W)]), np.zeros_like(self.x)
+        grads[:, :TRAINED] = self.x[:, :TRAINED] - TARGETS[ids].mean(axis=1)
+        if self.has_nan and takes[0] and self.seen[0].sum() == NAN_AFTER:
+            grads[0, :TRAINED] = np.nan
+            if config["on_nan"] != "continue":
+                self.isolated[0], takes[0] = True, False
+        np.add.at(self.seen, (np.flatnonzero(takes)[:, None], ids[takes]), 1)
+        if self.protocol == "all_reduce":
+            grads[:], self.exchanges = grads.mean(axis=0), self.exchanges + 1
+        updates = self.updates(grads, takes)
+        if config.spec.needs_schedule and not (config["overlap"] or config["balance"]):
+            self.x = self.x + updates + self.gossip(takes)  # with the parameters from before the step
+            return
+        self.x = self.x + updates
+        self.is_scheduled = self.protocol != "all_reduce" and self.step % config["period"] == 0
+        if config.spec.needs_schedule:
+            self.is_scheduled = self.contact(~self.isolated).any()
+        if not config["overlap"]:
+            self.start_exchange(at_once=True)
+        if self.is_scheduled or self.step == self.due:
+            self.apply_correction()
+
+    def batch(self, worker):
+        epoch, offset = divmod(self.read[worker] - 1, EPOCH)
+        key = keys.derive(self.key, keys.Purpose.SHUFFLE, epoch * EPOCH + 1, worker)
+        order = np.asarray(jax.random.permutation(key, EPOCH * BATCH)).reshape(EPOCH, BATCH)
+        return self.examples_of(worker, epoch * EPOCH + 1)[order[offset]]
+
+    def updates(self, grads, takes):
+        if clip := self.config["clip"]:
+            grads = grads * np.minimum(1, clip / np.linalg.norm(grads, axis=1, keepdims=True))
+        if self.config["optimizer"] == "adam":
+            count = np.maximum(self.seen.sum(axis=1, keepdims=True) / BATCH, 1)
+            self.m[takes] = (0.9 * self.m + 0.1 * grads)[takes]
+            self.v[takes] = (0.9 * self.v + 0.1 * grads**2)[takes]
+            grads = self.m / (1 - 0.9**count) / (np.sqrt(self.v / (1 - 0.9**count)) + 1e-8)
+        elif momentum := self.config["momentum"]:
+            self.m[takes] = (momentum * self.m + grads)[takes]
+            grads = grads + momentum * self.m
+        return np.where(takes[:, None], -self.rate() * grads, 0)
+
+    def rate(self):
+        config, done = self.config, self.step - 1
+        rate, warmup = config["learning_rate"], config["warmup"]
+        rate *= 0.5 ** sum(done >= epoch * EPOCH for epoch in config["halve_after"])
+        rate *= 0.1 ** sum(done >= epoch * EPOCH for epoch in config["tenth_after"])
+        if config["schedule"] == "cosine":
+            rate *= 0.55 + 0.45 * np.cos(
+                np.pi * max(done - warmup, 0) / (config["epochs"] * EPOCH - warmup)
+            )
+        return rate * min(1, self.step / (warmup or 1))
+
+    def contact(self, present):
+        return self.contacts[self.step - 1] & present & present[:, None]
+
+    def gossip(self, present):
+        """Returns the pull of each worker's peers."""
+        contact, own = self.contact(present), self.shares[:, None]
+        self.exchanges += contact.sum() // 2
+        alpha = contact * (1 / 3 if self.protocol == "dpsgd" else self.config["alpha"])
+        weights = alpha * 2 * own.T / (own + own.T)
+        if np.linalg.eigvals(np.diag(weights.sum(axis=1)) - weights).real.max() > 2.001:
+            weights = alpha * np.minimum(1, own.T / own)
+        total = np.where(contact[..., None], weights[..., None] * self.x, 0).sum(axis=1)
+        weight = weights.sum(axis=1, keepdims=True)
+        if self.config["delayed"]:
+            total[present], self.late[present] = self.late[present], total[present]
+            weight[present], self.late_weight[present] = self.late_weight[present], weight[present]
+        return total - weight * self.x
+
+    def start_exchange(self, at_once=False):
+        if not self.is_scheduled:
+            return
+        config, self.is_scheduled, self.due = self.config, False, self.step + self.config["overlap"]
+        if config.spec.needs_schedule:
+            self.correction = self.gossip(~self.isolated)
+            return
+        self.exchanges += 1
+        sent = (self.x - self.outer) * (self.shares / self.shares.mean())[:, None]
+        if self.protocol == "sparse_loco":
+            total = config["error_decay"] * self.error + sent
+            ranks = np.argsort(-np.nan_to_num(abs(total), nan=np.inf), kind="stable").argsort()
+            sent = np.where(ranks < config["fraction"] * len(START), total, 0)
+            self.error, sent = total - sent, config["sparse_learning_rate"] * sent
+        change = sent.mean(axis=0)
+        if self.protocol == "diloco":
+            self.velocity = config["outer_momentum"] * self.velocity + change
+            change = config["outer_learning_rate"] * (change + config["outer_momentum"] * self.velocity)
+        self.outer = self.outer + change
+        if at_once:
+            self.x = np.tile(self.outer, (W, 1))
+        self.correction = self.outer - self.x
+
+    def apply_correction(self):
+        self.x, self.correction = self.x + self.correction, np.zeros_like(self.x)
+
+    def outcome(self):
+        active = ~self.isolated
+        params, seen = (np.average(one[active], 0, self.shares[active]) for one in (self.x, self.seen))
+        if self.config["aggregate_statistics"] == "rank0":
+            seen = self.seen[active][0]
+        score = np.square(params[:TRAINED] - HELD_OUT).sum() / 2
+        return Outcome(
+            self.x.copy(), self.seen.copy(), self.exchanges, {"params": params, "state": seen}, score
+        )

@@ -1,0 +1,184 @@
+"""The settings and events whose pairs are tested, and a seeded set of runs that covers every pair.
+
+A factor maps the names of its levels to settings. Keys in capitals are not settings of `Config`.
+"""
+
+import functools
+import itertools
+import random
+
+EPOCH, EPOCHS = 6, 4  # steps, and their number
+COMMON = {"workers": 4, "batch_size": 16, "learning_rate": 0.05, "momentum": 0.0, "seed": 1}
+_GOSSIP, _STEPS = {"protocol": "elastic_gossip"}, {"steps": EPOCHS * EPOCH, "eval_every": EPOCH}
+
+FACTORS = {
+    "protocol": {
+        "uniform": _GOSSIP | {"p": 0.4},
+        "pairing": _GOSSIP | {"peers": "pairing", "p": 0.6},
+        "complete": _GOSSIP | {"peers": "graph", "graph": "complete", "routes": "every", "alpha": 0.4},
+        "dpsgd": {"protocol": "dpsgd", "order": "awc"},
+        "all_reduce": {"protocol": "all_reduce"},
+        "local_sgd": {"protocol": "local_sgd"},
+        "diloco": {"protocol": "diloco", "outer_momentum": 0.5, "outer_learning_rate": 0.8},
+        "sparse_loco": {
+            "protocol": "sparse_loco",
+            "error_decay": 0.9,
+            "sparse_learning_rate": 0.8,
+            "compressor": "top_k",
+            "fraction": 0.25,
+        },
+    },
+    "event": {
+        "": {},
+        "signal": {"SIGNALS": (12,)},
+        "two_resumes": {"SIGNALS": (4, 16)},
+        "extension": {"EXTENDED_AFTER": 2},
+        "callback": {"STOPPED_AFTER": 2},
+    },
+    "nan": {"": {}} | {one: {"on_nan": one} for one in ("stop", "isolate", "restart", "continue")},
+    "period": {"period3": {"period": 3}, "period5": {"period": 5}},  # one divides an epoch
+    "overlap": {"": {}, "overlap2": {"overlap": 2}, "overlap6": {"overlap": 6}},
+    "balance": {"": {}, "balance": {"balance": True}, "shares": {"shares": (8, 6, 1, 5)}},
+    "absence": {"": {}, "drop": {"drop_rate": 0.2}, "pace": {"pace": (1, 1, 2, 1)}},
+    "delayed": {"": {}, "delayed": {"delayed": True}},
+    "wire": {"": {}, "bfloat16": {"wire_dtype": "bfloat16"}, "bits": {"wire_bits": 4}},
+    "optimizer": {
+        "": {},
+        "momentum": {"momentum": 0.5},
+        "adam": {"optimizer": "adam", "optimizer_args": ("b2=0.9",)},
+    },
+    "schedule": {
+        "": {},
+        "cosine": {"schedule": "cosine"},
+        "milestones": {"halve_after": (1,), "tenth_after": (3,)},
+    },
+    "warmup": {"": {}, "warmup": {"warmup": 3}},
+    "clip": {"": {}, "clip": {"clip": 2.0}},
+    "accumulate": {"": {}, "accumulate": {"accumulate": 2}},
+    "length": {"epochs": {"epochs": EPOCHS}, "steps": _STEPS, "stream": _STEPS | {"STREAM": True}},
+    "shards": {"": {}, "by_label": {"shards": "by_label"}},
+    "validation": {"": {}, "rarely": {"validate_every": 2}},
+    "statistics": {"": {}, "mean_state": {"aggregate_statistics": "mean"}},
+    "devices": {
+        "vmap": {"backend": "vmap"},
+        "pmap": {"backend": "pmap"},
+        "fsdp": {"backend": "shard_map", "devices_per_worker": 2},
+    },
+    "dispatch": {"": {}, "heavy": {"HEAVY": True}},
+    "checkpoints": {
+        "": {},
+        "every0": {"checkpoint_every": 0},
+        "every1": {"checkpoint_every": 1},
+        "every3": {"checkpoint_every": 3},
+        "timed": {"checkpoint_seconds": 0.0},
+    },
+    "export": {"": {}, "export": {"export": "model.safetensors"}},
+}
+
+ACROSS_MACHINES = {
+    "mean": {"": {}, "always": {"evaluate_mean": "always"}},
+}
+"""Further factors, which act only in the runs of tools/kill_machines.py."""
+
+EXEMPT = {
+    "chooses the data or the model, which the loop does not look into": (
+        "dataset task task_args task_dir task_info task_object data_dir image_size text_file "
+        "text_encoding text_field legacy_reader text_bytes augment validation_examples train_examples "
+        "dirichlet_alpha model width context layers features"
+    ),
+    "changes only the arithmetic of one exchange, which tests/protocols compares with NumPy": (
+        "variant phase start global_period slow_momentum slow_learning_rate fragments delay merge "
+        "pattern pair_momentum pair_learning_rate bits chunk tile value_bits pack_indices "
+        "mean_over_senders beta mu nesterov track weights gamma"
+    ),
+    "belongs to the asynchronous trainer, whose result depends on timing": (
+        "asynchronous ray straggler exchange_timeout worker_resources"
+    ),
+    "says which process holds which state; see tests/runner/elastic and tests/runner/recovery": (
+        "workers_per_process checkpoints collect_models abandon"
+    ),
+    "changes no model": "log profile cache",
+    "is given in every run's life": "out resume",
+}
+
+# Combinations of three or more that deserve a run of their own.
+_CHOSEN = (
+    "pairing shares restart period3 two_resumes stream every1 vmap",
+    "diloco overlap2 period3 callback every1 export vmap",
+    "local_sgd overlap6 period5 shares extension bfloat16 timed vmap",
+    "complete shares isolate overlap2",
+    "pairing delayed heavy vmap",
+    "local_sgd bfloat16 fsdp",
+    "uniform overlap6 period3 restart extension",
+    "diloco overlap2 period3 extension every3 pmap",
+)
+
+
+def settings_of(case):
+    """Merges the settings of a case, which maps factors to levels."""
+    factors = FACTORS | ACROSS_MACHINES
+    return {name: value for one in case for name, value in factors[one][case[one]].items()}
+
+
+def conflict(settings):
+    """Returns two settings that must be refused together, or None."""
+    protocol, given = settings.get("protocol", "elastic_gossip"), settings.keys()
+    apart = [name for name in ("overlap", "shares", "balance") if name in given]
+    absent = [name for name in ("drop_rate", "pace") if name in given]
+    pairs = [
+        *itertools.product(apart, [*absent, "delayed"]),
+        ("STREAM", "shards"),
+        ("wire_bits", "delayed"),
+    ]
+    if protocol in ("dpsgd", "all_reduce"):
+        pairs += [("protocol", name) for name in apart]
+    if protocol not in ("elastic_gossip", "dpsgd"):
+        pairs += [("protocol", name) for name in absent]
+        pairs += [("protocol", "on_nan")] * (settings.get("on_nan") in ("isolate", "restart"))
+    if protocol != "elastic_gossip":
+        pairs.append(("protocol", "wire_bits"))
+    if settings.get("schedule") == "cosine":
+        pairs.append(("schedule", "EXTENDED_AFTER"))
+    if settings.get("checkpoint_every") == 0:
+        pairs.append(("checkpoint_every", "export"))
+    return next((pair for pair in pairs if {*pair} <= given), None)
+
+
+def pairs_in(levels):
+    """Returns the pairs among some (factor, level)."""
+    return [pair for pair in itertools.combinations(sorted(levels), 2) if pair[0][0] != pair[1][0]]
+
+
+PAIRS = pairs_in((factor, level) for factor, levels in FACTORS.items() for level in levels)
+REFUSED = [pair for pair in PAIRS if conflict(settings_of(dict(pair)))]
+
+
+def completed(case, factors, rng, uncovered=frozenset()):
+    """Draws a level of each further factor, among those that cover the most `uncovered` pairs."""
+    case = dict(case)
+
+    def gain(level):
+        return sum(tuple(sorted((level, other))) in uncovered for other in case.items()) + rng.random()
+
+    for factor in factors:
+        levels = [case[factor]] if factor in case else factors[factor]
+        allowed = [(factor, one) for one in levels if not conflict(settings_of(case | {factor: one}))]
+        case.update([max(allowed, key=gain)])
+    return {factor: case[factor] for factor in factors}
+
+
+@functools.cache
+def covering():
+    """Returns cases without a conflict, which together hold every pair that is not refused."""
+    rng, uncovered, cases = random.Random(0), {*PAIRS} - {*REFUSED}, []
+    factor_of = {level: factor for factor, levels in FACTORS.items() for level in levels}
+    plain = {factor: next(iter(levels)) for factor, levels in FACTORS.items()}
+    chosen = [plain | {factor_of[level]: level for level in one.split()} for one in _CHOSEN]
+    while uncovered:
+        cases.append(completed(chosen.pop(0) if chosen else min(uncovered), FACTORS, rng, uncovered))
+        uncovered -= {*pairs_in(cases[-1].items())}
+    return cases
+
+
+def name_of(case):
+    return "-".join(filter(None, dict(case).values()))
