@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network
+from gossip_jax.protocols import SPECS
 from gossip_jax.runner.util.cli import flag
 from tests.support import pairs
 
@@ -144,6 +145,10 @@ def continue_without(machines: Machines, victims: Sequence[int]) -> int:
 def drawn_flags(rng: random.Random) -> Iterator[str]:
     """Yields settings with pairs that have not occurred yet. Every second run measures its shares."""
     factors = {name: one for name, one in pairs.FACTORS.items() if name not in FIXED}
+    protocols = factors["protocol"].items()
+    factors["protocol"] = {
+        name: one for name, one in protocols if SPECS[one["protocol"]].survives_process_loss
+    }
     uncovered = {*pairs.PAIRS}
     for given in itertools.cycle([{"balance": "balance"}, {}]):
         case = pairs.completed(given, factors | pairs.ACROSS_MACHINES, rng, uncovered)

@@ -139,6 +139,7 @@ class Life:
 
     def check(self, record, last):
         expected = {one: self.outcomes[one][one in (*self.ends, last)] for one in range(1, last + 1)}
+        assert json.loads((RUN / "config.json").read_text())["shares"] == [*self.config["shares"]]
         final, saved = expected[last], RunDirectory(RUN).checkpoints.epochs()
         self.assert_close(self.state.params, final.params)
         np.testing.assert_allclose(self.state.params[:, TRAINED:], final.params[:, TRAINED:], rtol=1e-5)

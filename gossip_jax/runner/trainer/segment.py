@@ -79,7 +79,14 @@ class Segment:
         has_work = not is_silent or bool(taken[self._rows].any())
         if has_work or not self.dispatch.may_skip:
             before, indices = self._tally, range(first, first + count)
-            self._state, self._tally = self.dispatch(self._state, before, block, indices, is_silent)
+            try:
+                self._state, self._tally = self.dispatch(self._state, before, block, indices, is_silent)
+            except Exception as error:
+                if type(error).__name__ != "InternalFloatingPointError":  # of jax.debug_nans
+                    raise
+                raise FloatingPointError(
+                    f"NaN or infinity in training, by step {self.step + count}"
+                ) from error
             jax.block_until_ready(before)  # a long queue would delay a pause, and can hang CPU devices
         self.step, self._taken = self.step + count, self._taken + taken
         return has_work

@@ -79,6 +79,18 @@ def test_a_long_epoch_is_paused_for_a_checkpoint(monkeypatch, cost, settings, se
     assert min(due, default=None) == second
 
 
+def test_a_checkpoint_within_an_epoch_does_not_displace_that_of_a_better_validation(monkeypatch):
+    clock, kept = Clock(monkeypatch, 0.0, epochs=1, checkpoint_seconds=9.0), []
+    losses = {2: 5, 3: 6, 4: 4, 5: 4}
+    clock.ranking = SimpleNamespace(best=lambda epochs: min(epochs, key=losses.get))
+    for epoch in losses:
+        clock.saver([SimpleNamespace(epoch=epoch - 1, position=Position(epoch - 1, 3))])
+        clock.metrics.append(SimpleNamespace(epoch=epoch))
+        clock.saver([SimpleNamespace(epoch=epoch, position=Position(epoch))])
+        kept += [epoch] * (clock.saved[-1] == epoch)
+    assert kept == [2, 4]
+
+
 def test_a_background_save_is_unaffected_by_later_training(tmp_path, monkeypatch):
     checkpoints, begun = Checkpoints(tmp_path), threading.Event()
     write = Checkpoints._write

@@ -266,3 +266,20 @@ def test_processes_pause_one_poll_after_any_must_stop_or_all_want_to_save(own, o
     group = SimpleNamespace(size=2, post=lambda vote, name: lambda: [vote, [other, *vote[1:]]])
     polls = Polls(group, lambda: own)
     assert [polls.poll(polls.next), polls.poll(polls.next)] == [Wish.NONE, agreed]
+
+
+@pytest.mark.slow
+def test_a_callers_mesh_does_not_matter(tmp_path):
+    with jax.set_mesh(jax.make_mesh((2, 4), ("data", "model"))):
+        finished = runner.train(TASK, configured(backend="pmap", out=tmp_path / "run"))
+    assert_close(
+        runner.load_model(finished, worker=1)["params"]["w"],
+        trained(set_up()).progress.state.params["w"][1],
+    )
+
+
+@pytest.mark.slow
+def test_a_callers_debug_nans_stops_the_step():
+    setup = set_up(dataclasses.replace(TASK, data=Dataset(X * np.nan, X)))
+    with jax.debug_nans(), pytest.raises(FloatingPointError):
+        Stepper([setup]).train([initial_progress(setup)])
