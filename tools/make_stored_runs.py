@@ -5,7 +5,8 @@
 
 This writes tests/compat/stored/VERSION.tar.xz, with the code on PYTHONPATH. Each run has trained one
 epoch. Its `expected.json` holds the metrics of the second epoch, which that same code got by resuming.
-The run `two_processes` has a folder for each process, `0` and `1`.
+The run `two_processes` has a folder for each process, `0` and `1`. The run `overlap_pending` was
+stopped within its second epoch.
 Add an archive whenever a stored format changes; never remake an old one with newer code.
 """
 
@@ -15,6 +16,7 @@ import json
 import os
 import secrets
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -22,12 +24,14 @@ import tarfile
 import tempfile
 from contextlib import chdir
 from pathlib import Path
+from unittest import mock
 
 import gossip_jax
 
 _STORED = Path(__file__).resolve().parents[1] / "tests/compat/stored"
 _COMMON = "--width 4 --workers 2 --epochs 1 --learning-rate 0.05 --checkpoint-every 1"
 TWO_PROCESSES = "two_processes"
+OVERLAP_PENDING, STOPPED_AT = "overlap_pending", 13  # the correction of step 12 is due at step 15
 
 # An epoch has nine steps, so it ends inside a period, and with delayed messages in flight.
 _OPTIONS = {"period": 4, "fragments": 2, "delay": 1, "merge": 0.3, "global_period": 4, "start": 3}
@@ -55,6 +59,10 @@ def runs(version: str) -> dict[str, str]:
         "momentum_0": "--p 0.5 --momentum 0",
         "adamw_warmup": "--protocol diloco --period 4 --optimizer adamw --warmup 12 --clip 1",
         TWO_PROCESSES: "--protocol diloco --period 4 --optimizer adamw",
+        OVERLAP_PENDING: "--protocol diloco --period 4 --overlap 3 --epochs 2",
+        "overlap_ends_at_exchange": "--protocol diloco --period 3 --overlap 2",
+        "overlap_ends_before_due": "--protocol diloco --period 4 --overlap 3",
+        "shares": "--protocol local_sgd --period 4 --shares 4 1",
     }
 
 
@@ -63,6 +71,25 @@ def train(*flags: str) -> None:
     sys.argv = ["train", *flags]
     package = "experiments" if gossip_jax.__version__ in ("0.1.0", "0.2.0") else "gossip_jax.cli"
     importlib.import_module(f"{package}.train").main()
+
+
+def train_until_signal(*flags: str) -> None:
+    """Like `train`, with a SIGTERM after exactly `STOPPED_AT` steps."""
+    from gossip_jax.runner.trainer.polls import Polls, Wish  # new in 0.5.0
+
+    def poll(polls: Polls, step: int) -> Wish:
+        polls.next = STOPPED_AT
+        if step < STOPPED_AT:
+            return Wish.NONE
+        signal.raise_signal(signal.SIGTERM)
+        return Wish.STOP
+
+    try:
+        with mock.patch.object(Polls, "poll", poll):
+            train(*flags)
+    except SystemExit as exit:
+        if exit.code != 128 + signal.SIGTERM:
+            raise
 
 
 def train_on_two_hosts(*flags: str) -> None:
@@ -95,7 +122,8 @@ def make(name: str, flags: list[str]) -> None:
         run, each, folders = train_on_two_hosts, "{}", ["0", "1"]
     else:
         run, each, folders, flags = train, "", [""], [*flags, "--backend", "vmap"]
-    run(*flags, "--out", f"{name}/{each}")
+    start = train_until_signal if name == OVERLAP_PENDING else run
+    start(*flags, "--out", f"{name}/{each}")
     resumed = shutil.copytree(name, f"{name}-resumed")
     run("--resume", f"{resumed}/{each}", "--epochs", "2")
     for folder in folders:

@@ -15,9 +15,10 @@ from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import program
 from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.util.position import Position
 from tests.compat.conftest import ARCHIVES
 from tests.support.stored import state_at
-from tools.make_stored_runs import TWO_PROCESSES, train_on_two_hosts
+from tools.make_stored_runs import OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES, train_on_two_hosts
 
 
 def names(version):
@@ -75,13 +76,38 @@ def test_a_stored_state_loads(version, name, stored):
 @pytest.mark.parametrize(
     ("version", "name"),
     marked(
-        [*MIGRATED, ("0.2.0", "adamw_warmup"), ("0.3.0", "streaming_diloco"), ("0.4.0", "sparse_loco")]
+        [
+            *MIGRATED,
+            ("0.2.0", "adamw_warmup"),
+            ("0.3.0", "streaming_diloco"),
+            ("0.4.0", "sparse_loco"),
+            ("0.5.0", "shares"),
+        ]
     ),
 )
 def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, train_cli):
     directory = stored(version, name)
     assert_resumes(directory, 2, json.loads((directory / "expected.json").read_text()), train_cli)
     assert RunDirectory(directory).checkpoints.open(2).format == checkpoint_files.FORMAT
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "position"),
+    [
+        (OVERLAP_PENDING, Position(1, STOPPED_AT - 9)),
+        ("overlap_ends_at_exchange", Position(1)),
+        ("overlap_ends_before_due", Position(1)),
+    ],
+)
+def test_a_stored_overlapped_run_applies_each_correction_once(name, position, stored, train_cli):
+    directory = stored("0.5.0", name)
+    assert RunDirectory(directory).checkpoints.positions()[-1] == position
+    with jax.numpy_dtype_promotion("standard"):
+        code, shown, message = train_cli("--resume", directory, "--epochs", 2)
+    assert code == 0, message
+    assert_ends_with(directory, json.loads((directory / "expected.json").read_text()))
+    assert "resumed at epoch 1 of 2" + f", step {STOPPED_AT}" * bool(position.offset) in shown
 
 
 @pytest.mark.slow
