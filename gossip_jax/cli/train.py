@@ -124,7 +124,8 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         flags = continuation.flags(processes, survivors, has_coordinator=False)
         return resume.hint(directory(proposal), config, flags)
 
-    return supervise(train, processes, _shared_settings(config, processes), out, Rescue(save, hint))
+    settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
+    return supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
 
 
 def _workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:

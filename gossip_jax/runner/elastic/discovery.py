@@ -120,17 +120,17 @@ def _detect(method: str | None, timeout: float) -> _Cluster:
     reachable = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
     # Through JAX's key-value store, which has no public name: gloo and NCCL have no address yet.
     state = importlib.import_module("jax._src.distributed").global_state
+    is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
+    process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
     own = json.dumps([host, str(Address(reachable, free_port()))])
-    state.client.key_value_set(f"gossip_jax/{state.process_id}", own)
+    state.client.key_value_set(f"gossip_jax/{process}", own)
     rows = [
-        state.client.blocking_key_value_get(f"gossip_jax/{process}", int(1000 * timeout))
-        for process in range(state.num_processes)
+        state.client.blocking_key_value_get(f"gossip_jax/{other}", int(1000 * timeout))
+        for other in range(state.num_processes)
     ]
     hosts, addresses = zip(*map(json.loads, rows), strict=True)
     chosen = jax.config.values["jax_cuda_visible_devices"]
     gpus = chosen if hosts.count(host) > 1 and chosen != "all" and hardware.uses_gpu() else None
-    is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
-    process = jax.process_index() if is_tpu else state.process_id
     cluster = _Cluster(addresses[0], process, state.num_processes, is_tpu, gpus)
     jax.distributed.shutdown()
     return cluster

@@ -132,7 +132,7 @@ class ProcessGroup:
         """Sorts devices by --process-id, so that a placement gives each process its own workers.
 
         JAX orders them by `process_index`, which is not that ID everywhere: on a TPU pod it comes from
-        the position in the slice.
+        the position in the slice, but not for the CPU devices of the same hosts.
         """
         return list(devices)
 
@@ -243,6 +243,8 @@ class DistributedGroup(ProcessGroup):
 
     @override
     def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
+        if devices[0].client is not jax.devices()[0].client:  # CPUs beside accelerators have the rank
+            return sorted(devices, key=lambda device: device.process_index)
         return sorted(devices, key=lambda device: self._rank_by_jax_index[device.process_index])
 
     @override

@@ -3,7 +3,7 @@
 import os
 import signal
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, TypeVar
 
 import jax
@@ -14,7 +14,7 @@ from gossip_jax.runner.elastic.group import SINGLE_PROCESS, DistributedGroup, Pr
 from gossip_jax.runner.elastic.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.reachability import Reachability
-from gossip_jax.runner.elastic.secret import SECRET_VARIABLE, shared_secret
+from gossip_jax.runner.elastic.secret import shared_secret
 from gossip_jax.runner.elastic.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.cli import announce, reported, require_devices
@@ -24,6 +24,8 @@ from gossip_jax.runner.util.runtime_errors import is_runtime_failure
 
 Result = TypeVar("Result")
 
+_SHARD_AUTOTUNING = "xla_gpu_shard_autotuning"
+
 
 def supervise(
     train: Callable[[ProcessGroup, str], Result],
@@ -31,6 +33,7 @@ def supervise(
     settings: Mapping[str, Any],
     proposal: str = "",
     rescue: Rescue | None = None,
+    exchanges_on_cpu: bool = False,
 ) -> Result | None:
     """Calls `train(group, proposal)`, and again in a new child process after every change of members.
 
@@ -44,6 +47,7 @@ def supervise(
       proposal: a text that all processes must agree on, such as the run's directory. Every trainer, of
         every generation, gets the one that the first process proposed.
       rescue: called in the supervisor if the coordinator's machine is lost.
+      exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
 
     Returns:
       The result of `train` if it ran in this process; None in a supervisor.
@@ -58,10 +62,13 @@ def supervise(
     settings = {**settings, "uses a GPU (JAX_PLATFORMS=cpu turns it off):": uses_gpu}
     if uses_gpu:
         # XLA would divide its autotuning among the processes, which needs equal GPUs and programs.
-        xla.add_flag("xla_gpu_shard_autotuning", "false")
+        xla.add_flag(_SHARD_AUTOTUNING, "false")
+    platforms = jax.config.values["jax_platforms"]
+    if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):
+        jax.config.update("jax_platforms", f"{platforms},cpu")  # JAX creates only those listed
 
     def run_trainer(assignment: Assignment) -> int:
-        return _run_trainer(train, assignment, options)
+        return _run_trainer(train, assignment, options, exchanges_on_cpu)
 
     with reported(ValueError, OSError):
         code = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue).run()
@@ -71,7 +78,10 @@ def supervise(
 
 
 def _run_trainer(
-    train: Callable[[ProcessGroup, str], object], assignment: Assignment, options: ProcessOptions
+    train: Callable[[ProcessGroup, str], object],
+    assignment: Assignment,
+    options: ProcessOptions,
+    exchanges_on_cpu: bool,
 ) -> int:
     """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
     client, code = assignment.client, 0
@@ -79,8 +89,7 @@ def _run_trainer(
     try:
         try:
             with reported(ValueError):
-                _join_network(assignment, options, group)
-                _connect_devices(group)
+                _join_network(assignment, options, group, exchanges_on_cpu)
             with reported():
                 train(group, assignment.start.proposal)
         except SystemExit as exit:
@@ -105,7 +114,9 @@ def _run_trainer(
     return code
 
 
-def _join_network(assignment: Assignment, options: ProcessOptions, group: ProcessGroup) -> None:
+def _join_network(
+    assignment: Assignment, options: ProcessOptions, group: DistributedGroup, exchanges_on_cpu: bool
+) -> None:
     """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
     start = assignment.start
     host = start.endpoints[start.processes.index(options.process_id or 0)].host
@@ -115,10 +126,18 @@ def _join_network(assignment: Assignment, options: ProcessOptions, group: Proces
     reachability.require_service(assignment.jax_address)
     with transport.without_proxy():
         _initialize_jax(assignment, options)
-    if jax.default_backend() == "cpu":
+    platform = jax.default_backend()
+    uses_gloo = platform == "cpu" or exchanges_on_cpu
+    if platform == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
+        reachability.require_peers(is_gloo=False)  # which includes gloo's connections
+    elif uses_gloo:
         reachability.require_peers(is_gloo=True)
-    elif jax.default_backend() == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
-        reachability.require_peers(is_gloo=False)
+    group.exchange_jax_indices()
+    # JAX reads this setting once, for all backends, at its first compilation.
+    if not is_compilation_cache_safe(platform, group.device_kinds.values(), uses_gloo):
+        jax.config.update("jax_enable_compilation_cache", False)
+    if uses_gloo:
+        _connect_cpus(group)
 
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
@@ -152,24 +171,20 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
             f"warning: {start.pool_size} processes on this host share {pool.size} GPU(s), but NCCL "
             f"needs one for each: start fewer processes here, or set JAX_PLATFORMS=cpu for all"
         )
-    if not _is_compilation_cache_safe():
-        jax.config.update("jax_enable_compilation_cache", False)
 
 
-def _is_compilation_cache_safe() -> bool:
-    if jax.default_backend() == "cpu":  # from 0.11 on, a cached program may wait for its peers for ever
-        return jaxlib.version.__version_info__ < (0, 11)
-    if jax.default_backend() == "gpu":
-        # A process that compiles waits for all others to compile too, so all must see the same cache.
-        # Only the default one is known to be shared, and only if the secret beside it is in use.
-        return not {SECRET_VARIABLE, "JAX_COMPILATION_CACHE_DIR"} & os.environ.keys()
-    return True
+def is_compilation_cache_safe(platform: str, device_kinds: Collection[str], uses_gloo: bool) -> bool:
+    """Returns whether processes may load cached programs, though their caches may differ."""
+    if uses_gloo and jaxlib.version.__version_info__ >= (0, 11):
+        return False  # a cached program may wait for its peers for ever
+    if platform != "gpu":
+        return True
+    # An entry's key names only the first GPU's model. And with sharded autotuning, a process that
+    # compiles waits for all others to compile too.
+    return len({*device_kinds}) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()
 
 
-def _connect_devices(group: DistributedGroup) -> None:
-    group.exchange_jax_indices()
-    if jax.default_backend() != "cpu":
-        return
-    warm_up = gloo.compile_warm_up(group.sort_devices(jax.devices()))
+def _connect_cpus(group: ProcessGroup) -> None:
+    warm_up = gloo.compile_warm_up(group.sort_devices(jax.devices("cpu")))
     group.all_gather(None, "the first connection")
     warm_up()

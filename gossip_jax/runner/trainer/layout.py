@@ -73,7 +73,7 @@ def placement_of_process(placement: gj.Placement) -> gj.Placement:
     if placement.mesh is None or not placement.has_several_processes:
         return placement
     mesh = placement.mesh
-    own = [device.process_index == jax.process_index() for device in placement.devices]
+    own = [device.process_index == device.client.process_index() for device in placement.devices]
     devices = tuple(device for device, is_own in zip(placement.devices, own, strict=True) if is_own)
     return dataclasses.replace(
         placement,
@@ -111,10 +111,12 @@ def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
 
     An accelerator runs its programs in order, and so do several CPU devices.
     """
+    if group.size == 1:
+        return placement
     counts, cpus = group.worker_counts(placement.num_workers), devices_by_rank(group, "cpu")
     fewest = [count // math.gcd(*counts) for count in counts]
     devices = [device for own, count in zip(cpus, fewest, strict=True) for device in own[:count]]
-    if group.size == 1 or len(devices) < sum(fewest):
+    if len(devices) < sum(fewest):
         return placement
     on_cpu = gj.place(placement.num_workers, devices=devices)
     return placement if on_cpu.mesh == placement.mesh else on_cpu
