@@ -13,7 +13,7 @@ import tyro
 from rich.filesize import decimal
 
 from gossip_jax.runner.doctor import agreement, compute, suggestion, timing, watchdog
-from gossip_jax.runner.elastic import collectives, discovery
+from gossip_jax.runner.elastic import discovery
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.runtime import supervise
@@ -74,7 +74,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if processes.is_distributed:
         make_cpu_devices(1)
         settings = {"command": "doctor", "versions": provenance.versions(), **numerics.here()}
-        supervise(lambda group, _: _examine(given, group, _barrier_before(group)), processes, settings)
+        supervise(
+            lambda group, _: _examine(given, group, _barrier_before(group)),
+            processes,
+            settings,
+            exchanges_on_cpu=True,
+        )
         return
     with reported():
         try:
@@ -188,7 +193,7 @@ def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) 
         )
     num_processes = jax.process_count()
     if num_processes > 1:
-        devices = group.sort_devices(collectives.first_devices())
+        devices = [own[0] for own in by_rank]
     measured = timing.measure(devices, group)
     announce(
         f"a step with a replica of {decimal(measured.num_bytes)}: {_duration(measured.silent)} if it "
@@ -196,18 +201,28 @@ def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) 
     )
     if num_processes == 1:
         return
+    _show_link("link", measured, options.parameters)
+    direct, cpus = None, [own[0] for own in layout.devices_by_rank(group, "cpu")]
+    if cpus != devices:
+        direct, measured = measured, timing.measure_beside(cpus, group)
+        _show_link("link of --overlap, through the hosts", measured, options.parameters)
     announce(
-        f"link: {measured.bytes_per_second * 8e-6:,.2f} Mbit/s each way, and "
-        f"{_duration(measured.latency)} of latency in an exchange"
-    )
-    exchange = measured.latency + 4 * options.parameters / measured.bytes_per_second
-    announce(
-        f"with --parameters {options.parameters} in float32, an exchange takes {_duration(exchange)}. "
-        f"With --step-seconds {options.step_seconds:g}, training hides it if every machine gets one of:"
+        f"with --step-seconds {options.step_seconds:g}, training hardly waits for exchanges if every "
+        f"machine gets one of:"
     )
     counts = [len(own) for own in by_rank]
-    for line in suggestion.flags(measured, speeds, counts, options.parameters, options.step_seconds):
+    for line in suggestion.flags(
+        measured, speeds, counts, options.parameters, options.step_seconds, direct
+    ):
         announce(f"  {line}")
+
+
+def _show_link(name: str, link: timing.Timing, parameters: int) -> None:
+    announce(
+        f"{name}: {link.bytes_per_second * 8e-6:,.2f} Mbit/s each way, and {_duration(link.latency)} "
+        f"of latency in an exchange\n  with --parameters {parameters} in float32, an exchange takes "
+        f"{_duration(link.seconds(1, 4 * parameters))}"
+    )
 
 
 def _duration(seconds: float) -> str:

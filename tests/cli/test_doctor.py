@@ -117,10 +117,10 @@ def test_a_kernel_that_is_wrong_only_in_bfloat16_is_found(kernel, monkeypatch):
     assert compute.error_of(kernel) > compute.TOLERANCE
 
 
-def suggested(speeds, step_seconds):
+def suggested(speeds, step_seconds, direct=None):
     """Returns the settings for a link on which an exchange takes 4.5 s."""
     link = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.5, latency=0.5)
-    lines = suggestion.flags(link, speeds, [1, 1], 10**6, step_seconds)
+    lines = suggestion.flags(link, speeds, [1, 1], 10**6, step_seconds, direct)
     return [
         tyro.cli(train.Options, args=one.replace("auto", "2").split()).run.checked() for one in lines
     ]
@@ -134,6 +134,15 @@ def test_the_suggested_flags_hide_an_exchange_and_balance_unequal_machines():
     assert (gossip["wire_bits"], gossip["overlap"]) == (4, 44)
     assert all(one["balance"] and not one["collect_models"] for one in (gossip, *others))
     assert suggested([20, 1], 1000)[1]["period"] == 20
+
+
+def test_overlap_is_not_suggested_if_accelerators_have_a_much_faster_link_than_their_hosts():
+    fast = timing.Timing(num_bytes=10**9, silent=0.0, exchange=0.1, latency=0.0)
+    for one in suggested([1, 1], 0.05, fast):
+        assert (one["period"], one["overlap"], one["collect_models"]) == (8, 0, True)
+        assert not one["wire_bits"]
+    similar = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.0, latency=0.5)
+    assert suggested([1, 1], 0.5, similar) == suggested([1, 1], 0.5)
 
 
 @pytest.mark.parametrize("flags", ["--parameters 0", "--step-seconds nan", "--num-processes 2"])

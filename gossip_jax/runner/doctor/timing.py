@@ -37,6 +37,10 @@ class Timing(NamedTuple):
         """The rate in each direction."""
         return self.num_bytes / self.transfer
 
+    def seconds(self, messages: int, num_bytes: float) -> float:
+        """Estimates the time of consecutive messages of this total size."""
+        return messages * self.latency + num_bytes / self.bytes_per_second
+
 
 def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
     """Times ever larger replicas, until the rate shows. So a slow link takes no longer than a fast."""
@@ -48,6 +52,18 @@ def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
         size = min(int(size * growth), _LARGEST)
         timing = Timing(4 * size, *_time_steps(placement, size, group), timing.latency)
     return timing
+
+
+def measure_beside(cpus: Sequence[jax.Device], group: ProcessGroup) -> Timing:
+    """Times an exchange of --overlap: between CPUs, with a copy from the accelerator and one back."""
+    timing, seconds = measure(cpus, group), []
+    replica = jax.device_put(np.ones(timing.num_bytes // 4, np.float32))
+    for _ in range(_REPEATS):
+        began = time.perf_counter()
+        replica = jax.block_until_ready(jax.device_put(np.array(replica)))
+        seconds.append(time.perf_counter() - began)
+    copies = max(group.all_gather(statistics.median(seconds), "the copies to the host"))
+    return timing._replace(exchange=timing.exchange + copies)
 
 
 def _time_steps(placement: gj.Placement, size: int, group: ProcessGroup) -> tuple[float, float]:
