@@ -4,6 +4,7 @@ A leaf's name is `jax.tree_util.keystr` of its path, such as `.params['Dense_0']
 """
 
 import ast
+import contextlib
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -65,7 +66,8 @@ def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:
     for name, wanted in expected.items():
         leaf = found[name]
         if is_key(wanted) and leaf.dtype == np.uint32:
-            leaf = found[name] = jax.random.wrap_key_data(leaf)
+            with contextlib.suppress(TypeError):  # keys of another size are reported below
+                leaf = found[name] = jax.random.wrap_key_data(leaf, dtype=wanted.dtype)
         if (leaf.shape, leaf.dtype) != (wanted.shape, wanted.dtype):
             raise ValueError(
                 f"{name} is {leaf.dtype}{list(leaf.shape)} there, "
