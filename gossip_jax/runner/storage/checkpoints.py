@@ -2,11 +2,13 @@
 
 A checkpoint is one folder, `EPOCH`, or a folder for each of its parts, such as `EPOCH.worker-3`.
 Within an epoch, `EPOCH.plus-STEPS` takes the place of `EPOCH`.
+A folder that is saved again is first renamed to `NAME.replaced`, which is read while `NAME` is missing.
 Every method that reads waits for a save in progress.
 """
 
 import contextlib
 import dataclasses
+import errno
 import os
 import re
 import shutil
@@ -27,8 +29,10 @@ from gossip_jax.runner.util.position import Position
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
 _CONFIRMED = "confirmed"  # an empty file
 _BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
+_REPLACED = ".replaced"
 _NAME = re.compile(
     r"(0|[1-9][0-9]*)(?:\.plus-([1-9][0-9]*))?(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?"
+    f"(?:{re.escape(_REPLACED)})?"
 )
 
 At = Position | int
@@ -58,7 +62,7 @@ class Checkpoint:
     @property
     def is_whole(self) -> bool:
         """Whether it holds the stacked states of all workers, and is not a part."""
-        return self.path.name == folder_name(self.position)
+        return self.path.name.removesuffix(_REPLACED) == folder_name(self.position)
 
     def arrays(self, *prefixes: str) -> dict[str, np.ndarray]:
         """Returns the stored leaves whose names start with one of the prefixes, by name."""
@@ -136,7 +140,7 @@ class Checkpoints:
     def parts(self, position: At) -> list[str]:
         """Returns the parts of a checkpoint that are here. Raises like `positions`."""
         self.finish()
-        return sorted(part for saved, part in self._folders().values() if saved == _position(position))
+        return sorted({part for at, part in self._folders().values() if at == _position(position)})
 
     def save(
         self, position: At, state: Any, notes: dict[str, Any], spared: Collection[Position] = ()
@@ -207,7 +211,7 @@ class Checkpoints:
 
     def _open(self, position: Position, part: str, with_arrays: bool) -> Checkpoint:
         self.finish()
-        path = self.path / folder_name(position, part)
+        path = self._locate(folder_name(position, part))
         try:
             number = checkpoint_files.verify(path, with_arrays)
         except OSError as error:
@@ -228,11 +232,31 @@ class Checkpoints:
         """Marks a checkpoint's parts: all processes have saved theirs."""
         for part in self.parts(position) if self.is_owner else ():
             with contextlib.suppress(OSError):  # the checkpoint is as good without it
-                (self.path / folder_name(position, part) / _CONFIRMED).touch(exist_ok=False)
+                (self._locate(folder_name(position, part)) / _CONFIRMED).touch(exist_ok=False)
 
     def is_confirmed(self, position: Position, part: str) -> bool:
         """Returns whether a part has the mark of `confirm`."""
-        return os.path.lexists(self.path / folder_name(position, part) / _CONFIRMED)
+        return os.path.lexists(self._locate(folder_name(position, part)) / _CONFIRMED)
+
+    def move(self, name: str, directory: Path) -> None:
+        """Moves a folder into a directory, on any disk. It stays here if that raises OSError."""
+        source, unfinished = self._locate(name), directory / f"{name}.unfinished"
+        self._delete_replaced(name)
+        try:
+            source.rename(directory / name)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            try:
+                shutil.copytree(source, unfinished, symlinks=True)
+                sync(unfinished)
+                unfinished.rename(directory / name)
+            except shutil.Error as failed:  # a list of (source, target, reason)
+                raise OSError(failed.args[0][0][2]) from failed
+            finally:
+                shutil.rmtree(unfinished, ignore_errors=True)
+            sync(directory, is_deep=False)
+            self._delete(source)
 
     def delete(self) -> None:
         """Deletes all checkpoints, except those that failed verification."""
@@ -262,12 +286,23 @@ class Checkpoints:
             for match in matches
         }
 
+    def _locate(self, name: str) -> Path:
+        """Returns the folder to read, which has another name if a kill interrupted its replacement."""
+        path, replaced = self.path / name, self.path / f"{name}{_REPLACED}"
+        return replaced if not os.path.lexists(path) and os.path.lexists(replaced) else path
+
+    def _delete_replaced(self, name: str) -> None:
+        """Deletes the earlier version of a folder, if the later one is in place."""
+        if os.path.lexists(self.path / name) and f"{name}{_REPLACED}" not in self._damaged:
+            self._delete(self.path / f"{name}{_REPLACED}")
+
     def _write(self, name: str, arrays: leaves.Arrays, notes: bytes) -> None:
         path, unfinished = self.path / name, self.path / f"{name}.unfinished"
         try:
             self._remove_unfinished(unfinished.name)
             self.path.mkdir(parents=True, exist_ok=True)
             checkpoint_files.write(unfinished, arrays, notes)
+            self._delete_replaced(name)
             replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
             try:
                 os.replace(unfinished, path)
@@ -279,8 +314,7 @@ class Checkpoints:
         except OSError as error:
             self._remove_unfinished(unfinished.name)
             raise OSError(f"the checkpoint {path} cannot be written: {brief(error)}") from error
-        if replaced is not None and name not in self._damaged:
-            self._delete(replaced)
+        self._delete_replaced(name)
         self._damaged.pop(name, None)
 
     def _prune(self, position: Position, is_whole: bool, spared: Collection[Position]) -> None:
