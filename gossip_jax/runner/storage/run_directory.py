@@ -229,8 +229,10 @@ class RunDirectory:
                     shutil.copyfile(self.path / name, aside / name)
             sync(aside)
             for folder in folders:
-                folder.rename(aside / "checkpoints" / folder.name)
+                self.checkpoints.move(folder.name, aside / "checkpoints")
         except OSError as error:
+            if not any(aside.glob("checkpoints/*")):
+                shutil.rmtree(aside, ignore_errors=True)
             raise OSError(f"checkpoints cannot be set aside in {aside}: {reason(error)}") from error
         quoted = shlex.quote(str(aside))
         return (

@@ -13,6 +13,7 @@ import pytest
 
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.position import Position
 
 NOTES = {"epoch": 3, "text": "α/τ", "list": [1, 2.5, None], "nested": {"a": True}}
@@ -311,3 +312,44 @@ def test_a_disk_that_fills_up_during_a_save_keeps_earlier_checkpoints(small_disk
         checkpoints.save(2, state(2, large), NOTES)
     assert checkpoints.epochs() == [1]
     require_same(restore(checkpoints, 1, state(0, large))[0], state(1, large))
+
+
+@pytest.mark.parametrize("then", ["saved again", "pruned", "moved"])
+@pytest.mark.parametrize("is_in_place", [False, True])
+def test_a_kill_while_a_checkpoint_is_replaced_loses_and_leaves_nothing(
+    is_in_place, then, checkpoints, monkeypatch, tmp_path
+):
+    def killed(source, target):
+        if is_in_place:
+            os.rename(source, target)
+        raise SystemExit
+
+    checkpoints.save(1, state(0), NOTES)
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "replace", killed)
+        with pytest.raises(SystemExit):
+            checkpoints.save(1, state(1), NOTES)
+    assert (checkpoints.epochs(), checkpoints.parts(1)) == ([1], [""])
+    assert checkpoints.open(1).is_whole
+    require_same(checkpoints.open(1).state(state()), state(int(is_in_place)))
+    if then == "moved":
+        checkpoints.move("1", tmp_path)
+        require_same(Checkpoints(tmp_path).open(1).state(state()), state(int(is_in_place)))
+    later = {"saved again": [1], "pruned": [2, 3], "moved": [2]}[then]
+    for epoch in later:
+        checkpoints.save(epoch, state(), NOTES)
+    assert sorted(os.listdir(checkpoints.path)) == [*map(str, later)]
+
+
+def test_a_checkpoint_is_set_aside_from_another_disk_or_stays_if_there_is_no_room(small_disk, tmp_path):
+    (tmp_path / "large").mkdir()
+    (small_disk / "checkpoints").symlink_to(tmp_path / "large")
+    run = RunDirectory(small_disk)
+    run.checkpoints.save(1, state(), NOTES)
+    run.checkpoints.save(2, state(size=10**6), NOTES)
+    with pytest.raises(OSError, match=r"cannot be set aside .*No space left"):
+        run.set_aside([run.checkpoints.path / "2"])
+    assert os.listdir(small_disk) == ["checkpoints"]
+    run.set_aside([run.checkpoints.path / "1"])
+    assert os.listdir(tmp_path / "large") == ["2"]
+    require_same(RunDirectory(small_disk / "set-aside-1").checkpoints.open(1).state(state()), state())
