@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
+import jax
 import tyro
 
 from gossip_jax.cli import _help
@@ -22,9 +23,10 @@ from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.elastic.supervisor import Rescue
 from gossip_jax.runner.recovery import snapshots
+from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
-from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.custom import describe_in_child
 from gossip_jax.runner.tasks.loading import Source, UserCodeError
 from gossip_jax.runner.util import memory, numerics, xla
@@ -81,8 +83,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     run(config, options.processes)
 
 
-def run(config: Config, processes: ProcessOptions) -> Record | None:
-    """Trains. With several processes, that happens in a child process, and the result is None."""
+def run(config: Config, processes: ProcessOptions) -> None:
+    """Trains. With several processes, that happens in a child process."""
     memory.freeze_gc()
     memory.reuse_freed_blocks()
     is_scheduled = (
@@ -111,11 +113,14 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         """Each machine may name its own; the default name is that of the first process."""
         return config.output.resume or config.output.out or Path(proposal)
 
-    def train(group: ProcessGroup, proposal: str) -> Record:
+    def train(group: ProcessGroup, proposal: str) -> str | None:
+        """Returns the run's directory, if the supervisor is to export it."""
         group.division = config.training.workers_per_process
         is_launched = not group.spans_hosts and (processes.coordinator or "").startswith("localhost:")
         flags = "" if is_scheduled or is_launched else continuation.flags(processes, group.hosts)
-        return _train(config, directory(proposal), group, flags)
+        _train(config, directory(proposal), group, flags)
+        is_left = group.size > 1 and export.is_writer(config.output.export, group)
+        return str(directory(proposal)) if is_left else None
 
     def save(store: SnapshotStore, proposal: str) -> None:
         snapshots.save(store, RunDirectory(directory(proposal)).checkpoints, announce)
@@ -125,7 +130,16 @@ def run(config: Config, processes: ProcessOptions) -> Record | None:
         return resume.hint(directory(proposal), config, flags)
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
-    return supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
+    finished = supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
+    if finished and config.output.export:
+        _export_alone(Path(finished), config.output.export)
+
+
+def _export_alone(run: Path, path: Path) -> None:
+    """Exports after the processes have parted, so that a failure or a delay affects no other."""
+    jax.config.update("jax_platforms", "cpu")  # a TPU would wait for the other hosts of its slice
+    with reported(ValueError, OSError, kept=run):
+        announce(export.write(TrainedModel(run), path))
 
 
 def _workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
@@ -171,7 +185,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     }
 
 
-def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> Record:
+def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> None:
     """Trains into a directory. `flags` are those of the processes, for the command that resumes."""
     console = make_console(quiet=not group.is_first)
     watch = Stopwatch("reading", seconds_of_process())
@@ -186,7 +200,7 @@ def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> Record
             record = frontend.train(started, console, interrupts, watch.enter, flags)
     frontend.show_result(config, record, out, console)
     watch.enter("saving")
-    with reported(ValueError, OSError, kept=out):
-        frontend.export_model(started, console)
+    if group.size == 1:
+        with reported(ValueError, OSError, kept=out):
+            frontend.export_model(started, console)
     console.print(f"took {watch}", soft_wrap=True)
-    return record

@@ -163,6 +163,7 @@ class Finished(_Message, frozen=True):
     """The trainer has ended its run in an orderly way."""
 
     exit_code: int
+    result: str | None = None  # for its own supervisor
 
 
 class Failed(_Message, frozen=True):

@@ -4,7 +4,7 @@ import os
 import signal
 import traceback
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jaxlib.version
@@ -22,19 +22,19 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.runtime_errors import is_runtime_failure
 
-Result = TypeVar("Result")
+Train = Callable[[ProcessGroup, str], str | None]
 
 _SHARD_AUTOTUNING = "xla_gpu_shard_autotuning"
 
 
 def supervise(
-    train: Callable[[ProcessGroup, str], Result],
+    train: Train,
     options: ProcessOptions,
     settings: Mapping[str, Any],
     proposal: str = "",
     rescue: Rescue | None = None,
     exchanges_on_cpu: bool = False,
-) -> Result | None:
+) -> str | None:
     """Calls `train(group, proposal)`, and again in a new child process after every change of members.
 
     Without a coordinator, `train` is simply called in this process. With one, this process becomes the
@@ -50,7 +50,7 @@ def supervise(
       exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
 
     Returns:
-      The result of `train` if it ran in this process; None in a supervisor.
+      The result of the last call of `train`. By then, this process depends on no other.
 
     Raises:
       SystemExit: in a supervisor, if the run failed or could not start. The reason has been printed.
@@ -71,27 +71,28 @@ def supervise(
         return _run_trainer(train, assignment, options, exchanges_on_cpu)
 
     with reported(ValueError, OSError):
-        code = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue).run()
+        supervisor = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue)
+        code = supervisor.run()
     if code:
         raise SystemExit(code)
-    return None
+    return supervisor.result
 
 
 def _run_trainer(
-    train: Callable[[ProcessGroup, str], object],
+    train: Train,
     assignment: Assignment,
     options: ProcessOptions,
     exchanges_on_cpu: bool,
 ) -> int:
     """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
-    client, code = assignment.client, 0
+    client, code, result = assignment.client, 0, None
     group = DistributedGroup(assignment.start, options, client, assignment.snapshots)
     try:
         try:
             with reported(ValueError):
                 _join_network(assignment, options, group, exchanges_on_cpu)
             with reported():
-                train(group, assignment.start.proposal)
+                result = train(group, assignment.start.proposal)
         except SystemExit as exit:
             # All processes agree on a `Stopped`, so they shut down together, as after a success.
             if not isinstance(exit.__context__, Stopped):
@@ -110,7 +111,7 @@ def _run_trainer(
             traceback.print_exception(error)
             client.leave(Failed(brief(error)))
         return 1
-    client.leave(Finished(code))
+    client.leave(Finished(code, result))
     return code
 
 

@@ -119,8 +119,13 @@ class _Trainer:
 
 
 class Supervisor:
-    """Supervises one process of a run."""
+    """Supervises one process of a run.
 
+    Attributes:
+      result: that of the trainer that finished the run.
+    """
+
+    result: str | None = None
     _coordinator: Connection
 
     def __init__(
@@ -349,7 +354,10 @@ class Supervisor:
                     self._coordinator.send(message)
                 case Transferring():
                     self._coordinator.send(message)
-                case Finished() | Failed():
+                case Finished(code, result):
+                    trainer.outcome, self.result = message, result
+                    self._coordinator.send(Finished(code))
+                case Failed():
                     trainer.outcome = message
                     self._coordinator.send(message)
                 case Crashed():  # forwarded once the trainer has exited

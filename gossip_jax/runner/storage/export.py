@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import secrets
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from rich import filesize
 
 import gossip_jax
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import Source, user_code
 from gossip_jax.runner.tasks.task import Task
@@ -44,6 +46,26 @@ def require_free(config: Config) -> None:
     nearest = next(place for place in path.absolute().parents if exists(place))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
         raise ValueError(f"--export {path} cannot be used: {nearest} is not a writable directory")
+
+
+def is_writer(path: Path | None, group: ProcessGroup) -> bool:
+    """Returns whether this process has a path, and none of a lower rank has the same one on its disk.
+
+    All processes must call it.
+    """
+    token, target = secrets.token_hex(8), path and path.resolve()
+    prefix = target and f"{target.parent}/.{target.name}."
+    if target:
+        with contextlib.suppress(OSError):  # the export will report it
+            target.parent.mkdir(parents=True, exist_ok=True)
+            Path(f"{prefix}{token}").touch()
+    earlier = group.barrier("the paths of --export", token)[: group.rank]
+    is_first = target is not None and not any(os.path.exists(f"{prefix}{one}") for one in earlier)
+    group.barrier("the writers of --export")
+    if target:
+        with contextlib.suppress(OSError):
+            os.unlink(f"{prefix}{token}")
+    return is_first
 
 
 def write(
