@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import math
 from collections.abc import Sequence
 from dataclasses import field
 from pathlib import Path
@@ -10,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import tyro
 
-from gossip_jax.cli import train
+from gossip_jax.cli import _passes, train
 from gossip_jax.runner import resume
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.groups import (
@@ -22,9 +21,10 @@ from gossip_jax.runner.config.groups import (
     TrainingConfig,
 )
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
+from gossip_jax.runner.elastic import discovery
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.tasks import paths
-from gossip_jax.runner.tasks.pretrained import settings
+from gossip_jax.runner.tasks.pretrained import readers, settings
 from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.tasks.records import hub as datasets
 from gossip_jax.runner.util import cache, extras, memory
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
 _PROGRAM = "gossip-jax finetune"
 _SEQUENCES_PER_WORKER = 4
-_MANY_PASSES = 10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -69,7 +68,8 @@ class _Training(TrainingConfig):
     """Number of training steps. Default: 1000."""
 
     epochs: float | None = None  # pyright: ignore[reportIncompatibleVariableOverride]
-    """Instead of --steps: the number of passes that the workers together make over the data."""
+    """Instead of --steps: the number of passes that the workers together make over the data. If
+    machines have their own, each text gets at least so many."""
 
     eval_every: int | None = None
     """Steps between evaluations. Other flags call this interval an epoch. Default: a tenth of
@@ -145,11 +145,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for module in ("huggingface_hub", "jinja2", "tokenizers"):
             extras.require(module, "finetune", _PROGRAM)
         if options.output.resume is None:
-            config = _new_run(options)
+            config, processes = _new_run(options)
         else:
-            config = _resumed_run(options.output.resume, arguments)
+            config, processes = _resumed_run(options.output.resume, arguments), options.processes
     if not options.text.dry_run:
-        train.run(config, options.processes)
+        train.run(config, processes, is_scheduled=options.processes.process_id is None)
 
 
 def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
@@ -157,8 +157,8 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
     return tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
 
 
-def _new_run(options: Options) -> Config:
-    """Checks the settings, shows the data, then downloads the model and pins its revision."""
+def _new_run(options: Options) -> tuple[Config, ProcessOptions]:
+    """Checks the settings, shows the data, downloads the model, and compares the processes' texts."""
     from gossip_jax.runner.tasks.pretrained import hub, lora, task  # these need the extra
     from gossip_jax.runner.tasks.pretrained.model import Pretrained
 
@@ -177,7 +177,7 @@ def _new_run(options: Options) -> Config:
     finetuning = task.Finetuning(base, lora.pinned(options.finetuning))
     config = _configured(options, options.training.steps)
     config.replace(task="finetune", task_object=finetuning.task()).checked()
-    config = _configured(options, _show_data(finetuning, config, options))
+    text = _show_data(finetuning, config, options)
     if not options.text.dry_run:
         base.download(*hub.WEIGHT_FILES)  # before other processes wait for this one
     with contextlib.suppress(*[ValueError] * options.text.dry_run):  # which needs no weights
@@ -187,11 +187,27 @@ def _new_run(options: Options) -> Config:
                 f"LoRA cannot learn: the result will not stop. Use the model's instruction-tuned "
                 f"version, --lora-rank 0, or a --chat-template that ends answers with its eos_token"
             )
+    processes, texts = options.processes, [text] * config.training.workers
+    if processes.is_distributed and options.text.dry_run:
+        announce("a dry run counts the steps and passes as if all machines had this data")
+    elif processes.is_distributed and not config.asynchrony.asynchronous:  # which `train.run` refuses
+        processes = discovery.resolve(processes.checked())
+        texts = _passes.agreed_texts(text, processes, train.workers_per_process(config, processes))
+    if (epochs := options.training.epochs) is not None:
+        config = _configured(options, readers.steps_for(epochs, texts, config.training.batch_size))
+    _passes.show(config, text, texts, epochs)
     if options.text.dry_run:
-        return config
+        return config, processes
     date = finetuning.encoder.template.date if finetuning.has_chats else ""
-    own = dataclasses.replace(_as_stored(finetuning.config), revision=base.revision, chat_date=date)
-    return config.replace(task=settings.TASK, task_args=settings.to_task_args(base.name, own))
+    own = dataclasses.replace(
+        _as_stored(finetuning.config),
+        revision=base.revision,
+        chat_date=date,
+        worker_texts=readers.encode(texts),
+    )
+    return config.replace(
+        task=settings.TASK, task_args=settings.to_task_args(base.name, own)
+    ), processes
 
 
 def _with_commits(options: Options) -> Options:
@@ -214,8 +230,8 @@ def _configured(options: Options, steps: int | None) -> Config:
     return Config(**given | {name: value for name, value in defaults.items() if given[name] is None})
 
 
-def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> int:
-    """Reads the data and prints what it holds. Returns the steps of the run, which --epochs may set."""
+def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> readers.Text:
+    """Reads the data and prints what it holds."""
     from gossip_jax.runner.tasks.pretrained import summary
 
     data, epochs, batch_size = config.data, options.training.epochs, config.training.batch_size
@@ -228,19 +244,9 @@ def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> in
     dataset = finetuning.split(texts)
     announce(summary.describe(texts, dataset, finetuning.encoder))
     dataset.train.require_batch(batch_size // config.training.workers)
-    steps_per_epoch = dataset.train.num_sequences / batch_size
-    steps = config["steps"] if epochs is None else math.ceil(round(epochs * steps_per_epoch, 9)) or 1
-    passes = steps / steps_per_epoch
-    announce(f"steps: {steps:,} of {batch_size} sequences, {passes:,.2f} passes over this data")
-    if epochs is None and passes > _MANY_PASSES:
-        announce("warning: in so many passes, the model may learn the data by heart; give --epochs 3")
-    if options.processes.is_distributed and (
-        epochs is not None or options.finetuning.context == "auto"
-    ):
-        announce(
-            "all machines must agree: if their data differ, give numbers for --steps and --context"
-        )
-    return steps
+    if options.processes.is_distributed and options.finetuning.context == "auto":
+        announce("all machines must agree: if their data differ, give a number for --context")
+    return readers.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
 
 
 def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
@@ -282,7 +288,14 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
         from gossip_jax.runner.tasks.pretrained.model import Pretrained
 
         finetuning = task.Finetuning(Pretrained(model, own.revision or None), own)
-        config = config.replace(steps=_show_data(finetuning, config, options))
+        text, epochs = _show_data(finetuning, config, options), options.training.epochs
+        workers, batch_size = stored.training.workers, stored.training.batch_size
+        texts = readers.decode(own.worker_texts) or _passes.recorded_texts(text, path, workers)
+        # Up to 0.5.0, --epochs took all texts for one. The value that started a run keeps its length.
+        at_start = texts if own.worker_texts else [text] * workers
+        if epochs is not None and readers.steps_for(epochs, at_start, batch_size) != stored["steps"]:
+            config = config.replace(steps=readers.steps_for(epochs, texts, batch_size))
+        _passes.show(stored.replace(steps=config["steps"]), text, texts, epochs)
     return config if options.text.dry_run else resume.checked(stored, config)
 
 

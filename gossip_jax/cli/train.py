@@ -80,16 +80,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers
             ).run
             config = resume.checked(stored, changed)
-    run(config, options.processes)
+    run(config, options.processes, is_scheduled=options.processes.process_id is None)
 
 
-def run(config: Config, processes: ProcessOptions) -> None:
-    """Trains. With several processes, that happens in a child process."""
+def run(config: Config, processes: ProcessOptions, is_scheduled: bool) -> None:
+    """Trains. With several processes, that happens in a child process.
+
+    If the processes are scheduled, they were given no ID: the scheduler numbers and restarts them.
+    """
     memory.freeze_gc()
     memory.reuse_freed_blocks()
-    is_scheduled = (
-        processes.process_id is None
-    )  # the scheduler numbers the processes, and restarts them
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
         if processes.is_distributed:
@@ -101,7 +101,7 @@ def run(config: Config, processes: ProcessOptions) -> None:
             raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
         frontend.connect(config)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
-        counts = _workers_per_process(config, processes)
+        counts = workers_per_process(config, processes)
         config = config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
         if processes.is_distributed:  # the fewest that hold equally many workers each
             make_cpu_devices(counts[processes.process_id or 0] // math.gcd(*counts))
@@ -142,7 +142,7 @@ def _export_alone(run: Path, path: Path) -> None:
         announce(export.write(TrainedModel(run), path))
 
 
-def _workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
+def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
     """Returns the numbers that are given or stored, or else divides the workers."""
     settings, count, path = config.training, processes.num_processes or 1, config.output.resume
     given = settings.workers_per_process
@@ -170,7 +170,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     settings = portable(config.settings()) | numerics.here()  # the data is compared after loading
     del settings["accumulate"]  # it suits a machine's memory
     return settings | {
-        division.SETTING: _workers_per_process(config, processes),
+        division.SETTING: workers_per_process(config, processes),
         "backend": config.training.backend,
         "devices_per_worker": config.training.devices_per_worker,
         "versions": versions(),

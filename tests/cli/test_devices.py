@@ -16,7 +16,7 @@ import gossip_jax as gj
 from gossip_jax import cli
 from gossip_jax.cli import _auto_workers, finetune, train
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic import discovery, division, hardware, transport
+from gossip_jax.runner.elastic import discovery, hardware, survey, transport
 from gossip_jax.runner.elastic.messages import Devices, Inventory
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.trainer import capacity, fsdp, layout
@@ -53,7 +53,7 @@ def with_devices(monkeypatch, answer: str) -> None:
     def ask(_, own):
         return Inventory([Devices(process, own.count, None) for process in range(4)], None)
 
-    monkeypatch.setattr(division, "_ask", ask)
+    monkeypatch.setattr(survey, "_ask", ask)
 
 
 SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"

@@ -1,5 +1,6 @@
 """`gossip-jax finetune`, from a text to the exported model."""
 
+import dataclasses
 import functools
 import json
 import math
@@ -14,7 +15,11 @@ import scipy.special
 
 from gossip_jax.cli import export, finetune
 from gossip_jax.runner import load_model, resume
+from gossip_jax.runner.config import portable
+from gossip_jax.runner.config.stored import to_stored
+from gossip_jax.runner.elastic import survey
 from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.elastic.messages import Data, Inventory
 from gossip_jax.runner.tasks.pretrained import llama, loss
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from tests.support import chats, tiny_llama, transformers_oracle
@@ -215,7 +220,7 @@ def configured(command, monkeypatch):
 
     def configure(*arguments):
         given = []
-        monkeypatch.setattr(finetune.train, "run", lambda config, processes: given.append(config))
+        monkeypatch.setattr(finetune.train, "run", lambda config, processes, **_: given.append(config))
         code, printed, error = command(*arguments)
         assert code == 0, error
         return given[0], printed
@@ -230,6 +235,60 @@ def test_epochs_are_passes_of_all_workers_together(configured):
     assert re.search(
         rf"sequences: {num_sequences} .*steps: {config.training.steps} ", printed, re.DOTALL
     )
+
+
+ONE_PASS = ["model", "--text-file", "text.txt", *SMALL, "--epochs", 1, "--eval-every", 1]
+ONE_PASS += ["--batch-size", 4, "--workers", 4]
+SECOND_OF_TWO = ["--coordinator", "localhost:1", "--num-processes", 2, "--process-id", 1]
+
+
+def passes_in(printed):
+    return float(re.findall(r"([\d.]+) passes", printed)[-1])
+
+
+def store(config, run, **provenance):
+    run.mkdir()
+    (run / "config.json").write_text(json.dumps(to_stored(config.checked()) | provenance))
+
+
+@pytest.mark.parametrize(("other", "factor"), [(None, 1), ("other", 1), ("other", 3), ("other", 0.5)])
+def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes(
+    other, factor, configured, monkeypatch, tmp_path
+):
+    def ask(_, own):
+        return Inventory([Data(0, other or own.name, int(factor * own.size), "first")], None)
+
+    monkeypatch.setattr(survey, "_ask", ask)
+    config, printed = configured(*ONE_PASS, *SECOND_OF_TWO)
+    stream, steps, workers = config.load().train, config["steps"], [2, 3] if other else range(4)
+    size, numbers = stream.num_sequences, dataclasses.replace(stream, read=lambda numbers: numbers)
+    read = np.ravel([numbers.batches(worker, 4, 1, steps, 1, 0) for worker in workers])
+    assert steps == math.ceil(max(factor, 1) * size / len(workers))
+    assert {*read} == {*range(size)}
+    assert passes_in(printed) == round(len(read) / size, 2)
+
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(config.checked().settings())))
+    assert configured(*ONE_PASS, *SECOND_OF_TWO)[0] == config
+    store(config, tmp_path / "run")
+    for epochs in (1, 4):
+        resumed, _ = configured("--resume", "run", "--epochs", epochs)
+        assert resumed["steps"] == math.ceil(epochs * max(factor, 1) * size / len(workers))
+
+
+def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes(configured, tmp_path):
+    config, _ = configured(*ONE_PASS)
+    checksums = dict(enumerate(["other"] * 2 + [config.load().about["sha256"]] * 2))
+    store(config, tmp_path / "run", data={"by_worker": checksums})
+    resumed, printed = configured("--resume", "run", "--epochs", 1)
+    assert resumed["steps"] == config["steps"]
+    assert passes_in(printed) == round(2 * config["steps"] / config.load().train.num_sequences, 2)
+    assert passes_in(configured("--resume", "run", "--epochs", 2)[1]) == 2
+
+
+def test_two_machines_with_one_id_are_told_so(command, monkeypatch):
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([Data(1, "other", 9, "twin")], None))
+    code, _, error = command(*ONE_PASS, *SECOND_OF_TWO)
+    assert (code, error) == (2, "error: two processes have --process-id 1\n")
 
 
 def test_poor_settings_are_warned_of_and_good_ones_stored(configured, tmp_path):

@@ -17,6 +17,7 @@ from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.messages import (
     Accepted,
     Challenge,
+    Data,
     Devices,
     Hello,
     Message,
@@ -55,7 +56,7 @@ class Authenticator:
         """The sockets to pass to `select`."""
         return [self._listener, *self._pending]
 
-    def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Devices]]:
+    def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Devices | Data]]:
         """Advances the handshakes, given the result of `select`, and returns those that completed."""
         now, completed = time.monotonic(), []
         if self._listener in readable:
@@ -91,9 +92,9 @@ class Authenticator:
 
     def _advance(
         self, connection: Connection, pending: _Pending, message: Message
-    ) -> Hello | Devices | None:
+    ) -> Hello | Devices | Data | None:
         match message:
-            case Hello() | Devices() if pending.is_authenticated:
+            case Hello() | Devices() | Data() if pending.is_authenticated:
                 return message
             case Response(nonce, proof) if not pending.is_authenticated:
                 if not _is_valid(proof, self._secret, "process", pending.nonce, nonce):

@@ -21,6 +21,7 @@ from gossip_jax.runner.elastic.messages import (
     AtBarrier,
     Cause,
     Crashed,
+    Data,
     Devices,
     Endpoint,
     Evict,
@@ -46,7 +47,7 @@ from gossip_jax.runner.util.position import Position
 
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 _EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
-_DEVICES_LIFETIME = 10.0  # seconds; a process that still waits repeats its `Devices`
+_REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its `Devices` or `Data`
 _MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
 
 
@@ -130,7 +131,7 @@ class _Coordinator:
         self._reference: Hello | None = None  # the first of those from the latest generation
         self._proposal: str | None = None
         self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
-        self._devices: dict[int, tuple[Devices, float]] = {}  # by process, with their expiry
+        self._reports: dict[tuple[type, int], tuple[Devices | Data, float]] = {}  # with their expiry
         self._failures_in_a_row = 0
         self._has_trained = False
         self._may_reconnect = False  # the last process that was lost may only have been cut off
@@ -172,7 +173,7 @@ class _Coordinator:
         for process, member in list(self._members.items()):
             self._poll_member(process, member.connection in readable, is_heartbeat_due)
         for connection, message in self._authenticator.poll(readable):
-            if isinstance(message, Devices):
+            if isinstance(message, Devices | Data):
                 self._send_inventory(connection, message)
             else:
                 self._admit(connection, message)
@@ -186,10 +187,10 @@ class _Coordinator:
 
     # Membership
 
-    def _send_inventory(self, connection: Connection, devices: Devices) -> None:
+    def _send_inventory(self, connection: Connection, report: Devices | Data) -> None:
         now = self._clock.now
-        self._devices[devices.process] = devices, now + _DEVICES_LIFETIME
-        recent = [one for one, expiry in self._devices.values() if now < expiry]
+        recent = [one for one, expiry in self._reports.values() if now < expiry]
+        self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
         connection.try_send(Inventory(recent, self._reference.settings if self._reference else None))
         connection.close()
 

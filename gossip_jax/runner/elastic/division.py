@@ -1,21 +1,14 @@
 """Divides a run's workers among processes that may have different numbers of devices."""
 
-import contextlib
 import os
-import time
 from collections.abc import Mapping
 
-from gossip_jax.runner.elastic import gpus, hardware
-from gossip_jax.runner.elastic.messages import Devices, Inventory
+from gossip_jax.runner.elastic import gpus, hardware, survey
+from gossip_jax.runner.elastic.messages import Devices
 from gossip_jax.runner.elastic.options import ProcessOptions
-from gossip_jax.runner.elastic.rendezvous import Rendezvous
-from gossip_jax.runner.elastic.secret import shared_secret
-from gossip_jax.runner.util.cli import announce
 
 SETTING = "workers_per_process"
 """The name of the division among the settings that all processes must agree on."""
-
-_RETRY_INTERVAL = 0.5  # seconds
 
 
 def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: int) -> tuple[int, ...]:
@@ -46,29 +39,10 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    rendezvous, own = Rendezvous(options, shared_secret()), _own_devices(options)
-    known: dict[int, Devices] = {}
-    last_arrival = time.monotonic()
-    while True:
-        inventory = _ask(rendezvous, own)
-        if inventory.settings and SETTING in inventory.settings:
-            return tuple(inventory.settings[SETTING])
-        arrived = {one.process for one in inventory.devices} - known.keys()
-        known |= {one.process: one for one in inventory.devices}
-        missing = ", ".join(str(process) for process in options.expected if process not in known)
-        if arrived and missing:
-            last_arrival = time.monotonic()
-            if own.process == min(known):
-                announce(f"waiting for the devices of --process-id {missing}")
-        waited = time.monotonic() - last_arrival
-        if not missing or (len(known) >= options.quorum and waited > options.peer_timeout):
-            return fill(known, options.num_processes or 1, devices_per_worker)
-        if waited > options.join_timeout:
-            raise ValueError(
-                f"--process-id {missing} (of {options.num_processes} processes) did not connect within "
-                f"--join-timeout {options.join_timeout:g} s"
-            )
-        time.sleep(_RETRY_INTERVAL)
+    known, settings = survey.take(options, own := _own_devices(options))
+    if settings and SETTING in settings:
+        return tuple(settings[SETTING])
+    return fill({**known, own.process: own}, options.num_processes or 1, devices_per_worker)
 
 
 def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
@@ -87,15 +61,3 @@ def _own_devices(options: ProcessOptions) -> Devices:
         if chosen := os.environ.get(gpus.LOCAL_DEVICES_VARIABLE):
             count = len(chosen.split(","))
     return Devices(options.process_id or 0, count, pool.key if pool else None)
-
-
-def _ask(rendezvous: Rendezvous, own: Devices) -> Inventory:
-    with contextlib.closing(rendezvous.connect()) as connection:
-        try:
-            connection.send(own)
-            answer = connection.receive_one()
-        except OSError:  # the caller asks again
-            return Inventory([], None)
-    if not isinstance(answer, Inventory):
-        raise ValueError(f"the coordinator at {rendezvous.address} runs a different version")
-    return answer

@@ -5,7 +5,7 @@ Each is a line of at most 256 KiB. T is the trainer, S the supervisor, C the coo
 | when | messages |
 | --- | --- |
 | connecting | C: `Challenge`, S: `Response`, C: `Accepted`, S: `Hello`, C: `Start` or `Refused` |
-| counting devices | in place of `Hello`, S: `Devices`, C: `Inventory` |
+| a survey | in place of `Hello`, S: `Devices` or `Data`, C: `Inventory` |
 | always | `Heartbeat` between T, S and C; T: `Transferring`; C: `Notice` |
 | training | T: `Interruptible`; at each barrier, T: `AtBarrier`, C: `Released` |
 | restarting | T or S: `Crashed`, C: `Halt`, S: `Ready`, C: `Start` or `Evict` |
@@ -100,10 +100,19 @@ class Devices(_Message, frozen=True):
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
 
 
-class Inventory(_Message, frozen=True):
-    """The answer to `Devices`, after which the coordinator closes the connection."""
+class Data(_Message, frozen=True):
+    """Process to coordinator, in place of `Hello`: the training data that it has read."""
 
-    devices: list[Devices]  # of the processes that have asked lately
+    process: _Count
+    name: str  # equal in processes that have the same data
+    size: _Count
+    sender: str  # tells apart processes that were given the same ID
+
+
+class Inventory(_Message, frozen=True):
+    """The answer to `Devices` or `Data`, after which the coordinator closes the connection."""
+
+    reports: list[Devices | Data]  # of the processes that have asked lately, as before this question
     settings: dict[str, Any] | None  # of the run, if it has a member already
 
 
@@ -251,6 +260,7 @@ Message = (
     | Response
     | Accepted
     | Devices
+    | Data
     | Inventory
     | Ready
     | Hello

@@ -81,6 +81,9 @@ class FinetuneConfig:
     literal_reader: Suppress[bool] = False
     """Likewise for version 0.4, which repaired no record and held out other data."""
 
+    worker_texts: Suppress[str] = ""
+    """The text of each worker, if machines have their own; see `readers.encode`."""
+
     dtype: ComputeType = "auto"
     """The compute type of training; auto is bfloat16, but float32 on CPUs and on GPUs older than
     Ampere. Trained weights and evaluation are always float32."""
@@ -135,7 +138,10 @@ def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
 
 def to_task_args(model: str, config: FinetuneConfig) -> tuple[str, ...]:
     """Returns the `--task-args` of a run. They include the defaults, which a release may change."""
-    return tuple(f"{name}={value}" for name, value in {"model": model, **vars(config)}.items())
+    values = {"model": model, **vars(config)}
+    if not config.worker_texts:  # so that a process can join a run that 0.5.0 started
+        del values["worker_texts"]
+    return tuple(f"{name}={value}" for name, value in values.items())
 
 
 def by_name(arguments: Sequence[str]) -> dict[str, str]:

@@ -1,10 +1,12 @@
 """Training batches as a pure function of the step, so that a checkpoint needs no data position."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
+
+from gossip_jax.runner.tasks.pretrained import readers
 
 _FEISTEL_ROUNDS = 6
 
@@ -14,7 +16,7 @@ class TokenStream:
     """Shuffled sequences of a tokenised text.
 
     Every worker cycles through all sequences, in an order that is shared and changes with each pass.
-    Worker w of W starts a fraction w / W into that order. Workers that have the same text therefore
+    The workers that have the same text start at equal distances in that order. They therefore
     see disjoint sequences until they have covered it together, and a worker with its own text sees
     all of it.
 
@@ -22,11 +24,13 @@ class TokenStream:
       read: maps sequence numbers int [...] to a pytree of arrays [..., context + 1].
       num_sequences: how many there are.
       may_repeat: whether a batch may hold a sequence twice. Packing leaves few of a small file.
+      texts: that of each worker. Default: all have this one.
     """
 
     read: Callable[[np.ndarray], Any]
     num_sequences: int
     may_repeat: bool = False
+    texts: Sequence[readers.Text] = ()
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -38,7 +42,10 @@ class TokenStream:
         self.require_batch(batch_size)
         size = self.num_sequences
         drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
-        places = (drawn + worker * size // num_workers) % size
+        start = worker * size // num_workers
+        if len(self.texts) == num_workers:
+            start = readers.start(self.texts, worker, size)
+        places = (drawn + start) % size
         return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
 
     def require_batch(self, batch_size: int) -> None:

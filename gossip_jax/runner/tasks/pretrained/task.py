@@ -18,6 +18,7 @@ from gossip_jax.runner.tasks.pretrained import (
     lora,
     loss,
     packing,
+    readers,
     remat,
     sampling,
     splits,
@@ -53,6 +54,7 @@ def finetune(
     chat_template_text: str = "",
     chat_date: str = "",
     split: str = "",
+    worker_texts: str = "",
     **settings: Any,
 ) -> Task:
     """Returns the task of fine-tuning a pretrained model on the run's `text_file`.
@@ -70,6 +72,7 @@ def finetune(
       chat_template_text: see `FinetuneConfig`.
       chat_date: see `FinetuneConfig`.
       split: see `FinetuneConfig`.
+      worker_texts: see `FinetuneConfig`.
       settings: the other fields of `FinetuneConfig`.
 
     Raises:
@@ -85,6 +88,7 @@ def finetune(
         "chat_template_text": chat_template_text,
         "chat_date": chat_date,
         "split": split,
+        "worker_texts": worker_texts,
     }
     config = from_keywords(texts | settings)
     return Finetuning(Pretrained(model, revision or None), config).task()
@@ -196,7 +200,8 @@ class Finetuning:
         )
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
-        return dataset
+        stream = dataclasses.replace(dataset.train, texts=readers.decode(self.config.worker_texts))
+        return dataclasses.replace(dataset, train=stream)
 
     def init(self, key: Array, frozen: Any) -> Any:
         """Returns trained parameters with which the model equals the pretrained one."""
