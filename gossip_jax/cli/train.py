@@ -118,8 +118,9 @@ def run(config: Config, processes: ProcessOptions, is_scheduled: bool) -> None:
         group.division = config.training.workers_per_process
         is_launched = not group.spans_hosts and (processes.coordinator or "").startswith("localhost:")
         flags = "" if is_scheduled or is_launched else continuation.flags(processes, group.hosts)
-        _train(config, directory(proposal), group, flags)
-        is_left = group.size > 1 and export.is_writer(config.output.export, group)
+        # Once one of its processes has finished, `launch` does not wait long for the others.
+        defers_export = group.size > 1 and not is_launched
+        is_left = _train(config, directory(proposal), group, flags, defers_export)
         return str(directory(proposal)) if is_left else None
 
     def save(store: SnapshotStore, proposal: str) -> None:
@@ -131,15 +132,16 @@ def run(config: Config, processes: ProcessOptions, is_scheduled: bool) -> None:
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
     finished = supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
-    if finished and config.output.export:
-        _export_alone(Path(finished), config.output.export)
+    if finished:
+        # The processes have parted, so a failure or a delay affects no other.
+        jax.config.update("jax_platforms", "cpu")  # a TPU would wait for the other hosts of its slice
+        _export(config, Path(finished))
 
 
-def _export_alone(run: Path, path: Path) -> None:
-    """Exports after the processes have parted, so that a failure or a delay affects no other."""
-    jax.config.update("jax_platforms", "cpu")  # a TPU would wait for the other hosts of its slice
-    with reported(ValueError, OSError, kept=run):
-        announce(export.write(TrainedModel(run), path))
+def _export(config: Config, out: Path) -> None:
+    assert config.output.export is not None
+    with reported(ValueError, OSError, kept=out):
+        announce(export.write(TrainedModel(out), config.output.export))
 
 
 def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int, ...]:
@@ -185,8 +187,11 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     }
 
 
-def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> None:
-    """Trains into a directory. `flags` are those of the processes, for the command that resumes."""
+def _train(config: Config, out: Path, group: ProcessGroup, flags: str, defers_export: bool) -> bool:
+    """Trains into a directory, and returns whether this process has yet to export.
+
+    `flags` are those of the processes, for the command that resumes.
+    """
     console = make_console(quiet=not group.is_first)
     watch = Stopwatch("reading", seconds_of_process())
     with contextlib.ExitStack() as held:
@@ -200,7 +205,8 @@ def _train(config: Config, out: Path, group: ProcessGroup, flags: str) -> None:
             record = frontend.train(started, console, interrupts, watch.enter, flags)
     frontend.show_result(config, record, out, console)
     watch.enter("saving")
-    if group.size == 1:
-        with reported(ValueError, OSError, kept=out):
-            frontend.export_model(started, console)
+    exports = export.is_writer(config.output.export, group)
+    if exports and not defers_export:
+        _export(config, out)
     console.print(f"took {watch}", soft_wrap=True)
+    return exports and defers_export

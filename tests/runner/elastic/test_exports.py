@@ -44,6 +44,7 @@ def train_and_export(faults, arguments):
         return write_file(*given)
 
     export.write_file = write_late_or_fail
+    arguments = [one.replace("localhost:", "127.0.0.1:") for one in arguments]  # unlike `launch`
     script(faults, [*arguments, "--export", str(faults["export"])])
 
 
