@@ -54,7 +54,7 @@ def measure(devices: Sequence[Any], group: ProcessGroup) -> Timing:
     return timing
 
 
-def measure_beside(cpus: Sequence[jax.Device], group: ProcessGroup) -> Timing:
+def measure_beside(cpus: Sequence[object], group: ProcessGroup) -> Timing:
     """Times an exchange of --overlap: between CPUs, with a copy from the accelerator and one back."""
     timing, seconds = measure(cpus, group), []
     replica = jax.device_put(np.ones(timing.num_bytes // 4, np.float32))
