@@ -24,6 +24,7 @@ Examples:
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax.typing import ArrayLike
 
@@ -54,12 +55,14 @@ def exchange(
       s' and the protocol's new state.
 
     Raises:
-      ValueError: the protocol does not go after the optimizer, or `weights` has another shape.
+      ValueError: the protocol does not go after the optimizer, or `weights` has another shape or an
+        entry that is not positive and finite. The values of traced weights are not checked.
     """
     if protocol.place != "after":
         raise ValueError("overlap.exchange: the protocol must exchange parameters, as local_sgd does")
     extra_args = {}
     if weights is not None:
+        _check_positive(weights)
         weights = jnp.asarray(weights, jnp.float32)
         if weights.shape != (round.num_workers,):
             raise ValueError(
@@ -76,3 +79,14 @@ def exchange(
 def correction(snapshot: optax.Params, exchanged: optax.Params) -> optax.Params:
     """Returns `s' - s`, for `optax.apply_updates`. It is 0 where both hold a mask such as `-inf`."""
     return jax.tree.map(_finite.difference, exchanged, snapshot)
+
+
+def _check_positive(weights: ArrayLike) -> None:
+    try:
+        values = np.asarray(weights, np.float32)
+    except (jax.errors.TracerArrayConversionError, jax.errors.ConcretizationTypeError):
+        return
+    if not np.all((values > 0) & np.isfinite(values)):
+        raise ValueError(
+            f"overlap.exchange: weights must be positive and finite; got {values.tolist()}"
+        )
