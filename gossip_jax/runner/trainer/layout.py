@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 
 import gossip_jax as gj
@@ -98,6 +98,7 @@ def view(tree: Any, source: gj.Placement, target: gj.Placement, is_stacked: bool
         spec, shape = leaf.sharding.spec, leaf.shape
         if is_stacked:
             shape = target.num_workers, *shape[1:]
+            spec = PartitionSpec(target.mesh_axis, *spec[1:])  # JAX may drop an axis of one device
             if not leaf.size:  # JAX replicates empty results
                 return target.scatter(np.empty(shape, leaf.dtype))
         shards = [shard.data for shard in leaf.addressable_shards]
