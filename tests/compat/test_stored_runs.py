@@ -81,7 +81,6 @@ def test_a_stored_state_loads(version, name, stored):
             ("0.2.0", "adamw_warmup"),
             ("0.3.0", "streaming_diloco"),
             ("0.4.0", "sparse_loco"),
-            ("0.5.0", "shares"),
         ]
     ),
 )
@@ -98,9 +97,10 @@ def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, t
         (OVERLAP_PENDING, Position(1, STOPPED_AT - 9)),
         ("overlap_ends_at_exchange", Position(1)),
         ("overlap_ends_before_due", Position(1)),
+        ("shares", Position(1)),
     ],
 )
-def test_a_stored_overlapped_run_applies_each_correction_once(name, position, stored, train_cli):
+def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position, stored, train_cli):
     directory = stored("0.5.0", name)
     assert RunDirectory(directory).checkpoints.positions()[-1] == position
     with jax.numpy_dtype_promotion("standard"):
