@@ -22,10 +22,10 @@ setup: $(STAMP)-dev  ## creates .venv with the tools for development
 oracles: setup $(STAMP)-oracles  ## adds torch and transformers, which some slow tests compare with
 
 test: $(STAMP)-test  ## the default tests
-	$(BIN)/python -m pytest -n 2 -m "not slow" $(PYTEST_FLAGS)
+	$(BIN)/python -m pytest -n 2 -m "not slow" --durations=15 $(PYTEST_FLAGS)
 
 test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
-	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow $(PYTEST_FLAGS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m slow --durations=30 $(PYTEST_FLAGS)
 
 test-lowest: .venv-lowest/.installed  ## the default tests at the lowest declared versions
 	.venv-lowest/bin/python -m pytest -n 2 -m "not slow" $(PYTEST_FLAGS)

@@ -6,7 +6,6 @@ import re
 import shutil
 import signal
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -29,7 +28,7 @@ from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
-from tests.support.commands import stop_train
+from tests.support.commands import stop_train, wait_for
 
 SMALL = Config(width=8, epochs=4, p=0.5, backend="vmap", checkpoint_every=1)
 FLAGS = ["--width", "8", "--epochs", "4", "--p", "0.5", "--backend", "vmap"]
@@ -277,7 +276,7 @@ def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, t
     found, shown, message = stop_train(
         *FLAGS,
         *("--epochs", "100000", "--checkpoint-every", "0", "--out", str(out)),
-        signals=(number,),
+        signal=number,
         when=lambda: (out / "metrics.jsonl").exists() and len(metrics_of(out)) > 1,
     )
     assert found == code, message
@@ -346,8 +345,7 @@ def test_a_run_stops_on_a_full_disk_and_resumes_when_there_is_room(
     def fill_up(shown: Any, after: Sequence[Epoch]) -> None:
         update(shown, after)
         if after[0].progress.epoch == 2:
-            while 2 not in Checkpoints(out / "checkpoints").epochs():  # it is written meanwhile
-                time.sleep(0.01)
+            wait_for(lambda: 2 in Checkpoints(out / "checkpoints").epochs())  # it is written meanwhile
             ballast.write_bytes(bytes(shutil.disk_usage(small_disk).free - 200_000))
 
     with monkeypatch.context() as patched:

@@ -12,8 +12,8 @@ ENVIRONMENT = os.environ | {"JAX_PLATFORMS": "cpu"}
 PATIENCE = 400  # seconds, for processes that may share one core with much else
 
 
-def stop_train(*flags: str, signals: tuple[int, ...], when: Callable[[], bool]) -> tuple[int, str, str]:
-    """Starts a run and sends it signals when it is ready; returns its exit code and output."""
+def stop_train(*flags: str, signal: int, when: Callable[[], bool]) -> tuple[int, str, str]:
+    """Starts a run and sends it a signal when it is ready; returns its exit code and output."""
     started = subprocess.Popen(
         [sys.executable, "-m", "experiments.train", *flags],
         cwd=ROOT,
@@ -24,9 +24,7 @@ def stop_train(*flags: str, signals: tuple[int, ...], when: Callable[[], bool]) 
     )
     try:
         wait_for(lambda: when() or started.poll() is not None)
-        for number in signals:
-            started.send_signal(number)
-            time.sleep(0.2)
+        started.send_signal(signal)
         shown, message = started.communicate(timeout=PATIENCE)
     finally:
         started.kill()
