@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 import json
 import shlex
 import signal
@@ -81,6 +82,9 @@ class Options:
     out: Path = Path("results")
     """Results directory. The records go into its folder network/."""
 
+    seeds: int = 1
+    """Number of seeds. The protocols take turns, so that a drift in the machine's speed affects all."""
+
     def check(self) -> None:
         """Raises ValueError if an option is out of range."""
         if not 2 <= self.workers <= 64:
@@ -88,7 +92,7 @@ class Options:
         check_slowdown("network", self.straggler)
         if not 0 < self.accuracy < 1:
             raise ValueError(f"network: --accuracy must be between 0 and 1; got {self.accuracy}")
-        for name in ("seconds", "longest"):
+        for name in ("seconds", "longest", "seeds"):
             if not 0 < getattr(self, name) < float("inf"):
                 raise ValueError(f"network: --{name} must be positive; got {getattr(self, name)}")
         for name in ("rate", "protocols", "p"):
@@ -176,7 +180,10 @@ def _missing(options: Options, rate: str) -> dict[str, Config]:
       ValueError: a record has different settings.
     """
     missing, straggler, job = {}, options.straggler, _job(options, rate, {})
-    for name, config in options.runs.items():
+    for repeat, (name, config) in itertools.product(range(options.seeds), options.runs.items()):
+        if repeat:
+            config = config.replace(seed=config["seed"] + repeat)
+            name = f"{name}-seed{config['seed']}"
         of_straggler = "" if straggler == 1 else f"-straggler{straggler:g}"
         path = options.out.absolute() / "network" / f"{name}{of_straggler}-{rate}.json"
         if exists(path):

@@ -215,9 +215,15 @@ def groups(records: Sequence[LinkRecord]) -> dict[str, list[LinkRecord]]:
 
 
 def fastest(records: Sequence[LinkRecord]) -> list[str]:
-    """Returns a sentence for each rate on the first communicating protocol to reach the accuracy."""
+    """Returns a sentence for each rate on the first communicating protocol to reach the accuracy.
+
+    If the machine's speed evidently changed between the runs at a rate, the sentence says that instead.
+    """
     sentences = []
     for rate in dict.fromkeys(record.settings["rate"] for record in records):
+        if drift := _drift(records, rate):
+            sentences.append(drift)
+            continue
         at_rate = [
             record
             for record in records
@@ -243,6 +249,22 @@ def fastest(records: Sequence[LinkRecord]) -> list[str]:
             f"after {_digits(seconds)} s{behind}."
         )
     return sentences
+
+
+def _drift(records: Sequence[LinkRecord], rate: str) -> str:
+    """Returns a sentence if a protocol took faster steps than no communication, and otherwise ""."""
+    at_rate = [record for record in records if record.settings["rate"] == rate]
+    silent = [
+        one.updates_per_second for one in at_rate if one.settings["protocol"] == "no_communication"
+    ]
+    best = max(at_rate, key=lambda record: record.updates_per_second)
+    if not silent or best.updates_per_second <= max(silent):
+        return ""
+    return (
+        f"At {rate}, {label(best, records)} took {best.updates_per_second / max(silent) - 1:.0%} more "
+        f"steps a second than no_communication, which does less work. So the machine's speed changed "
+        f"between these runs, and their times do not rank the protocols."
+    )
 
 
 def _all_reduce(records: Sequence[LinkRecord], record: LinkRecord) -> float | None:

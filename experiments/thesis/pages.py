@@ -40,7 +40,8 @@ if one of them does not.
 - If a seed between others is missing, the comparison is undecided, since that run may have
   diverged.
 - If the workers of a run vary more than worker 0 does over seeds, the mean over workers must meet
-  the bound too."""
+  the bound too.
+- Claim 5 compares speeds. Its interval is that of the ratio of their geometric means over seeds."""
 
 
 def add(document: Document, results: Results) -> None:

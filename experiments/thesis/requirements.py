@@ -208,18 +208,27 @@ class SlowLink(Requirement):
     def _decide(
         self, runs: dict[str, RowRuns], links: Sequence[LinkRecord], confidence: float
     ) -> Finding:
-        measured = [_over_slow_link(runs[label], links) for label in self.labels]
-        if None in measured:
+        rates = [_over_slow_link(runs[label], links) for label in self.labels]
+        if not all(rates):
             return Finding(Verdict.NOT_RUN, "not measured")
-        gossip, all_reduce = (record.updates_per_second for record in measured if record)
-        verdict = Verdict.HOLDS if gossip >= _SPEED_UP * all_reduce else Verdict.FAILS
+        logs = [np.log([*by_seed.values()]) for by_seed in rates]
+        interval = contrast(zip((1.0, -1.0), logs, strict=True), confidence)
+        low, high = np.exp([interval.low, interval.high])
+        gossip, all_reduce = (np.exp(one.mean()) for one in logs)
         found = f"{gossip / all_reduce:.1f} ({gossip:.3g} / {all_reduce:.3g})"
-        return Finding(verdict, "one run of each", found)
+        if any(max(by_seed) - min(by_seed) >= len(by_seed) for by_seed in rates):
+            return Finding(Verdict.UNDECIDED, "a seed is missing", found)
+        if low >= _SPEED_UP:
+            verdict = Verdict.HOLDS
+        else:
+            verdict = Verdict.FAILS if high < _SPEED_UP else Verdict.UNDECIDED
+        return Finding(verdict, interval.basis, found, f"{low:.1f} to {high:.1f}" * math.isfinite(high))
 
 
-def _over_slow_link(runs: RowRuns, links: Sequence[LinkRecord]) -> LinkRecord | None:
-    """Returns the measurement of a row's settings at 100 Mbit/s, with workers of equal speed."""
+def _over_slow_link(runs: RowRuns, links: Sequence[LinkRecord]) -> dict[int, float]:
+    """Returns a row's steps a second by seed, at 100 Mbit/s and with workers of equal speed."""
     row = link_records.settings(runs.config.checked(), "100mbit", accuracy=0, straggler=1)
     for free in ("accuracy", "seed", "validation_examples"):
         del row[free]
-    return next((link for link in links if row.items() <= link.settings.items()), None)
+    matching = (link for link in links if row.items() <= link.settings.items())
+    return {link.settings["seed"]: link.updates_per_second for link in matching}

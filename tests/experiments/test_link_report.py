@@ -173,24 +173,34 @@ def test_a_damaged_record_is_named(text, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("gossip", "verdict"), [(7.1, Verdict.HOLDS), (6.9, Verdict.FAILS), (None, Verdict.NOT_RUN)]
+    ("gossip", "verdict"),
+    [
+        ({0: 7.1, 1: 7.11, 2: 7.12}, Verdict.HOLDS),
+        ({0: 6.9, 1: 6.89, 2: 6.88}, Verdict.FAILS),
+        ({0: 7.1, 1: 6.0, 2: 9.5}, Verdict.UNDECIDED),
+        ({0: 7.1, 1: 7.11, 3: 7.12}, Verdict.UNDECIDED),
+        ({0: 70}, Verdict.UNDECIDED),
+        ({}, Verdict.NOT_RUN),
+    ],
 )
 def test_the_fifth_claim_is_decided_by_the_measurements(gossip, verdict, tmp_path):
     table = tables.load("mnist_protocols")
     for row in table.select(["EG-4-0.031", "AR-4"]):
         write_run(tmp_path, table, row, 0.98)
-    measured = {"all_reduce": 0.7} | ({"elastic_gossip": gossip} if gossip else {})
-    for protocol, updates_per_second in measured.items():
-        one = record("100mbit", protocol, updates_per_second)
-        link_records.write(tmp_path / "network" / f"{protocol}.json", one)
+    measured = {"all_reduce": {0: 0.7, 1: 0.701, 2: 0.699}, "elastic_gossip": gossip}
+    for protocol, by_seed in measured.items():
+        for seed, rate in by_seed.items():
+            one = record("100mbit", protocol, 1, seconds=100 / rate)
+            one = dataclasses.replace(one, settings=one.settings | {"seed": seed})
+            link_records.write(tmp_path / "network" / f"{protocol}-{seed}.json", one)
     for name, changed in (
         ("a slow worker", {"straggler": 5}),
         ("a slower link", {"rate": "10mbit"}),
         ("a run of another kind", {"learning_rate": 0.1}),
     ):
-        other = record("100mbit", "all_reduce", 1e-3)
-        other = dataclasses.replace(other, settings=other.settings | changed)
-        link_records.write(tmp_path / "network" / f"{name}.json", other)  # which comes first
+        other = record("100mbit", "all_reduce", 0.01)
+        other = dataclasses.replace(other, settings=other.settings | changed | {"seed": 3})
+        link_records.write(tmp_path / "network" / f"{name}.json", other)
     (claim,) = (claim for claim in CLAIMS if claim.number == 5)
     (finding,) = findings(claim, Evidence.of(Results(tmp_path, [table])))
     assert finding.verdict is verdict
@@ -297,6 +307,21 @@ def test_the_fastest_at_each_rate_is_named_with_its_lead_over_all_reduce(records
         "At unlimited, of the protocols that communicate, all_reduce reached 90% first, after 35 s.",
     ]
     assert not link_report.fastest([records[1]])
+
+
+def test_runs_that_outpace_no_communication_are_not_ranked(records):
+    (said,) = link_report.fastest(
+        [*records[:2], record("100mbit", "elastic_gossip", 25, reached=[50, 2])]
+    )
+    assert "25% more steps" in said
+    assert "first" not in said
+
+
+def test_protocols_take_turns_over_the_seeds(tmp_path):
+    protocols = ("all_reduce", "elastic_gossip")
+    options = network.Options(protocols=protocols, p=(0.5,), seeds=3, out=tmp_path)
+    found = [(one["seed"], one["protocol"]) for one in network._missing(options, "1gbit").values()]
+    assert found == [(seed, protocol) for seed in range(3) for protocol in protocols]
 
 
 def test_a_measurement_uses_the_slowest_worker_and_skips_the_first_part(monkeypatch):
