@@ -6,10 +6,10 @@ from pathlib import Path
 
 import tyro
 
-from experiments.finetune_links import local_folder
 from experiments.two_hosts.runs import Measured, run, write_page
 from experiments.two_hosts.task import documentation
 from gossip_jax import checks
+from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import make_directory, write_atomically
 from gossip_jax.runner.util.grids import Grid
@@ -47,10 +47,18 @@ def main(steps: int = 40, out: Path = Path("runs/recipes")) -> None:
         checks.at_least_one("recipes", "--steps", steps)
         make_directory(out, "--out")
         write_atomically(text := out.absolute() / "help.txt", documentation())
-        files = shlex.join([str(local_folder(_MODEL)), "--text-file", str(text)])
+        files = shlex.join([str(_local_folder(_MODEL)), "--text-file", str(text)])
         command = f"finetune {files} --context {_CONTEXT} --sample-tokens 0"
         method, table = _METHOD.format(steps=steps), _compare(out, command, steps)
         write_page(out / "recipes.md", "Fine-tuning on two machines", method, [table])
+
+
+def _local_folder(model: str) -> Path:
+    """Downloads a Hub model, because the namespaces have no route to the Hub."""
+    extras.require("huggingface_hub", "finetune", _PROGRAM)
+    from gossip_jax.runner.tasks.pretrained import hub  # it needs the extra
+
+    return hub.fetch(model, None, (hub.CONFIG, *hub.TOKENIZER_FILES, *hub.WEIGHT_FILES)).absolute()
 
 
 def _compare(out: Path, command: str, steps: int) -> Grid:
