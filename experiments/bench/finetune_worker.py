@@ -1,6 +1,7 @@
-"""Times LoRA steps of one library, in a process of its own: the argument is a `Job` as JSON.
+"""The processes that the fine-tuning benchmarks time. Each imports only the library that it runs.
 
-It answers each line of its input with the `Cost` of one step.
+Given a `Job` as JSON, it answers each line of its input with the `Cost` of one LoRA step. Given
+`TRL MODEL CHATS OUT`, it makes one pass with TRL's `SFTTrainer`, as a user's script would.
 """
 
 import contextlib
@@ -15,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-OURS, PEFT = "gossip_jax", "PEFT"
+OURS, PEFT, TRL = "gossip_jax", "PEFT", "TRL"
 LORA = {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}
 """Our default adapters, as arguments of PEFT's `LoraConfig`."""
 
@@ -108,5 +109,28 @@ def _peft(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     return step
 
 
+def train_with_trl(model: str, chats: str, out: str) -> None:
+    """Trains with TRL's defaults, but in float32 and with our LoRA settings, and saves the adapter."""
+    datasets, peft, trl = map(importlib.import_module, ("datasets", "peft", "trl"))
+    config = trl.SFTConfig(
+        output_dir=out,
+        num_train_epochs=1,
+        learning_rate=LEARNING_RATE,
+        bf16=False,
+        model_init_kwargs={"dtype": "float32"},
+    )
+    trainer = trl.SFTTrainer(
+        model,
+        config,
+        train_dataset=datasets.Dataset.from_json(chats),
+        peft_config=peft.LoraConfig(task_type="CAUSAL_LM", **LORA),
+    )
+    trainer.train()
+    trainer.save_model(out)
+
+
 if __name__ == "__main__":
-    serve(Job(*json.loads(sys.argv[1])))
+    if sys.argv[1] == TRL:
+        train_with_trl(*sys.argv[2:])
+    else:
+        serve(Job(*json.loads(sys.argv[1])))

@@ -2,19 +2,26 @@
 
 import dataclasses
 import importlib.metadata
+import inspect
+import json
 import os
 import platform
+import random
 import shlex
+import shutil
 import sys
+import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import tyro
 
-from experiments.bench import finetune_commands, finetuning, tables
-from experiments.bench.finetune_worker import PEFT
+from experiments.bench import commands, finetuning, tables
+from experiments.bench.finetune_worker import PEFT, TRL
 from gossip_jax import checks
 from gossip_jax.runner.storage import provenance
+from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.cli import announce, flag, make_console, reported
 from gossip_jax.runner.util.files import write_atomically
@@ -22,6 +29,12 @@ from gossip_jax.runner.util.grids import Grid
 
 _PROGRAM = "python -m experiments.bench.finetuning_speed"
 _PEERS = ("torch", "transformers", "peft", "trl")
+_LIKE_TRL = "--batch-size 4 --warmup 0"
+_MODULES = (
+    "argparse ast base64 calendar codecs collections contextlib dataclasses difflib email.utils "
+    "functools heapq inspect ipaddress json logging os pathlib random re shutil socket statistics "
+    "subprocess tempfile textwrap threading traceback typing urllib.parse"
+)
 
 _STEPS = """## One step
 
@@ -71,6 +84,22 @@ class Options:
     """The page, which is replaced at the end. Each part is also printed when it is ready."""
 
 
+class Chat(NamedTuple):
+    """A question and its answer."""
+
+    record: dict[str, list[dict[str, str]]]
+    tokens: list[int]
+    prompt_length: int
+
+
+class Outcome(NamedTuple):
+    """What a command cost, and the held-out loss of its adapter."""
+
+    name: str
+    cost: commands.Finished
+    loss: float
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Exits with 2 on bad input, and with 130 on an interrupt."""
     make_console()
@@ -90,7 +119,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _measured(options: Options) -> Iterator[str]:
-    chats = finetune_commands.chats(options.model, options.held_out + options.chats)
+    chats = _chats(options.model, options.held_out + options.chats)
     versions = ", ".join(f"{name} {importlib.metadata.version(name)}" for name in ("jax", *_PEERS))
     yield (
         f"{options.model} in float32, with adapters of rank 8 on all projections, on {os.cpu_count()} "
@@ -110,12 +139,11 @@ def _measured(options: Options) -> Iterator[str]:
 
     held_out, train = chats[: options.held_out], chats[options.held_out :]
     sizes = [len(chat.tokens) for chat in train]
-    loss = finetune_commands.held_out_loss(options.model, None, held_out)
+    loss = _held_out_loss(options.model, None, held_out)
     yield _COMMANDS.format(
         **vars(options), least=min(sizes), most=max(sizes), total=sum(sizes), loss=loss
     )
-    outcomes = finetune_commands.measure(options.model, train, held_out)
-    ours, theirs, _ = outcomes
+    outcomes = _run_commands(options.model, train, held_out)
     lines = tuple(
         (
             name,
@@ -126,10 +154,86 @@ def _measured(options: Options) -> Iterator[str]:
         )
         for name, cost, loss in outcomes
     )
-    note = f"Our defaults have {theirs.cost.seconds / ours.cost.seconds:.2f} times the speed of TRL."
-    yield Grid(
-        "", ("command", "seconds", "CPU seconds", "peak MB", "held-out loss"), lines, note
-    ).markdown()
+    header = ("command", "seconds", "CPU seconds", "peak MB", "held-out loss")
+    yield Grid("", header, lines, at_equal_loss(outcomes)).markdown()
+
+
+def at_equal_loss(outcomes: Sequence[Outcome]) -> str:
+    """Compares the speed with TRL's, but only of commands that learn at least as much."""
+    (theirs,) = (one for one in outcomes if one.name == TRL)
+    return " ".join(
+        f"{name} reaches TRL's held-out loss or a lower one, at "
+        f"{theirs.cost.seconds / cost.seconds:.1f} times its speed."
+        if loss <= theirs.loss
+        else f"{name} ends at a higher held-out loss than TRL, so its time is not comparable."
+        for name, cost, loss in outcomes
+        if name != TRL
+    )
+
+
+def _chats(model: str, count: int) -> list[Chat]:
+    """Questions about Python's library, answered by its docstrings. All fit our default context."""
+    tokenizer = importlib.import_module("transformers").AutoTokenizer.from_pretrained(model)
+    found = []
+    for text, name in dict(_docstrings()).items():
+        asked = [{"role": "user", "content": f"Describe Python's {name}."}]
+        answer = [{"role": "assistant", "content": text}]
+        prompt = tokenizer.apply_chat_template(asked, add_generation_prompt=True, return_dict=False)
+        tokens = tokenizer.apply_chat_template(asked + answer, return_dict=False)
+        if len(tokens) <= int(FinetuneConfig().context):
+            found.append(Chat({"prompt": asked, "completion": answer}, tokens, len(prompt)))
+    if count > len(found):
+        raise ValueError(f"--chats and --held-out may add up to {len(found)}; got {count}")
+    return random.Random(0).sample(found, count)
+
+
+def _run_commands(model: str, train: Sequence[Chat], held_out: Sequence[Chat]) -> list[Outcome]:
+    """Runs ours, TRL's, and ours with steps like TRL's, each with empty caches. Raises OSError."""
+    hub_cache = importlib.import_module("huggingface_hub.constants").HF_HUB_CACHE
+    with tempfile.TemporaryDirectory() as name:
+        folder, scratch = Path(name), Path(name, "scratch")
+        data, evaluation = folder / "chats.jsonl", folder / "held_out.jsonl"
+        for path, part in ((data, train), (evaluation, held_out)):
+            path.write_text("".join(json.dumps(one.record) + "\n" for one in part), encoding="utf-8")
+        environment = os.environ | finetuning.ON_CPU | {"HF_HUB_DISABLE_TELEMETRY": "1"}
+        environment |= {"XDG_CACHE_HOME": str(scratch / "cache"), "HF_HUB_CACHE": hub_cache}
+        environment.pop("JAX_COMPILATION_CACHE_DIR", None)
+        files = ("--text-file", data, "--eval-file", evaluation)
+        ours = ("gossip_jax", "finetune", model, *files, "--epochs", 1)
+        run, adapter, outcomes = scratch / "run", scratch / "adapter", []
+        for entrant, arguments in (
+            ("gossip_jax with its defaults", (*ours, "--out", run, "--export")),
+            (TRL, ("experiments.bench.finetune_worker", TRL, model, data)),
+            (f"gossip_jax {_LIKE_TRL}", (*ours, *_LIKE_TRL.split(), "--out", run, "--export")),
+        ):
+            print(f"fine-tuning: one pass with {entrant}", file=sys.stderr)
+            cost = commands.run([sys.executable, "-m", *map(str, (*arguments, adapter))], environment)
+            outcomes.append(Outcome(entrant, cost, _held_out_loss(model, adapter, held_out)))
+            shutil.rmtree(scratch)
+        return outcomes
+
+
+def _held_out_loss(model: str, adapter: Path | None, held_out: Sequence[Chat]) -> float:
+    """The mean loss of the answers' tokens in nats, by transformers and PEFT."""
+    peft, torch, transformers = map(importlib.import_module, ("peft", "torch", "transformers"))
+    network = transformers.AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
+    if adapter is not None:
+        network = peft.PeftModel.from_pretrained(network, str(adapter))
+    losses = []
+    with torch.inference_mode():
+        for _, tokens, start in held_out:
+            logits = network(torch.tensor([tokens])).logits[0, start - 1 : -1]
+            targets = torch.tensor(tokens[start:])
+            losses.append(torch.nn.functional.cross_entropy(logits, targets, reduction="none"))
+    return float(torch.cat(losses).mean())
+
+
+def _docstrings() -> Iterator[tuple[str, str]]:
+    for module in map(importlib.import_module, _MODULES.split()):
+        for name, member in inspect.getmembers(module, callable):
+            is_own = getattr(member, "__module__", "") == module.__name__ and not name.startswith("_")
+            if is_own and (text := inspect.getdoc(member)):
+                yield text.strip(), f"{module.__name__}.{name}"
 
 
 if __name__ == "__main__":
