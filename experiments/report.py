@@ -7,6 +7,7 @@ if __name__ == "__main__":
 
 import dataclasses
 from pathlib import Path
+from urllib.parse import quote
 
 import tyro
 
@@ -16,7 +17,7 @@ from experiments.race import report as race_report
 from experiments.thesis import pages as thesis_pages
 from gossip_jax.cli import report
 from gossip_jax.runner.report.build import build, default_command
-from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Table
 
@@ -35,8 +36,17 @@ def main() -> None:
 
 
 def build_report(results: Results) -> Document:
-    """Returns the general report with this project's pages."""
-    return build(results, [thesis_pages.add, race_report.add, link_report.add], _command)
+    """Returns the general report with this project's pages, and links to the folder's other pages."""
+    document = build(results, [thesis_pages.add, race_report.add, link_report.add], _command)
+    links = []
+    for path in sorted(results.directory.glob("[!.]*.md")):
+        if path.stem not in document.pages:
+            heading = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
+            links.append(f"- [{heading.removeprefix('# ') or path.stem}]({quote(path.name)})")
+    if links:
+        title, (*parts, footer) = document.pages[FIRST_PAGE]
+        document.pages[FIRST_PAGE] = Page(title, [*parts, "## Other studies", "\n".join(links), footer])
+    return document
 
 
 def _command(table: Table) -> str:

@@ -110,6 +110,15 @@ def test_the_study_of_few_exchanges_is_linked_only_if_the_folder_has_it(tmp_path
     assert "(few_exchanges.md)" in build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
 
 
+def test_other_pages_of_the_folder_are_linked_by_their_titles(tmp_path):
+    write(tmp_path, "AR-4", 0.97)
+    for name in ("study", "claims"):
+        (tmp_path / f"{name}.md").write_text("# A title\n\nText.\n")
+    text = build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
+    assert "[A title](study.md)" in text
+    assert "[A title](claims.md)" not in text
+
+
 def test_a_single_worker_is_named_as_such(tmp_path):
     write(tmp_path, "SW-1", 0.97)
     text = build_report(Results(tmp_path, [MNIST])).pages["mnist_protocols"].text

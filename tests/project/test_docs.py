@@ -82,6 +82,13 @@ def test_the_headline_of_the_readme_is_that_of_the_report():
     assert [figure for figure in quoted if figure not in first_screen] == []
 
 
+def test_the_report_links_every_study():
+    report = ROOT / "results" / "REPORT.md"
+    linked = re.findall(r"\]\(([^)]+)\)", report.read_text(encoding="utf-8"))
+    missing = {path.name for path in report.parent.glob("*.md")} - {report.name, *linked}
+    assert not missing, "run python -m experiments.report"
+
+
 def test_the_table_of_graphs_has_all_families():
     assert {name for name, *_ in ROWS} == {*get_args(GraphName)}
     assert {workers for _, _, _, workers, *_ in ROWS} == {"16"}
