@@ -134,13 +134,16 @@ def _lanes(pairs: np.ndarray) -> list[tuple[tuple[int, int], int]]:
     return placed
 
 
-def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 60, 240)) -> str:
+def converging(
+    replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 60, 240), is_animated: bool = False
+) -> str:
     """Draws frames with the replicas after some steps, and their paths since the previous frame.
 
     Args:
       replicas: float [T + 1, W, 2].
       name: the alternative text.
       frames: the steps shown.
+      is_animated: the replicas retrace their paths, in one frame after the other.
     """
     size, low, high = 165, np.array([-3.4, -1.9]), np.array([1.5, 3.0])
     drawn = []
@@ -166,10 +169,23 @@ def converging(replicas: np.ndarray, name: str, frames: Sequence[int] = (0, 15, 
             color = COLORS[worker % 8]
             way = at[since : update + 1 : max(1, (update - since) // 60), worker]
             drawn.append(line(way, f'stroke="{color}" stroke-opacity=".5"'))
-            drawn.append(dot(at[update, worker, 0], at[update, worker, 1], 3.5, f'fill="{color}"'))
+            replica = dot(at[update, worker, 0], at[update, worker, 1], 3.5, f'fill="{color}"')
+            if is_animated and frame:
+                replica = f"<g>{replica}{_motion(way - at[update, worker], frame, len(frames))}</g>"
+            drawn.append(replica)
         drawn.append("</svg>")
         drawn.append(text(left + size / 2, size + 15, f"step {update}"))
     return svg(name, len(frames) * (size + 8) - 8, size + 20, drawn)
+
+
+def _motion(offsets: np.ndarray, frame: int, num_frames: int) -> str:
+    """Moves its parent through offsets [N, 2] in the frame's part of a loop. Otherwise it rests."""
+    values = [f"{x:.0f},{y:.0f}" for x, y in offsets]
+    values += ["0,0"] * (len(values) * (num_frames - 1))
+    return (
+        f'<animateMotion values="{";".join(values)}" calcMode="linear" begin="{3 * frame - 2}s" '
+        f'dur="{3 * num_frames}s" repeatCount="indefinite"/>'
+    )
 
 
 def of_protocol(name: str) -> str:
@@ -205,7 +221,9 @@ def committed() -> dict[str, str]:
     schedule = gj.uniform_peers(runs.WORKERS, 1 / 8)
     gossip = runs.replicas(gj.elastic_gossip(0.5), schedule)
     return {
-        "elastic-gossip.svg": converging(gossip, "Eight workers with Elastic Gossip come together"),
+        "elastic-gossip.svg": converging(
+            gossip, "Eight workers with Elastic Gossip come together", is_animated=True
+        ),
         "exchanges.svg": exchanges(runs.rounds_of(schedule, 60), "Exchanges of eight workers, p = 1/8"),
     }
 

@@ -1,4 +1,4 @@
-"""The README's example runs, under vmap and under pmap."""
+"""The README's example prints what it shows, and needs gossip for that."""
 
 import os
 import re
@@ -10,22 +10,39 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-
-
+(EXAMPLE,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+(SHOWN,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
+WITH_GOSSIP = [line[:22].rstrip() for line in SHOWN.splitlines()]
+WITHOUT_GOSSIP = [line[22:] for line in SHOWN.splitlines()]
 PMAP = 'jax.pmap(step, axis_name="workers")'
 
 
-@pytest.mark.slow
-def test_example_prints_what_it_shows_under_pmap_vmap_and_a_placement():
-    (example,) = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    (shown,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
-    assert PMAP in example
-    ways = PMAP, PMAP.replace("pmap", "vmap"), "gj.place(4).map(step)"
-    example += "assert abs(params - 1).max() < 0.002, 'too close to a rounding edge'"
-    program = "\n".join(example.replace(PMAP, way) for way in ways)
+def printed_by(program: str) -> list[str]:
     command, environment = [sys.executable, "-W", "error", "-c", program], {"PYTHONPATH": str(ROOT)}
     done = subprocess.run(
         command, env=os.environ | environment, capture_output=True, text=True, timeout=300
     )
     assert done.returncode == 0, done.stderr
-    assert done.stdout == shown * len(ways)
+    return done.stdout.splitlines()
+
+
+@pytest.mark.slow
+def test_example_prints_what_it_shows_under_pmap_vmap_and_a_placement():
+    assert PMAP in EXAMPLE
+    ways = PMAP, f"jax.jit({PMAP.replace('pmap', 'vmap')})", "gj.place(4).map(step)"
+    example = EXAMPLE + "assert abs(params - y).max() < 0.002, 'too close to a rounding edge'"
+    assert printed_by("\n".join(example.replace(PMAP, way) for way in ways)) == WITH_GOSSIP * len(ways)
+
+
+@pytest.mark.slow
+def test_example_gives_another_result_without_gossip():
+    assert printed_by(EXAMPLE.replace("p=1 / 8", "p=0")) == WITHOUT_GOSSIP != WITH_GOSSIP
+
+
+@pytest.mark.parametrize(
+    ("link", "code"),
+    [("random pairing", "def pairing("), ("masks", "def in_contact("), ("`ppermute`", "lax.ppermute(")],
+)
+def test_the_steps_of_a_round_link_to_the_files_that_hold_them(link, code):
+    (target,) = re.findall(rf"\[{link}\]\((.*?)\)", README)
+    assert code in (ROOT / target).read_text(encoding="utf-8")
