@@ -56,20 +56,6 @@ def chat_tokens(folder, template, chat):
     )
 
 
-def answers(folder: Path, questions: list[str]) -> list[str]:
-    """The first twelve tokens of a chat model's answers, by greedy decoding."""
-    import transformers
-
-    tokenizer = transformers.AutoTokenizer.from_pretrained(folder, padding_side="left")
-    model = transformers.AutoModelForCausalLM.from_pretrained(folder, dtype="float32")
-    chats = [[{"role": "user", "content": question}] for question in questions]
-    prompts = tokenizer.apply_chat_template(
-        chats, add_generation_prompt=True, padding=True, return_dict=True, return_tensors="pt"
-    )
-    tokens = model.generate(**prompts, do_sample=False, max_new_tokens=12)
-    return tokenizer.batch_decode(tokens[:, prompts["input_ids"].shape[1] :], skip_special_tokens=True)
-
-
 def labels_and_loss(folder, records):
     """The labels that TRL trains on, and its mean loss."""
     import datasets

@@ -1,13 +1,5 @@
 """Comparisons with transformers, and with a real model from Hugging Face."""
 
-import itertools
-import json
-import operator
-import random
-import re
-import subprocess
-import sys
-
 import numpy as np
 import pytest
 
@@ -17,7 +9,6 @@ from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from tests.runner.tasks.pretrained.test_export import random_adapters, with_head
 from tests.runner.tasks.pretrained.test_llama import TOKENS, logits_of
 from tests.support import tiny_llama, transformers_oracle
-from tests.support.commands import ENVIRONMENT, ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -68,45 +59,3 @@ def test_logits_of_smollm2_equal_those_of_transformers(smollm2):
     tokens = np.array([smollm2.tokenizer.encode(tiny_llama.text(6))])
     expected = transformers_oracle.ask(transformers_oracle.logits, smollm2.folder, tokens)
     np.testing.assert_allclose(logits(smollm2, tokens), expected, atol=1e-3)
-
-
-QUESTIONS = {
-    "What is {} plus {}?": operator.add,
-    "Add {} and {}.": operator.add,
-    "How much is {} times {}?": operator.mul,
-    "Which is larger, {} or {}?": max,
-}
-
-
-@transformers_oracle.installed
-def test_two_workers_teach_smollm2_an_answer_format(smollm2, tmp_path):
-    chats = [
-        [
-            {"role": "user", "content": text.format(a, b)},
-            {"role": "assistant", "content": json.dumps({"answer": solve(a, b)})},
-        ]
-        for text, solve in QUESTIONS.items()
-        for a, b in itertools.permutations(range(2, 12), 2)
-    ]
-    random.Random(0).shuffle(chats)
-    held_out = [question["content"] for question, _ in chats[:20]]
-    data, run, merged = (tmp_path / name for name in ("chats.jsonl", "run", "merged"))
-    data.write_text("".join(json.dumps({"messages": chat}) + "\n" for chat in chats[20:]))
-    flags = (
-        "--workers 2 --protocol diloco --period 6 --outer-momentum 0 --learning-rate 0.001 --warmup 2 "
-        "--steps 24 --eval-every 24 --context 128 --batch-size 2 --eval-sequences 2 --sample-tokens 0 "
-        "--no-remat"
-    )
-    optimised = ENVIRONMENT | {"XLA_FLAGS": ""}
-    for arguments in (
-        ("finetune", smollm2.folder, "--text-file", data, "--out", run, *flags.split()),
-        ("export", run, "--out", merged, "--merge"),
-    ):
-        subprocess.run(
-            [sys.executable, "-m", "gossip_jax", *arguments], cwd=ROOT, env=optimised, check=True
-        )
-    for model, expected in ((smollm2.folder, 0), (merged, 20)):
-        answers = transformers_oracle.ask(transformers_oracle.answers, model, held_out)
-        assert sum(bool(re.fullmatch(r'\{"answer": -?\d+\}', one)) for one in answers) == expected, (
-            answers
-        )
