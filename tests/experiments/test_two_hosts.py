@@ -17,10 +17,10 @@ from tests.experiments.test_namespaces import needs_namespaces
 def test_two_hosts_learn_and_their_measurement_is_reused(monkeypatch, tmp_path):
     arguments = (
         "train --task experiments.two_hosts.task:task --task-args width=8 texts=2 --warmup 0 "
-        "--steps 40 --eval-every 40 --batch-size 32 --protocol local_sgd --period 20"
+        "--steps 120 --eval-every 120 --batch-size 32 --protocol local_sgd --period 20"
     )
     measured = runs.run(tmp_path, arguments, rate="100mbit")
-    assert (measured.result.updates, measured.result.exchanges) == (40, 2)
+    assert (measured.result.updates, measured.result.exchanges) == (120, 6)
     assert measured.loss() < math.log(256) - 0.5  # better than a uniform guess
     assert 0 < measured.seconds < measured.command_seconds
     assert measured.rate() > 0
