@@ -55,13 +55,17 @@ def exchange(
       s' and the protocol's new state.
 
     Raises:
-      ValueError: the protocol does not go after the optimizer, or `weights` has another shape or an
-        entry that is not positive and finite. The values of traced weights are not checked.
+      ValueError: the protocol does not go after the optimizer or takes no weights; or `weights` has
+        another shape or, unless it is traced, an entry that is not positive and finite.
     """
     if protocol.place != "after":
         raise ValueError("overlap.exchange: the protocol must exchange parameters, as local_sgd does")
     extra_args = {}
     if weights is not None:
+        if not protocol.allows_weights:
+            raise ValueError(
+                "overlap.exchange: weights need elastic_gossip, local_sgd, diloco or sparse_loco"
+            )
         _check_positive(weights)
         weights = jnp.asarray(weights, jnp.float32)
         if weights.shape != (round.num_workers,):

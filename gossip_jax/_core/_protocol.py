@@ -57,6 +57,8 @@ class Protocol(optax.GradientTransformationExtraArgs):
     goes_by_step: bool
     make_apply: Callable[[Any], Apply] | None
     turns: Turns | None
+    allows_weights: bool = False
+    """Whether it supports the extra argument `worker_weights`, which `overlap.exchange` passes."""
 
     def __new__(
         cls,
@@ -87,6 +89,12 @@ class Protocol(optax.GradientTransformationExtraArgs):
             apply = functools.partial(_in_place.apply_by_round, joined, self.axis_name)
         update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
         return Optimizer(joined.init, update, apply)
+
+
+def allowing_weights(protocol: Protocol) -> Protocol:
+    """Declares that a new protocol is correct with `worker_weights`, and returns it."""
+    protocol.allows_weights = True
+    return protocol
 
 
 def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:

@@ -11,7 +11,7 @@ import optax
 from jaxtyping import Array, Key
 
 from gossip_jax._compat import _deprecated
-from gossip_jax._core._protocol import Protocol
+from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer_mean
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, outer_update, periodic
@@ -99,7 +99,9 @@ def diloco(
       (https://arxiv.org/abs/2311.08105)
     """
     mean = OuterMean("diloco", axis_name, wire_dtype, compressor, key)
-    return outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name, mean)
+    return allowing_weights(
+        outer_mean("diloco", nesterov() if outer is None else outer, period, axis_name, mean)
+    )
 
 
 def outer_mean(

@@ -13,7 +13,7 @@ import numpy as np
 from jax import Array
 
 from gossip_jax import checks, traffic
-from gossip_jax._core._protocol import Protocol
+from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
@@ -94,7 +94,9 @@ def elastic_gossip(
         is_peer = received(round) if round.peer is None else gather_by_route(round, in_contact(round))
         return round, jnp.where(is_peer, jnp.asarray(alpha, float), 0)
 
-    return mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
+    return allowing_weights(
+        mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)
+    )
 
 
 def _check_matchings(graph: Graph, wire_bits: int | None) -> None:

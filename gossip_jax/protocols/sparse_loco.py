@@ -13,7 +13,7 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import checks, traffic
-from gossip_jax._core._protocol import Protocol
+from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.compression import Compressor, top_k
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -111,7 +111,7 @@ def sparse_loco(
         params = jax.tree.map(jnp.subtract, state.params, step)
         return params, SparseState(params, error)
 
-    return periodic(owner, period, axis_name, init, synchronise, has_outer=True)
+    return allowing_weights(periodic(owner, period, axis_name, init, synchronise, has_outer=True))
 
 
 def _make(

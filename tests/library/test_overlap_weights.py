@@ -59,3 +59,9 @@ def test_a_weight_that_is_not_positive_is_refused_also_under_jit(weight):
 
     with pytest.raises(ValueError, match=f"weights must be positive and finite; got .1.0, {weight}"):
         gj.place(2, "vmap").map(exchange)(np.zeros(2))
+
+
+@pytest.mark.parametrize("protocol", [gj.gossiping_sgd(), gj.push_sum(), gj.dpsgd()])
+def test_other_protocols_refuse_weights(protocol):
+    with pytest.raises(ValueError, match="weights need elastic_gossip"):
+        exchanged(protocol, np.zeros((2, 1)), (4, 1))
