@@ -218,7 +218,7 @@ def test_lost_and_isolated_workers_are_not_averaged(statistics, run, exported, c
 def test_best_takes_the_best_checkpoint_and_names_a_better_epoch_without_one(run, exported):
     def rescore(notes):
         for metrics, loss in zip(notes["metrics"], (0.1, 0.2, 0.3), strict=True):
-            metrics["validation_loss_mean"] = loss
+            metrics["validation_loss_aggregate"] = loss
 
     edit_last_checkpoint(run, rescore)
     tensors, metadata, shown = exported(run, "--best")
