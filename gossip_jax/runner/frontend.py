@@ -225,11 +225,8 @@ def train(
     (progress,) = run.progress
     for worker, step in progress.isolated.items():
         say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
-    if (
-        progress.shares
-        and len(progress.shares.history) > 1
-        and (cost := advice.unequal_data(setup, progress.shares, run.step))
-    ):
+    shares = progress.shares  # those that never changed were described at the start
+    if shares and len(shares.history) > 1 and (cost := advice.unequal_data(setup, shares, run.step)):
         say(f"warning: {cost}")
     if setup.has_own_data:
         say("each worker is scored on its own process's data, and the mean replica on that of all")

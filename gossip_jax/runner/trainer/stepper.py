@@ -134,8 +134,8 @@ class Stepper:
         """The second half of `train`."""
         group, planned, stopped = self._setup.group, segment.plans[0], threading.Event()
         end, epoch = min(planned.last_step, until or planned.last_step), f"epoch {planned.epoch}"
-        self._hooks.on_phase("training")
         with group.synchronised_epoch(segment.dispatch, segment.plans, epoch):
+            self._hooks.on_phase("training")
             began = awake.seconds()
             # The steps get the new thread, since a user's stream may be bound to the one that made it.
             steps = threads.start(lambda: self._take_steps(segment, end, stopped))
