@@ -14,6 +14,7 @@ from jax import Array, lax
 from jaxtyping import Int32
 
 from gossip_jax._compat import _deprecated
+from gossip_jax._util import _mesh
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
@@ -127,10 +128,7 @@ def _platform() -> str:
 
 def varying_over(tree: Any) -> frozenset[str]:
     """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
-    kinds = [jax.typeof(leaf) for leaf in jax.tree.leaves(tree)]
-    kinds = [getattr(kind, "manual_axis_type", kind) for kind in kinds]
-    axes = [getattr(kind, "varying", None) or getattr(kind, "vma", None) or () for kind in kinds]
-    return frozenset(name for names in axes for name in names)
+    return frozenset(name for leaf in jax.tree.leaves(tree) for name in _mesh.varying_axes(leaf))
 
 
 def on_all_shards(flag: Array, axis_name: AxisName) -> Array:

@@ -9,7 +9,7 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Float, Int, Int32, Shaped
 
-from gossip_jax._util import _buckets, _finite
+from gossip_jax._util import _finite, _groups
 from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax._util._typing import jitted
 from gossip_jax.wire import at_least_float32
@@ -71,13 +71,13 @@ def mean_replica(params: Any) -> Any:
     """
     leaves, structure = jax.tree.flatten(params)
     arrays = _stacked("mean_replica", leaves)
-    means = iter(_means(arrays, _buckets.of_stacked(arrays)))
+    means = iter(_means(arrays, _groups.of_stacked(arrays)))
     return structure.unflatten([next(means) if _is_array(leaf) else leaf for leaf in leaves])
 
 
 @on_own_mesh
 @jitted("buckets")
-def _means(leaves: list[Array], buckets: _buckets.Buckets) -> list[Array]:
+def _means(leaves: list[Array], buckets: _groups.Indices) -> list[Array]:
     def reduce(leaf: Array) -> Array:
         return _mean(leaf).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
 
@@ -85,14 +85,14 @@ def _means(leaves: list[Array], buckets: _buckets.Buckets) -> list[Array]:
 
 
 def _by_bucket(
-    reduce: Callable[[Array], Array], leaves: list[Array], buckets: _buckets.Buckets
+    reduce: Callable[[Array], Array], leaves: list[Array], buckets: _groups.Indices
 ) -> list[Array]:
     """Reduces every leaf over workers, with one call of `reduce` for each bucket."""
     reduced: dict[int, Array] = {}
     for bucket in buckets:
         own = [leaves[index] for index in bucket]
-        row = reduce(_buckets.join_rows(own))
-        reduced.update(zip(bucket, _buckets.split_rows(row, own), strict=True))
+        row = reduce(_groups.join_rows(own))
+        reduced.update(zip(bucket, _groups.split_rows(row, own), strict=True))
     return [reduced[index] for index in range(len(leaves))]
 
 
@@ -113,10 +113,10 @@ def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
         have the shapes of one replica.
     """
     leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
-    spans_processes = any(map(_buckets.spans_processes, leaves))
+    spans_processes = any(map(_groups.spans_processes, leaves))
     if mean is None:
         if spans_processes:
-            return _distance_in_buckets(leaves, _buckets.of_stacked(leaves))
+            return _distance_in_buckets(leaves, _groups.of_stacked(leaves))
         return _distance(leaves)
     means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
@@ -124,13 +124,13 @@ def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
             "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
         )
     if spans_processes:  # an array on this process's devices alone cannot enter the program
-        means = [leaf if _buckets.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
+        means = [leaf if _groups.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
     return _distance_from(leaves, means)
 
 
 @on_own_mesh
 @jitted("buckets")
-def _distance_in_buckets(leaves: list[Array], buckets: _buckets.Buckets) -> Array:
+def _distance_in_buckets(leaves: list[Array], buckets: _groups.Indices) -> Array:
     return _distance_from(leaves, _by_bucket(_mean, leaves, buckets))
 
 

@@ -1,6 +1,5 @@
-"""The wire format of a replica: how it is split into messages, and in which dtype it is sent."""
+"""The wire format of a replica: the dtype in which it is sent."""
 
-from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -8,71 +7,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import axis
 from gossip_jax._compat import _deprecated
-from gossip_jax._util import _buckets, _finite
+from gossip_jax._util import _finite
 
 __getattr__ = _deprecated.module_getattr(__name__)
-
-SMALL = 128 * 1024
-"""Up to this many bytes, copying a leaf into a shared message is cheaper than sending it separately."""
-_MAX_CHUNKS = 8
-
-
-def chunks(leaves: Sequence[Array], small: int, min_bytes: int | None = None) -> list[list[int]]:
-    """Groups the indices of leaves into parts of an eighth of all bytes, or of one larger leaf.
-
-    Leaves of up to `small` bytes come first, so that they can share messages. All parts but the last
-    have at least `min_bytes`; by default `SMALL`.
-    """
-    sizes = [leaf.size * leaf.dtype.itemsize for leaf in leaves]
-    target = max(sum(sizes) / _MAX_CHUNKS, min_bytes or SMALL)
-    groups: list[list[int]] = []
-    filled = target
-    for index in sorted(range(len(leaves)), key=lambda index: sizes[index] > small):
-        if filled >= target:
-            groups.append([])
-            filled = 0
-        groups[-1].append(index)
-        filled += sizes[index]
-    return groups
-
-
-def pack(leaves: Sequence[Array], small: int) -> tuple[list[Array], Callable[[Sequence[Array]], Any]]:
-    """Packs leaves into messages: one for each large leaf, and buckets for the small ones of a dtype.
-
-    Args:
-      leaves: arrays of one worker.
-      small: the size in bytes up to which a leaf is small.
-
-    Returns:
-      The messages, and a function that unpacks such messages into leaves.
-    """
-    # Leaves that shard_map splits over further axes do not share a message with the others.
-    kinds = [
-        (leaf.dtype, axis.varying_over(leaf)) if leaf.size * leaf.dtype.itemsize <= small else None
-        for leaf in leaves
-    ]
-    groups = _buckets.assign(leaves, kinds)
-    # Joined as rows. On CPU, XLA fuses a concatenation of vectors with the operations that made them,
-    # and then runs all of those for every entry.
-    messages = [
-        leaves[group[0]] if len(group) == 1 else _buckets.join_rows([leaves[i][None] for i in group])[0]
-        for group in groups
-    ]
-
-    def unpack(messages: Sequence[Array]) -> list[Array]:
-        unpacked = list(leaves)
-        for group, message in zip(groups, messages, strict=True):
-            if len(group) == 1:  # not flattened, which would gather a sharded leaf
-                unpacked[group[0]] = message
-                continue
-            ends = np.cumsum([leaves[index].size for index in group])[:-1]
-            for index, piece in zip(group, jnp.split(message.ravel(), ends), strict=True):
-                unpacked[index] = piece.reshape(leaves[index].shape)
-        return unpacked
-
-    return messages, unpack
 
 
 def at_least_float32(array: Array) -> Array:
@@ -94,8 +32,7 @@ def round_to(array: Array, dtype: np.dtype | None) -> Array:
     wire, own = jnp.finfo(dtype), jnp.finfo(array.dtype)
     # The largest value that both dtypes hold: one's maximum may round to infinity in the other.
     largest = (2 - 2.0 ** -min(wire.nmant, own.nmant)) * 2.0 ** (min(wire.maxexp, own.maxexp) - 1)
-    clipped = jnp.where(jnp.isfinite(array), jnp.clip(array, -largest, largest), array)
-    clipped = lax.stop_gradient(clipped)
+    clipped = lax.stop_gradient(_finite.clip_if(jnp.isfinite(array), array, largest))
     rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
     if wire.nexp < own.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
         unit, is_subnormal = float(wire.tiny) * 2.0**-wire.nmant, jnp.abs(clipped) < float(wire.tiny)

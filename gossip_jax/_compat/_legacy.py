@@ -1,6 +1,7 @@
 """Names of earlier versions that have no exact replacement. `_deprecated` serves them."""
 
 import itertools
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax.numpy as jnp
@@ -8,6 +9,7 @@ import numpy as np
 from jax import Array, lax
 
 from gossip_jax import axis, checks, traffic
+from gossip_jax._util import _groups
 from gossip_jax.graphs.complete import matchings
 from gossip_jax.rounds import Round, in_contact
 from gossip_jax.schedules import CommunicationSchedule
@@ -106,6 +108,31 @@ def used(contact: Array) -> Array:
     workers = np.broadcast_to(np.arange(contact.shape[0]), partner.shape)
     is_in_contact = (contact[workers, partner] | (partner == workers)).all(axis=1)
     return is_in_contact & ((matching == np.arange(len(matching))) | ~is_in_contact[matching])
+
+
+def chunks(leaves: Sequence[Array], small: int, min_bytes: int | None = None) -> list[list[int]]:
+    """Groups the indices of leaves into parts of an eighth of all bytes, or at least `min_bytes`.
+
+    Leaves of up to `small` bytes come first.
+    """
+    sizes = [leaf.size * leaf.dtype.itemsize for leaf in leaves]
+    filled = target = _groups.part_bytes(leaves, min_bytes or 0)
+    found: list[list[int]] = []
+    for index in sorted(range(len(leaves)), key=lambda index: sizes[index] > small):
+        if filled >= target:
+            found.append([])
+            filled = 0
+        found[-1].append(index)
+        filled += sizes[index]
+    return found
+
+
+def pack(
+    leaves: Sequence[Array], small: int
+) -> tuple[list[Array], Callable[[Sequence[Array]], list[Array]]]:
+    """Returns messages, which leaves of up to `small` bytes share, and a function that unpacks them."""
+    groups = _groups.Groups.vectors(leaves, [_groups.kind_of(leaf, small) for leaf in leaves])
+    return groups.join(leaves), groups.split
 
 
 def rounded(array: Array, dtype: np.dtype | None) -> Array:

@@ -10,7 +10,7 @@ from jax import Array
 
 from gossip_jax import axis, exchange
 from gossip_jax._core import _arguments
-from gossip_jax.exchange._conditional import when_in_stages
+from gossip_jax.exchange._conditional import cond, when_in_stages
 from gossip_jax.optimizer import Apply, apply_gradients
 from gossip_jax.rounds import Round, routes_in_use
 
@@ -20,6 +20,7 @@ Update = Callable[[Any, Any, Any], tuple[Any, Any]]
 """(grads, state, params) -> (updates, state)"""
 
 _MIN_SPLIT_SIZE = 2**16
+_MIN_LOOPED_SIZE = 2**15  # of the mean leaf
 
 
 def then(first: Any, synchronise: Synchronise) -> Apply:
@@ -50,7 +51,8 @@ def apply_by_round(
     assert round is not None
     silent = functools.partial(update, round=round.replace(num_routes=range(1)))
     active = functools.partial(update, round=round.replace(num_routes=round.num_routes[1:]))
-    return either(routes_in_use(round).any(), active, silent, axis_name)(grads, state, params)
+    apply = either(routes_in_use(round).any(), active, silent, axis_name, _loops_pay(params, axis_name))
+    return apply(grads, state, params)
 
 
 def step(update: Update, grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
@@ -59,9 +61,15 @@ def step(update: Update, grads: Any, state: Any, params: Any) -> tuple[Any, Any]
     return optax.apply_updates(params, updates), state
 
 
-def either(is_active: Array, active: Update, silent: Update, axis_name: Any) -> Apply:
-    """Returns a step that uses one of two updates, like `lax.cond` but in place."""
+def either(
+    is_active: Array, active: Update, silent: Update, axis_name: Any, loops: bool = True
+) -> Apply:
+    """Returns a step that uses one of two updates, like `lax.cond` but in place.
 
+    `loops` says whether to use those of `exchange.when`, or two plain conditionals.
+    """
+
+    @functools.partial(jax.jit, inline=True)  # traced once, for its types and for the step
     def silent_step(carry: Any) -> Any:
         grads, state, params = carry
         params, state = step(silent, grads, state, params)
@@ -80,6 +88,10 @@ def either(is_active: Array, active: Update, silent: Update, axis_name: Any) -> 
             _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
         elif axis.is_on_gpu():  # each conditional and loop waits for the host: a silent step gets one
             _, state, params = when_in_stages(is_active, [active_step], carry, axis_name, silent_step)
+        elif not loops:
+            typed = functools.partial(exchange.varying, axis_name=axis_name)
+            carry = cond(~is_active, lambda carry: typed(silent_step(carry)), typed(carry))
+            _, state, params = cond(is_active, lambda carry: typed(active_step(carry)), carry)
         else:
             carry = exchange.when(~is_active, silent_step, carry, axis_name)
             _, state, params = exchange.when(is_active, active_step, carry, axis_name)
@@ -91,6 +103,17 @@ def either(is_active: Array, active: Update, silent: Update, axis_name: Any) -> 
 def is_small(params: Any) -> bool:
     """Whether one more pass over the parameters costs less than compiling the step twice."""
     return sum(getattr(leaf, "size", 1) for leaf in jax.tree.leaves(params)) < _MIN_SPLIT_SIZE
+
+
+def _loops_pay(params: optax.Params, axis_name: axis.AxisName) -> bool:
+    """Whether the loops of `exchange.when` are worth their compile time, which grows with the leaves.
+
+    On a CPU device with one worker they only save memory, that of the updates.
+    """
+    if not axis.is_on_cpu() or axis.bound(axis_name).replicas is not None:
+        return True
+    sizes = [getattr(leaf, "size", 1) for leaf in jax.tree.leaves(params)]
+    return sum(sizes) >= len(sizes) * _MIN_LOOPED_SIZE
 
 
 def _types(tree: Any) -> Any:

@@ -3,38 +3,41 @@
 Parameters may hold a frozen mask of `-inf` or `finfo.min`, and float16 overflows at 65,504. In plain
 arithmetic, `-inf - -inf` is NaN and the sum of two `finfo.min` is infinite. These functions give the
 same bits as plain arithmetic for ordinary values, and pass on NaN from a diverged worker.
+
+They run for every leaf, so they avoid `jnp.where`, `jnp.clip` and `jnp.isinf`: each is a call in
+the lowered program, and XLA is slow to propagate shardings through many calls.
 """
 
 from typing import Any
 
 import jax.numpy as jnp
-from jax import Array
+from jax import Array, lax
 
 _MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
 
 
 def difference(a: Array, b: Array) -> Array:
     """Returns `a - b`, which is 0 for equal infinities and saturates instead of overflowing."""
-    largest, plain = float(jnp.finfo(a.dtype).max), jnp.where(_same_infinity(a, b), 0, a - b)
-    return jnp.where(jnp.isfinite(a) & jnp.isfinite(b), jnp.clip(plain, -largest, largest), plain)
+    largest, plain = float(jnp.finfo(a.dtype).max), _zero_if(_same_infinity(a, b), a - b)
+    return clip_if(jnp.isfinite(a) & jnp.isfinite(b), plain, largest)
 
 
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
     """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
-    return (2 * weight.astype(a.dtype)) * jnp.where(_same_infinity(a, b), 0, 0.5 * a - 0.5 * b)
+    return (2 * weight.astype(a.dtype)) * _zero_if(_same_infinity(a, b), 0.5 * a - 0.5 * b)
 
 
 def cast(array: Array, dtype: Any) -> Array:
     """Converts to a floating-point dtype; finite values beyond its range become its largest value."""
     largest = float(jnp.finfo(dtype).max)
     if largest < float(jnp.finfo(array.dtype).max):
-        array = jnp.where(jnp.isfinite(array), jnp.clip(array, -largest, largest), array)
+        array = clip_if(jnp.isfinite(array), array, largest)
     return array.astype(dtype)
 
 
 def without_masks(array: Array) -> Array:
     """Replaces masks such as `-inf` and `finfo.min` by 0, so that weighted sums cannot overflow."""
-    return jnp.where(jnp.abs(array) > _MASK_RATIO * float(jnp.finfo(array.dtype).max), 0, array)
+    return _zero_if(jnp.abs(array) > _MASK_RATIO * float(jnp.finfo(array.dtype).max), array)
 
 
 def summand_scale(count: int) -> float:
@@ -51,9 +54,18 @@ def mean_from_scaled_sum(total: Array, count: int) -> Array:
     info, mean = jnp.finfo(total.dtype), total / divisor
     error = float(info.eps) * (min(count, 16) if info.bits >= 32 else 1)
     is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
-    return jnp.where(is_extreme, jnp.sign(total) * float(info.max), mean)
+    return lax.select(is_extreme, jnp.sign(total) * float(info.max), mean)
+
+
+def clip_if(condition: Array, array: Array, largest: float) -> Array:
+    """Limits the magnitude of the entries for which `condition` holds."""
+    return lax.select(condition, jnp.minimum(largest, jnp.maximum(-largest, array)), array)
+
+
+def _zero_if(condition: Array, array: Array) -> Array:
+    return lax.select(condition, lax.full_like(array, 0), array)
 
 
 def _same_infinity(a: Array, b: Array) -> Array:
     # Not for all equal values: the derivative of their difference is not zero.
-    return jnp.isinf(a) & (a == b)
+    return (jnp.abs(a) == jnp.inf) & (a == b)

@@ -12,10 +12,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array, lax
+from jax import Array
+from jax.typing import DTypeLike
 
 from gossip_jax import checks, limits
-from gossip_jax.compression import _bitpack
+from gossip_jax.compression import _bitpack, _select
 from gossip_jax.compression._blocks import Blocks, blockwise
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
@@ -144,8 +145,7 @@ class _TopK:
         blocks = self._blocks(array.shape)
 
         def select(rows: Array) -> tuple[Array, Array]:
-            _, indices = lax.top_k(jnp.abs(rows), _count(self.fraction, blocks.size))
-            indices = jnp.sort(indices, axis=1) if self.is_packed else indices
+            indices = _select.largest(rows, _count(self.fraction, blocks.size), self.is_packed)
             return jnp.take_along_axis(rows, indices, axis=1), indices
 
         values, indices = blockwise(select, blocks.split(array))
@@ -160,6 +160,14 @@ class _TopK:
             return jnp.zeros(shape, dtype)
         value_bytes, indices = self._parse(message, shape)
         return self._scatter(self.values.decode(value_bytes, indices.shape, dtype, key), indices, shape)
+
+    def entries(
+        self, message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array
+    ) -> tuple[Array, Array]:
+        """The values in a message and their `Blocks.positions`, as two vectors."""
+        value_bytes, indices = self._parse(message, shape)
+        values = self.values.decode(value_bytes, indices.shape, dtype, key)
+        return values.ravel(), self._blocks(shape).positions(indices).ravel()
 
     def mask(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
         if not math.prod(shape):

@@ -1,8 +1,13 @@
 """Packing small integers, and sorted indices, into bytes."""
 
+from collections.abc import Callable
+
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
+from jax import Array, lax
+from jaxtyping import Int32
+
+from gossip_jax import axis
 
 
 def packed_size(count: int, width: int) -> int:
@@ -49,9 +54,13 @@ def pack_indices(indices: Array, size: int) -> Array:
     if count == size:
         return jnp.zeros(0, jnp.uint8)
     width, length = _elias_fano(count, size)
-    positions = (indices >> width) + np.arange(count, dtype=np.int32)[None]
-    bitmap = jnp.zeros((rows, length), jnp.uint8).at[_row_numbers(positions), positions].set(1)
-    return jnp.concatenate([pack(indices & (2**width - 1), width), pack(bitmap, 1)])
+    ones = (
+        _row_starts(rows, length)
+        + np.arange(count, dtype=np.uint32)[None]
+        + (indices >> width).astype(jnp.uint32)
+    ).ravel()
+    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
+    return jnp.concatenate([pack(indices & (2**width - 1), width), bitmap.astype(jnp.uint8)])
 
 
 def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
@@ -62,11 +71,51 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     width, length = _elias_fano(count, size)
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    bitmap = unpack(message[end:], rows * length, 1).reshape(rows, length)
-    rank = jnp.where(bitmap == 1, jnp.cumsum(bitmap, axis=1, dtype=jnp.int32) - 1, count)
-    columns = jnp.broadcast_to(jnp.arange(length, dtype=jnp.int32), rank.shape)
-    positions = jnp.zeros_like(low).at[_row_numbers(rank), rank].set(columns, mode="drop")
-    return ((positions - ranks) << width) | low
+    if length <= 16:  # comparing every rank with every bit compiles faster than a search
+        seen = lax.cumsum(unpack(message[end:], rows * length, 1).reshape(rows, 1, length), 2)
+        return (((seen <= ranks[..., None]).sum(2, jnp.int32) - ranks) << width) | low
+    # A row's last word also holds bits of the next row, which come after all of its own ones.
+    stream = jnp.pad(message[end:], (0, 8 - (message.size - end) % 4)).view(jnp.uint32)
+    starts = _row_starts(rows, length) + np.arange(0, length, 32, np.uint32)[None]
+    words = stream[starts >> 5] >> (starts & 31) | stream[(starts >> 5) + 1] << (32 - (starts & 31))
+    return ((first_ones(words.view(jnp.int32), count) - ranks) << width) | low
+
+
+def first_ones(words: Int32[Array, "rows n"], count: int) -> Int32[Array, "rows count"]:
+    """The positions of the first ones in each row of a bitmap, which must have that many."""
+    before, ranks = ones_before(words), np.arange(count, dtype=np.int32)[None]
+    last = words.shape[1] - 1
+
+    def at(table: Array, index: Array) -> Array:
+        return jnp.take_along_axis(table, index.view(jnp.uint32), 1, mode="clip")
+
+    zeros = jnp.zeros_like(words, shape=(len(words), count))
+    index = highest(lambda i: (i <= last) & (at(before, i) <= ranks), last.bit_length(), zeros)
+    return 32 * index + position_in_word(at(words, index), ranks - at(before, index))
+
+
+def ones_before(words: Int32[Array, "rows n"]) -> Int32[Array, "rows n"]:
+    """The number of ones in the earlier words of each row."""
+    ones = lax.population_count(words)
+    return lax.cumsum(ones, 1) - ones
+
+
+def position_in_word(words: Array, ranks: Array) -> Array:
+    """The highest position in each word, from 0 to 31, that has at most `ranks` ones below it."""
+    return highest(
+        lambda bit: lax.population_count(words << (32 - bit)) <= ranks, 5, jnp.zeros_like(words)
+    )
+
+
+def highest(holds: Callable[[Array], Array], bits: int, zeros: Array) -> Array:
+    """A binary search in each entry: the highest integer of so many bits for which `holds`, or 0."""
+
+    def refine(found: Array, bit: Array) -> tuple[Array, None]:
+        return lax.select(holds(found + bit), found + bit, found), None
+
+    # On CPU, the loop keeps arithmetic from being fused with look-ups, which do not vectorise.
+    steps = 2 ** np.arange(bits, dtype=np.int32)[::-1]
+    return lax.scan(refine, zeros, steps, unroll=not axis.is_on_cpu())[0] if bits else zeros
 
 
 def packed_indices_size(rows: int, count: int, size: int) -> int:
@@ -83,5 +132,5 @@ def _elias_fano(count: int, size: int) -> tuple[int, int]:
     return width, count + ((size - 1) >> width)
 
 
-def _row_numbers(array: Array) -> Array:
-    return jnp.broadcast_to(jnp.arange(len(array), dtype=jnp.int32)[:, None], array.shape)
+def _row_starts(rows: int, length: int) -> Array:
+    return jnp.arange(rows, dtype=jnp.uint32)[:, None] * length

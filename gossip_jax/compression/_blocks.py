@@ -7,7 +7,8 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import Array
+import numpy as np
+from jax import Array, lax
 
 from gossip_jax import axis
 from gossip_jax._util._mesh import inner_axes
@@ -65,6 +66,17 @@ class Blocks:
         matrix = blocks.reshape(down, across, self.height, self.width).swapaxes(1, 2)
         matrix = matrix.reshape(down * self.height, across * self.width)
         return matrix[: self.rows, : self.columns].reshape(shape)
+
+    def positions(self, indices: Array) -> Array:
+        """Converts indices [count, k] within blocks to uint32 ones in the flattened array.
+
+        Those of padding are past its end.
+        """
+        block, indices = lax.broadcasted_iota(jnp.uint32, indices.shape, 0), indices.astype(jnp.uint32)
+        across, width = np.uint32(self._grid[1]), np.uint32(self.width)
+        row = lax.div(block, across) * self.height + lax.div(indices, width)
+        column = lax.rem(block, across) * width + lax.rem(indices, width)
+        return jnp.where(column < self.columns, row * self.columns + column, self.rows * self.columns)
 
 
 def _even_part(size: int, most: int) -> int:

@@ -5,7 +5,8 @@ Every function sees one worker's values, and runs under a worker axis that `jax.
 """
 
 import functools
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import jax
@@ -13,15 +14,17 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
-from jaxtyping import Float, Num
+from jaxtyping import Float, Num, PyTree
 
 from gossip_jax import axis, wire
 from gossip_jax._compat import _deprecated
-from gossip_jax._util import _finite
+from gossip_jax._util import _finite, _groups
+from gossip_jax._util._typing import jitted
 from gossip_jax.axis import AxisName
+from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._collectives import all_gather, mean
 from gossip_jax.exchange._conditional import cond, for_first, varying, when
-from gossip_jax.exchange._transport import Transport
+from gossip_jax.exchange._transport import Transport, uses_gloo
 from gossip_jax.rounds import Round, routes_in_use
 
 __all__ = [
@@ -83,49 +86,112 @@ def receive(
     Returns:
       The accumulator after all routes.
     """
-    counts = round.num_routes
+    return _receive(tree, round, axis_name, combine, into, wire_dtype, wire_bits, is_elementwise=False)
+
+
+def _receive(
+    tree: PyTree,
+    round: Round,
+    axis_name: AxisName,
+    combine: Combine,
+    into: PyTree,
+    wire_dtype: np.dtype | None,
+    wire_bits: int | None = None,
+    is_elementwise: bool = True,
+) -> PyTree:
+    """`receive`. An elementwise `combine` may be called for a group of leaves at once."""
     if round.num_workers == 1 or round.is_silent:
         return into
-    leaves, structure = jax.tree.flatten(tree)
-    leaves = varying(leaves, axis_name)
+    leaves, structure = jax.tree.flatten(varying(tree, axis_name))
     checks_vma = bool(axis.varying_over(leaves))
     transport = Transport(round.graph, axis.bound(axis_name), wire_dtype, checks_vma)
-    in_use = routes_in_use(round)
-    uses_all = min(count for count in counts if count) == len(in_use)  # unless it is silent
-
+    for_routes = functools.partial(_for_routes, round, transport.crosses_devices)
+    part_bytes = _groups.part_bytes(leaves, _groups.MAX_BYTES if uses_gloo() else 0)
     parts = [list(range(len(leaves)))]
-    if transport.crosses_devices and (uses_all or _keeps_conditionals_in_order()):
-        parts = wire.chunks(leaves, transport.pack_below, min_bytes=transport.pack_below)
+    if transport.crosses_devices and (_uses_all(round) or _keeps_conditionals_in_order()):
+        parts = _groups.parts(leaves, part_bytes)
+    is_coded = [wire_bits is not None and _lattice.is_coded(leaf) for leaf in leaves]
+    # Between the CPU devices of one process a transfer is a copy, which joining would double.
+    is_copy = axis.is_on_cpu() and not uses_gloo()
+
+    def kind(i: int, total: Array) -> Hashable | None:
+        own = _groups.kind_of(
+            leaves[i], part_bytes if is_coded[i] or not is_copy else _groups.MIN_BYTES
+        )
+        if own is None or not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
+            return None
+        if not is_elementwise:
+            return own, is_coded[i]
+        other = _groups.kind_of(total) if total.shape == leaves[i].shape else None
+        return other and (own, is_coded[i], other)
+
+    def fold_part(totals: list[Array], part: list[int], route: ArrayLike | None = None) -> list[Array]:
+        """Exchanges some leaves on one route, or on all that are in use."""
+        sent, own = [leaves[i] for i in part], [totals[i] for i in part]
+        lengths = [_lattice.padded_size(leaves[i]) if is_coded[i] else leaves[i].size for i in part]
+        groups = _groups.Groups.vectors(sent, [*map(kind, part, own)], lengths)
+        coded = [number for number, group in enumerate(groups.indices) if is_coded[part[group[0]]]]
+        if route is not None and (coded or len(groups.indices) < len(part)) and not checks_vma:
+            sent, route = lax.optimization_barrier((sent, route))  # nor is it joined or rotated earlier
+        if wire_bits and coded:
+            swap = transport.coded(groups.join(sent), coded, round.step, wire_bits)
+        else:
+            swap = functools.partial(transport.swap, groups.join(sent))
+
+        # Joined for a single route, the totals would not be updated in place.
+        is_joined = is_elementwise and route is None
+
+        def fold(own: list[Array], route: ArrayLike) -> list[Array]:
+            mine, theirs = swap(route) if is_joined else map(groups.split, swap(route))
+            return [combine(*values, route) for values in zip(own, mine, theirs, strict=True)]
+
+        own = groups.join(own) if is_joined else own
+        own = for_routes(fold, own) if route is None else fold(own, route)
+        new = dict(zip(part, groups.split(own) if is_joined else own, strict=True))
+        return [new.get(i, total) for i, total in enumerate(totals)]
 
     def fold_route(totals: list[Array], route: ArrayLike) -> list[Array]:
-        totals = [*totals]
-        for number, part in enumerate(parts):
+        for before, part in itertools.pairwise([[], *parts]):
             # Each part is combined before the next is sent. The barrier would change checked vma types.
-            if number and not uses_all and not checks_vma:
-                totals, route = lax.optimization_barrier((totals, route))
-            sent = [leaves[i] for i in part]
-            if wire_bits is None:
-                mine, theirs = transport.swap(sent, route)
-            else:
-                mine, theirs = transport.swap_coded(sent, route, round.step, wire_bits)
-            for i, own, received in zip(part, mine, theirs, strict=True):
-                totals[i] = combine(totals[i], own, received, route)
+            if before and not checks_vma:
+                ready, route = lax.optimization_barrier(({i: totals[i] for i in before + part}, route))
+                totals = [ready.get(i, total) for i, total in enumerate(totals)]
+            totals = fold_part(totals, part, route)
         return totals
 
-    def fold_routes(totals: list[Array]) -> list[Array]:
-        if uses_all and (transport.crosses_devices or len(in_use) <= _MAX_UNROLLED_ROUTES):
-            return functools.reduce(fold_route, range(len(in_use)), totals)
-        if uses_all:
-            return lax.fori_loop(0, len(in_use), lambda e, totals: fold_route(totals, e), totals)
-        # A look-up within a device stays in a loop: fused with the update, it would copy parameters.
-        if max(counts) == 1 and transport.crosses_devices:
-            return fold_route(totals, in_use.argmax())
-        used_first = jnp.argsort(~in_use, stable=True)[: max(counts)]
-        return for_first(in_use.sum(), used_first, fold_route, totals)
+    def fold_all(totals: list[Array]) -> list[Array]:
+        if len(parts) > 1 and not _uses_all(round):  # one loop: on a GPU, each waits for the host
+            return for_routes(fold_route, totals)
+        return functools.reduce(fold_part, parts, totals)
 
     totals = varying(structure.flatten_up_to(into), axis_name)
-    totals = cond(in_use.any(), fold_routes, totals) if 0 in counts else fold_routes(totals)
-    return structure.unflatten(totals)
+    if 0 in round.num_routes:
+        return structure.unflatten(cond(routes_in_use(round).any(), fold_all, totals))
+    return structure.unflatten(fold_all(totals))
+
+
+def _uses_all(round: Round) -> bool:
+    """Whether a round is known to use all routes, unless it is silent."""
+    return min(count for count in round.num_routes if count) == round.graph.num_routes
+
+
+def _for_routes(
+    round: Round,
+    crosses_devices: bool,
+    fold: Callable[[list[Array], ArrayLike], list[Array]],
+    totals: list[Array],
+) -> list[Array]:
+    """Applies `totals = fold(totals, route)` for the routes in use, of which there is at least one."""
+    most = max(round.num_routes)
+    if _uses_all(round) and (crosses_devices or most <= _MAX_UNROLLED_ROUTES):
+        return functools.reduce(fold, range(most), totals)
+    if _uses_all(round):
+        return lax.fori_loop(0, most, lambda route, totals: fold(totals, route), totals)
+    in_use = routes_in_use(round)
+    # A look-up within a device stays in a loop: fused with the update, it would copy parameters.
+    if most == 1 and crosses_devices:
+        return fold(totals, in_use.argmax())
+    return for_first(in_use.sum(), jnp.argsort(~in_use, stable=True)[:most], fold, totals)
 
 
 def _keeps_conditionals_in_order() -> bool:
@@ -171,13 +237,15 @@ def mix(
         return updates
     own = select_worker(weights, axis_name)
 
+    @jitted()  # traced once for each shape
     def move(total: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
+        weight = lax.dynamic_index_in_dim(own, route, keepdims=False, allow_negative_indices=False)
         wide, mine, theirs = map(wire.at_least_float32, (total, mine, theirs))
-        step = _finite.scaled_difference(own[route], theirs, mine).astype(wide.dtype)
+        step = _finite.scaled_difference(weight, theirs, mine).astype(wide.dtype)
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
-        return jnp.where(own[route] != 0, _finite.cast(wide + step, total.dtype), total)
+        return jnp.where(weight != 0, _finite.cast(wide + step, total.dtype), total)
 
-    return receive(params, round, axis_name, move, updates, wire_dtype, wire_bits)
+    return _receive(params, round, axis_name, move, updates, wire_dtype, wire_bits)
 
 
 def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
@@ -211,7 +279,7 @@ def weighted_neighbour_sum(
         return jnp.where(weights[route] != 0, total + term, total)
 
     zeros = jax.tree.map(lambda leaf: jnp.zeros_like(wire.at_least_float32(leaf)), tree)
-    return receive(tree, round, axis_name, add, zeros, wire_dtype)
+    return _receive(tree, round, axis_name, add, zeros, wire_dtype)
 
 
 def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Num[Array, " E"]:

@@ -9,7 +9,7 @@ import numpy as np
 from jax import Array, lax
 
 from gossip_jax import axis, wire
-from gossip_jax._util import _buckets, _finite
+from gossip_jax._util import _finite, _groups
 from gossip_jax._util._mesh import inner_axes
 from gossip_jax.axis import Axis, AxisName, stack_replicas
 from gossip_jax.exchange._conditional import varying
@@ -27,16 +27,18 @@ def all_gather(tree: Any, axis_name: AxisName) -> Any:
         return lax.all_gather(stack, workers.devices, tiled=True) if workers.num_devices > 1 else stack
 
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
-    if not _needs_buckets(workers) or not leaves:
-        return structure.unflatten(map(gather, leaves))
-    messages, unpack = wire.pack(leaves, _buckets.MAX_BYTES)
-    return structure.unflatten(jax.vmap(unpack)([gather(message) for message in messages]))
+    if not leaves:
+        return tree
+    groups = _messages(leaves, workers)
+    return structure.unflatten(jax.vmap(groups.split)([*map(gather, groups.join(leaves))]))
 
 
-def _needs_buckets(workers: Axis) -> bool:
-    """Whether to pack leaves. On accelerators, XLA itself combines collectives."""
-    # Packing leaves that are sharded within a worker would gather them first.
-    return workers.num_devices > 1 and uses_gloo() and not inner_axes()
+def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _groups.Groups:
+    """Groups leaves for a collective. Except over gloo, XLA combines plain ones without a copy."""
+    if workers.num_devices == 1 or not (is_coded or uses_gloo()):
+        return _groups.Groups.vectors(leaves, [None] * len(leaves))
+    largest = _groups.MAX_BYTES if uses_gloo() else _groups.part_bytes(leaves)
+    return _groups.Groups.vectors(leaves, [_groups.kind_of(leaf, largest) for leaf in leaves])
 
 
 def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> Any:
@@ -64,20 +66,18 @@ def mean(tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None) -> 
             )
 
     def mean_on_device(leaf: Array) -> Array:
-        leaf = wire.round_to(jnp.asarray(leaf), wire_dtype)
+        leaf = wire.round_to(leaf, wire_dtype)
         if workers.replicas is None:
             return leaf
         return wire.round_to(_mean_of_rows(stack_replicas(leaf, workers)), wire_dtype)
 
-    leaves, structure = jax.tree.flatten(jax.tree.map(mean_on_device, tree))
+    leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
+    groups = _messages(leaves, workers, is_coded=wire_dtype is not None)
+    means = [mean_on_device(message) for message in groups.join(leaves)]
     # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
-    if workers.num_devices == 1 and (workers.devices is None or inner_axes()):
-        return structure.unflatten(leaves)
-    messages, unpack = leaves, list
-    if _needs_buckets(workers):
-        messages, unpack = wire.pack(leaves, _buckets.MAX_BYTES)
-    means = [_mean_over_devices(message, workers, wire_dtype) for message in messages]
-    return structure.unflatten(unpack(means))
+    if workers.num_devices > 1 or not (workers.devices is None or inner_axes()):
+        means = [_mean_over_devices(message, workers, wire_dtype) for message in means]
+    return structure.unflatten(groups.split(means))
 
 
 def _mean_over_devices(leaf: Array, workers: Axis, wire_dtype: np.dtype | None) -> Array:

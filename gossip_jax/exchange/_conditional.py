@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 from jax.core import eval_jaxpr
+from jax.extend.core import Jaxpr
 from jaxtyping import Bool
 
 from gossip_jax import axis
@@ -62,38 +63,49 @@ def _in_place(predicate: Array, stages: list[Any], other: Any, leaves: list[Arra
     loop. A while loop has no reverse-mode derivative, so the derivative is that of a plain conditional.
     `other` is the traced function of the other branch.
     """
-    changes = [functools.partial(eval_jaxpr, stage.jaxpr) for stage in stages]
 
     def choose(predicate: Array, run: Callable[[Any], Any], constants: Any, leaves: Any) -> Any:
         otherwise = functools.partial(eval_jaxpr, other.jaxpr, constants[-1])
         return lax.cond(predicate, run, lambda leaves: otherwise(*leaves), leaves)
 
     def looped(predicate: Array, constants: Any, leaves: Any) -> Any:
-        def body(change: Any, own: Any, carry: Any) -> Any:
-            return jnp.zeros_like(predicate), change(own, *carry[1])
-
         def run(leaves: Any) -> Any:
             is_running = jnp.zeros_like(predicate)
-            for change, own in zip(changes, constants[:-1], strict=True):
+            for stage, own in zip(stages, constants[:-1], strict=True):
                 # Depending on the previous loop's flag keeps XLA from overlapping the two.
-                is_running, leaves = lax.while_loop(
-                    lambda carry: carry[0],
-                    functools.partial(body, change, own),
-                    (predicate & ~is_running, leaves),
-                )
+                is_running, leaves = _loop_once(predicate & ~is_running, stage.jaxpr, own, leaves)
             return leaves
 
         return choose(predicate, run, constants, leaves)
 
     def plain(predicate: Array, constants: Any, leaves: Any) -> Any:
         def run(leaves: Any) -> Any:
-            for change, own in zip(changes, constants[:-1], strict=True):
-                leaves = change(own, *leaves)
+            for stage, own in zip(stages, constants[:-1], strict=True):
+                leaves = eval_jaxpr(stage.jaxpr, own, *leaves)
             return leaves
 
         return choose(predicate, run, constants, leaves)
 
     return _with_derivative_of(plain, looped, predicate, [*stages, other], leaves)
+
+
+def _loop_once(
+    flag: Array, stage: Jaxpr, constants: list[Array], leaves: list[Array]
+) -> tuple[Array, list[Array]]:
+    """Evaluates `stage` in a loop that clears `flag`, and carries only the leaves that change."""
+    changed = [i for i, result in enumerate(stage.outvars) if result is not stage.invars[i]]
+
+    def merged(carried: dict[int, Array]) -> list[Array]:
+        return [carried.get(i, leaf) for i, leaf in enumerate(leaves)]
+
+    def body(carry: tuple[Array, dict[int, Array]]) -> tuple[Array, dict[int, Array]]:
+        results = eval_jaxpr(stage, constants, *merged(carry[1]))
+        return jnp.zeros_like(carry[0]), {i: results[i] for i in changed}
+
+    flag, carried = lax.while_loop(
+        lambda carry: carry[0], body, (flag, {i: leaves[i] for i in changed})
+    )
+    return flag, merged(carried)
 
 
 def for_first(
@@ -162,7 +174,14 @@ def varying(tree: Any, axis_name: AxisName) -> Any:
     """Returns the same values, typed as varying between workers.
 
     With `check_vma=True`, `jax.shard_map` requires both branches of a conditional to have equal types,
-    and the result of an exchange varies between workers. XLA removes the select.
+    and the result of an exchange varies between workers. XLA removes the select, but slowly, so only
+    leaves whose type has to change get one.
     """
     always = axis.worker_index(axis_name) >= 0
-    return jax.tree.map(lambda leaf: jnp.where(always, leaf, leaf), tree)
+    axes = axis.varying_over(always)
+
+    def typed(leaf: Array) -> Array:
+        is_typed = isinstance(leaf, Array) and (not axes or axes <= axis.varying_over(leaf))
+        return leaf if is_typed else jnp.where(always, leaf, leaf)
+
+    return jax.tree.map(typed, tree)

@@ -61,21 +61,30 @@ def is_coded(leaf: Array | jax.ShapeDtypeStruct) -> bool:
     return leaf.size >= BLOCK and jnp.issubdtype(leaf.dtype, jnp.floating)
 
 
+def padded_size(leaf: Array | jax.ShapeDtypeStruct) -> int:
+    """The entries of a leaf's blocks. Leaves that are padded to this size can be coded as one."""
+    return leaf.size + -leaf.size % BLOCK
+
+
 def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDtypeStruct]:
     """The shapes of all that one side sends for a leaf."""
     if not is_coded(leaf):
         return [jax.ShapeDtypeStruct(leaf.shape, leaf.dtype)]
-    count = -(-leaf.size // BLOCK)
+    count = padded_size(leaf) // BLOCK
     return [
         jax.ShapeDtypeStruct((count, PROBES), jnp.float32),
         jax.ShapeDtypeStruct((count, BLOCK * bits // 8), jnp.uint8),
     ]
 
 
+def cut(leaf: Array) -> Blocks:
+    """Cuts a leaf into blocks, of which the last is padded with zeros."""
+    return jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)).reshape(-1, BLOCK)
+
+
 def rotate(leaf: Array, noise: Noise) -> Blocks:
     """Cuts a leaf into blocks, and rotates each. Masks such as `-inf` count as zero."""
-    values = _finite.without_masks(leaf.astype(jnp.float32)).ravel()
-    return _hadamard(jnp.pad(values, (0, -leaf.size % BLOCK)).reshape(-1, BLOCK) * noise.signs)
+    return _hadamard(_finite.without_masks(cut(leaf)) * noise.signs)
 
 
 def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, "..."]:

@@ -1,6 +1,7 @@
 """Point-to-point transport: moves messages along the routes of a graph, within and between devices."""
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -10,12 +11,17 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 
 from gossip_jax import axis, keys, wire
-from gossip_jax._util import _buckets
+from gossip_jax._util import _groups
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax.axis import Axis, stack_replicas
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph
+
+Swap = Callable[[ArrayLike], tuple[list[Array], list[Array]]]
+"""route -> (this worker's arrays as sent, those of its source)"""
+
+_CACHED_BLOCKS = 8
 
 
 class Transport:
@@ -24,7 +30,6 @@ class Transport:
     Attributes:
       wire_dtype: the dtype in which messages are sent, or None for their own.
       crosses_devices: whether anything is sent. Within a device, messages are rows of one array.
-      pack_below: leaves of up to this many bytes share a message.
     """
 
     def __init__(self, graph: Graph, workers: Axis, wire_dtype: np.dtype | None, checks_vma: bool):
@@ -33,47 +38,77 @@ class Transport:
         self.crosses_devices = workers.devices is not None
         # Under `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
         self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
-        self.pack_below = 0
-        # Packing leaves that are sharded within a worker would gather them first.
-        if self.crosses_devices and not inner_axes():
-            self.pack_below = _buckets.MAX_BYTES if uses_gloo() else wire.SMALL
 
-    def swap(self, leaves: list[Array], route: ArrayLike) -> tuple[list[Array], list[Array]]:
-        """Returns this worker's leaves, rounded as sent, and those of its source on a route."""
+    def swap(self, messages: list[Array], route: ArrayLike) -> tuple[list[Array], list[Array]]:
+        """Returns this worker's messages, rounded as sent, and those of its source on a route."""
         dtype = self.wire_dtype
-        messages, unpack = wire.pack([wire.round_to(leaf, dtype) for leaf in leaves], self.pack_below)
-        theirs = unpack(self._receive(messages, route))
+        theirs = self._receive([wire.round_to(message, dtype) for message in messages], route)
         # Round again in the pass that combines: keeping the sent copy would take more memory.
-        own = leaves if dtype is None else lax.optimization_barrier(leaves)
-        return [wire.round_to(leaf, dtype) for leaf in own], theirs
+        own = messages if dtype is None else lax.optimization_barrier(messages)
+        return [wire.round_to(message, dtype) for message in own], theirs
 
-    def swap_coded(
-        self, leaves: list[Array], route: ArrayLike, round_step: Array, bits: int
-    ) -> tuple[list[Array], list[Array]]:
-        """Like `swap` on a matching, but a coded leaf gives 0 and the estimate of `theirs - mine`."""
-        coded = [index for index, leaf in enumerate(leaves) if _lattice.is_coded(leaf)]
-        if not coded:
-            return self.swap(leaves, route)
-
-        def estimate(leaves: list[Array], route: ArrayLike, key: Array) -> list[Array]:
-            noise, messages = _lattice.draw_noise(key), [*leaves]
-            blocks = {i: _by_rows(_lattice.rotate(_no_derivative(leaves[i]), noise)) for i in coded}
-            for i in coded:
-                messages[i] = _by_rows(_lattice.probe(blocks[i], noise))
-            theirs = self.swap(messages, route)[1]  # the other leaves travel with the probes
-            steps = [_lattice.step_size(messages[i], _by_rows(theirs[i]), bits) for i in coded]
-            pairs = zip(blocks.values(), steps, strict=True)
-            codes = [_by_rows(_lattice.encode(*pair, noise, bits)) for pair in pairs]
-            for i, step, own, received in zip(coded, steps, *self.swap(codes, route), strict=True):
-                difference = _by_rows(_lattice.decode(own, _by_rows(received), step, bits))
-                theirs[i] = _lattice.unrotate(difference, noise, leaves[i].shape)
-            return theirs
-
+    def coded(self, arrays: list[Array], coded: list[int], round_step: Array, bits: int) -> Swap:
+        """Returns a `swap` for matchings, in which the `coded` arrays give 0 and `theirs - mine`."""
         with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
             key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
-        theirs = with_auto_axes(estimate, (leaves, route, key), like=leaves)
-        mine = [jnp.zeros_like(theirs[i]) if i in coded else leaf for i, leaf in enumerate(leaves)]
-        return mine, theirs
+        noise = _lattice.draw_noise(key)
+
+        def rotate(arrays: list[Array], noise: _lattice.Noise) -> list[Array]:
+            rows = [_lattice.cut(_no_derivative(arrays[i])) for i in coded]
+            return [_by_rows(_in_cache(lambda some: _lattice.rotate(some, noise), one)) for one in rows]
+
+        def estimate(
+            arrays: list[Array], blocks: list[Array] | None, noise: _lattice.Noise, route: ArrayLike
+        ) -> list[Array]:
+            blocks, messages = blocks or rotate(arrays, noise), [*arrays]
+            for i, own in zip(coded, blocks, strict=True):
+                messages[i] = _by_rows(_lattice.probe(own, noise))
+            theirs = self._receive_joined(messages, route)  # the other arrays travel with the probes
+            steps = [_lattice.step_size(messages[i], _by_rows(theirs[i]), bits) for i in coded]
+
+            def encode() -> list[Array]:
+                pairs = zip(blocks, steps, strict=True)
+                return [_by_rows(_lattice.encode(*pair, noise, bits)) for pair in pairs]
+
+            codes = self._if_paired(route, encode)
+            received = self._receive_joined(codes, route)
+
+            def difference(own: Array, other: Array, step: Array) -> Array:
+                rotated = _by_rows(_lattice.decode(own, _by_rows(other), step, bits))
+                return _lattice.unrotate(rotated, noise, rotated.shape)
+
+            def decode() -> list[Array]:
+                return [_in_cache(difference, *one) for one in zip(codes, received, steps, strict=True)]
+
+            for i, rows in zip(coded, self._if_paired(route, decode), strict=True):
+                theirs[i] = rows.ravel()[: arrays[i].size].reshape(arrays[i].shape)
+            return theirs
+
+        # One rotation serves all routes, unless its result would need an Explicit sharding.
+        blocks = None if jax.sharding.get_abstract_mesh().explicit_axes else rotate(arrays, noise)
+
+        def swap(route: ArrayLike) -> tuple[list[Array], list[Array]]:
+            theirs = with_auto_axes(estimate, (arrays, blocks, noise, route), like=arrays)
+            return [
+                jnp.zeros_like(theirs[i]) if i in coded else own for i, own in enumerate(arrays)
+            ], theirs
+
+        return swap
+
+    def _if_paired(self, route: ArrayLike, work: Callable[[], list[Array]]) -> list[Array]:
+        """Returns `work()`. A CPU device whose worker has no peer on the route returns zeros."""
+        # Under FSDP the work has collectives, and on a GPU a conditional waits for the host.
+        if self._graph.receives.all() or self._workers.replicas or inner_axes() or not axis.is_on_cpu():
+            return work()
+        is_paired = jnp.asarray(self._graph.receives)[route, self._workers.worker()]
+        work = jax.jit(work)  # traced once
+        return lax.cond(is_paired, work, lambda: [jnp.zeros_like(one) for one in work()])
+
+    def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
+        """Like `_receive`, for small messages: those of one dtype travel together."""
+        kinds = [_groups.kind_of(one) if self.crosses_devices else None for one in messages]
+        groups = _groups.Groups.vectors(messages, kinds)
+        return groups.split(self._receive(groups.join(messages), route))
 
     def _receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Sends `messages` along a route, and returns those of this worker's source."""
@@ -141,6 +176,15 @@ class Transport:
             unpaired = set(range(self._workers.num_devices)) - partner.keys()
             groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
             return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
+
+
+def _in_cache(function: Callable[..., Array], *arrays: Array) -> Array:
+    """Applies a function of blocks. On CPU it takes a few at a time, which needs no large temporary."""
+    if not axis.is_on_cpu() or inner_axes() or len(arrays[0]) < 8 * _CACHED_BLOCKS:
+        return function(*arrays)
+    return lax.map(
+        lambda rows: function(*(row[None] for row in rows))[0], arrays, batch_size=_CACHED_BLOCKS
+    )
 
 
 def _by_rows(array: Array) -> Array:

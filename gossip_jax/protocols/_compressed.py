@@ -2,15 +2,20 @@
 
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
+from jax.typing import ArrayLike
+from jaxtyping import PyTree
 
 from gossip_jax import axis, exchange, keys
+from gossip_jax._util._groups import Groups, for_each_row
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
+from gossip_jax.compression._sums import sum_decoded
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option
@@ -78,6 +83,18 @@ def shared_key(key: Array | None, round: Round) -> Array:
         return keys.derive(keys.run_key(0) if key is None else key, Purpose.COMPRESSION, round.step)
 
 
+def for_each_leaf(function: Callable[..., PyTree], is_stack: bool, *arrays: Array) -> PyTree:
+    """Applies a function of one leaf's arrays to those of a group of `Groups.stacks`.
+
+    An accelerator takes a batch. A CPU takes one leaf after the other, which then stays in its cache.
+    """
+    if not is_stack:
+        return function(*arrays)
+    if not axis.is_on_cpu():
+        return for_each_row(function, *arrays)
+    return lax.map(lambda rows: function(*rows), arrays)
+
+
 def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
     """The message for an array. Under FSDP it is sharded, so that each device sends only its part."""
     message = compressor.encode(array, key)
@@ -136,27 +153,29 @@ def compressed_mean(
       its own decoded message, for error feedback.
     """
 
-    def average(tree: Any, key: Array, scale: Any) -> tuple[Any, Any]:
-        def mean(messages: Array, leaf: Array) -> Array:
-            mask = compressor.mask if over_senders else None
-
-            def add(sums: tuple[Array, Any], message: Array) -> tuple[tuple[Array, Any], None]:
-                (total, senders), layout = sums, (leaf.shape, leaf.dtype, key)
-                if mask is not None:
-                    senders += mask(message, *layout).astype(leaf.dtype)
-                return (total + compressor.decode(message, *layout), senders), None
-
-            start = jnp.zeros_like(leaf), None if mask is None else jnp.zeros_like(leaf)
-            (total, senders), _ = lax.scan(add, start, assembled(compressor, messages, leaf))
+    def average(tree: PyTree, key: Array, scale: ArrayLike) -> tuple[PyTree, PyTree]:
+        def mean_and_residual(messages: Array, leaf: Array) -> tuple[Array, Array]:
+            messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
+            total, senders, residual = sum_decoded(
+                compressor, messages, worker, leaf, key, over_senders
+            )
             count = len(messages) if senders is None else jnp.maximum(senders, 1)
-            return (scale / count) * total
+            return (scale / count) * total, residual
 
-        def residual(message: Array, leaf: Array) -> Array:
-            whole = assembled(compressor, message, leaf)
-            return leaf - compressor.decode(whole, leaf.shape, leaf.dtype, key)
-
-        messages = jax.tree.map(lambda leaf: encoded(compressor, leaf, key), tree)
-        gathered = _all_gather(messages, axis_name)
-        return jax.tree.map(mean, gathered, tree), jax.tree.map(residual, messages, tree)
+        leaves, structure = jax.tree.flatten(tree)
+        groups = Groups.stacks(leaves)
+        stacks, encode = groups.join(leaves), functools.partial(encoded, compressor, key=key)
+        sent = [
+            for_each_row(encode, stack) if len(group) > 1 else encode(stack)
+            for group, stack in zip(groups.indices, stacks, strict=True)
+        ]
+        results = [
+            for_each_leaf(mean_and_residual, len(group) > 1, jnp.moveaxis(messages, 0, -2), stack)
+            for group, messages, stack in zip(
+                groups.indices, _all_gather(sent, axis_name), stacks, strict=True
+            )
+        ]
+        means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))
+        return structure.unflatten(means), structure.unflatten(residuals)
 
     return with_auto_axes(average, (tree, key, scale), like=(tree, tree))

@@ -12,7 +12,7 @@ from jax import Array
 from gossip_jax import axis, checks, traffic, wire
 from gossip_jax._core import _arguments, _in_place
 from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax._util import _buckets, _finite
+from gossip_jax._util import _finite, _groups
 from gossip_jax.exchange._conditional import when_in_stages
 from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.protocols._fragments import Piece, write_pieces
@@ -105,8 +105,9 @@ def periodic(
             new, state = finished(*carry)
             return written(everything, new, carry[0]), state
 
-        min_bytes = _buckets.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
-        everything, parts = list(range(len(leaves))), wire.chunks(leaves, wire.SMALL, min_bytes)
+        min_bytes = _groups.MAX_BYTES if uses_gloo() else _MIN_PART_BYTES
+        everything = list(range(len(leaves)))
+        parts = _groups.parts(leaves, _groups.part_bytes(leaves, min_bytes))
         if len(parts) > 1 and finish is None:
             stages = [functools.partial(whole_step, part) for part in parts]
         elif len(parts) > 1 and _can_park(leaves, base):

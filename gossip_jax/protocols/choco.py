@@ -9,13 +9,15 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 from jax.typing import ArrayLike
-from jaxtyping import Key
+from jaxtyping import Key, PyTree
 
-from gossip_jax import checks, exchange, traffic
+from gossip_jax import axis, checks, exchange, traffic
 from gossip_jax._core import _arguments
 from gossip_jax._core._protocol import Protocol
+from gossip_jax._util import _groups
 from gossip_jax._util._finite import without_masks
 from gossip_jax._util._mesh import with_auto_axes
+from gossip_jax._util._typing import jitted
 from gossip_jax.compression import Compressor
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._compressed import (
@@ -23,6 +25,7 @@ from gossip_jax.protocols._compressed import (
     assembled,
     check_compressor,
     encoded,
+    for_each_leaf,
     make_compressor,
     shared_key,
 )
@@ -97,22 +100,37 @@ def choco(
         """Exchanges the compressed differences, and updates the public copies with them."""
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
-        def encode(y: Array, x: Array) -> Array:
-            return encoded(compressor, without_masks(y) - x, step_key)
+        public, structure = jax.tree.flatten(state.public)
+        # On CPU, copying large arrays into stacks and back takes as long as the rest of the step.
+        largest = _groups.MIN_BYTES if axis.is_on_cpu() else _groups.part_bytes(public)
+        groups = _groups.Groups.stacks(public, largest)
+        changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
+        @jitted()  # traced once for each shape
         def decode(message: Array, like: Array) -> Array:
             whole = assembled(compressor, message, like)
             return compressor.decode(whole, like.shape, like.dtype, step_key)
 
-        def add(pull: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
-            return pull + weights[route].astype(pull.dtype) * (
-                decode(theirs, pull) - decode(mine, pull)
-            )
+        @jitted()
+        def encode(change: Array) -> tuple[Array, Array]:
+            message = encoded(compressor, change, step_key)
+            return message, decode(message, change)
 
-        messages, num_routes = jax.tree.map(encode, point, state.public), round.graph.num_routes
+        def add(total: PyTree, mine: Array, theirs: Array, route: ArrayLike) -> PyTree:
+            def of_leaf(pull: Array, own: Array, message: Array) -> Array:
+                return pull + weights[route].astype(pull.dtype) * (decode(message, pull) - own)
+
+            return for_each_leaf(of_leaf, theirs.ndim > 1, *total, theirs), total[1]
+
+        pairs = zip(groups.indices, groups.join(changes), strict=True)
+        sent = [for_each_leaf(encode, len(group) > 1, stack) for group, stack in pairs]
+        messages, own = [message for message, _ in sent], [decoded for _, decoded in sent]
+        num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
-        pull = exchange.receive(messages, all_in_use, axis_name, add, state.pull)
-        return ChocoState(jax.tree.map(lambda x, q: x + decode(q, x), state.public, messages), pull)
+        totals = [*zip(groups.join(jax.tree.leaves(state.pull)), own, strict=True)]
+        pulls = [pull for pull, _ in exchange.receive(messages, all_in_use, axis_name, add, totals)]
+        public = map(jnp.add, public, groups.split(own))
+        return ChocoState(structure.unflatten(public), structure.unflatten(groups.split(pulls)))
 
     def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round("choco", params, round, axis_name)

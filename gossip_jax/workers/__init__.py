@@ -13,7 +13,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import axis, limits
 from gossip_jax._compat import _deprecated
-from gossip_jax._util import _buckets
+from gossip_jax._util import _groups
 from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax.workers import _explicit, _mapping, _shard_map
 from gossip_jax.workers._pmap import Pmapped
@@ -368,10 +368,10 @@ class Placement:
         leaves, structure = jax.tree.flatten(tree)
         gathered: dict[int, np.ndarray] = {}
         # Bucket by bucket, because every device holds all W rows of what is being gathered.
-        for bucket in _buckets.of_stacked(leaves):
+        for bucket in _groups.of_stacked(leaves):
             own = [leaves[index] for index in bucket]
             rows = jax.device_get(self.share(_join_rows(own) if len(own) > 1 else own[0]))
-            gathered.update(zip(bucket, _buckets.split_rows(rows, own), strict=True))
+            gathered.update(zip(bucket, _groups.split_rows(rows, own), strict=True))
         return structure.unflatten([gathered[index] for index in range(len(leaves))])
 
     def _inner_spec(self, leaf: Any) -> list[Any]:
@@ -394,7 +394,7 @@ class Placement:
         return _explicit.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
 
 
-_join_rows = on_own_mesh(jax.jit(_buckets.join_rows))
+_join_rows = on_own_mesh(jax.jit(_groups.join_rows))
 
 
 def _as_tuple(numbers: int | Sequence[int]) -> tuple[int, ...]:

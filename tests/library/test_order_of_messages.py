@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import exchange, wire
+from gossip_jax import exchange
+from gossip_jax._util import _groups
 from tests.support.cases import AXES, CASES
 from tests.support.hlo import holders
 
@@ -59,7 +60,7 @@ def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, r
 
     at_once = update()
     monkeypatch.setattr(exchange, "_keeps_conditionals_in_order", lambda: True)
-    monkeypatch.setattr(wire, "SMALL", 0)
+    monkeypatch.setattr(_groups, "MIN_BYTES", 0)
     in_parts = update()
     assert max(map(len, holders(in_parts.as_text() or ""))) == 4
     jax.tree.map(np.testing.assert_array_equal, in_parts(*arguments), at_once(*arguments))

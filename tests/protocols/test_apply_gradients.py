@@ -161,8 +161,10 @@ def bare_passes(backend):
         *("post_local_sgd", "elastic_averaging", "gossip_pga", "dpsgd", "gosgd", "choco"),
     ],
 )
+@pytest.mark.parametrize("looped_size", [0, 2**30], ids=["with loops", "without"])
 @pytest.mark.slow_but_one
-def test_a_silent_step_writes_no_more_arrays_than_the_bare_optimizer(name):
+def test_a_silent_step_writes_no_more_arrays_than_the_bare_optimizer(name, looped_size, monkeypatch):
+    monkeypatch.setattr(_in_place, "_MIN_LOOPED_SIZE", looped_size)
     optimizer = cases.optimizer_of(name, MOMENTUM, W)
     assert 4 <= silent_passes(compile_step(optimizer, "pmap")) <= bare_passes("pmap")
 

@@ -1,0 +1,79 @@
+"""Selecting the entries of largest magnitude in each block."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import Float, Int32
+
+from gossip_jax import axis
+from gossip_jax._util._mesh import inner_axes
+from gossip_jax.compression import _bitpack
+
+_MAX_SEARCHED = 4096  # entries of a block
+_SLICES = 8
+_CACHED = 2**16  # entries that are searched together
+
+
+def largest(rows: Float[Array, "B size"], count: int, ascending: bool) -> Int32[Array, "B count"]:
+    """The indices of the largest magnitudes in each row; among equal ones, the first.
+
+    They are ordered by index if `ascending`, and otherwise by magnitude.
+    """
+    size = rows.shape[1]
+    # On CPU, `lax.top_k` keeps a heap, which is quick only while it is small.
+    if (
+        ascending
+        and axis.is_on_cpu()
+        and count >= 32
+        and size <= _MAX_SEARCHED
+        and rows.dtype == jnp.float32
+        and not inner_axes()
+    ):
+        bits = lax.bitcast_convert_type(lax.stop_gradient(rows), jnp.int32)
+        return _in_cache(bits & (2**31 - 1), count)  # these integers have the order of the magnitudes
+    _, indices = lax.top_k(jnp.abs(rows), count)
+    return jnp.sort(indices, axis=1) if ascending else indices
+
+
+def _in_cache(rows: Array, count: int) -> Array:
+    """Runs `_by_threshold` on a few rows at a time, also under `jax.vmap`."""
+
+    @jax.custom_batching.custom_vmap
+    def select(rows: Array) -> Array:
+        size = rows.shape[1] + -rows.shape[1] % 32
+        batch = min(_CACHED // size, len(rows))
+        padded = jnp.pad(rows, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
+        found = lax.map(lambda some: _by_threshold(some, count), padded.reshape(-1, batch, size))
+        return found.reshape(-1, count)[: len(rows)]
+
+    @select.def_vmap
+    def _(size: int, is_batched: list[bool], rows: Array) -> tuple[Array, bool]:
+        return select(rows.reshape(-1, rows.shape[2])).reshape(size, -1, count), True
+
+    return select(rows)
+
+
+@functools.partial(jax.jit, static_argnames="count")
+def _by_threshold(rows: Int32[Array, "B size"], count: int) -> Int32[Array, "B count"]:
+    """Finds each row's smallest selected value bit by bit, and then collects the indices."""
+
+    def leaves_enough(threshold: Array) -> Array:
+        # Adding slices and multiplying by ones counts several times faster than XLA's reduction.
+        pieces = [(piece >= threshold).astype(jnp.int32) for piece in jnp.split(rows, _SLICES, 1)]
+        sums = functools.reduce(jnp.add, pieces).astype(jnp.float32)
+        number = jnp.matmul(sums, np.ones(sums.shape[1], np.float32), precision="highest")
+        return number[:, None] >= count
+
+    def words(flags: Array) -> Array:
+        bits = flags.reshape(len(rows), -1, 32).astype(jnp.int32)
+        return (bits << np.arange(32, dtype=np.int32)[None, None]).sum(2, jnp.int32)
+
+    threshold = _bitpack.highest(leaves_enough, 31, jnp.zeros_like(rows[:, :1]))
+    above, equal = words(rows > threshold), words(rows == threshold)
+    missing = count - lax.population_count(above).sum(1, jnp.int32, keepdims=True)
+    wanted = missing - _bitpack.ones_before(equal)  # of the equal entries in each word
+    last = _bitpack.position_in_word(equal, wanted - 1)
+    return _bitpack.first_ones(above | jnp.where(wanted > 0, equal & ~(-2 << last), 0), count)

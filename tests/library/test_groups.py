@@ -1,0 +1,132 @@
+"""Grouping a replica's arrays changes no result, and keeps the code of an exchange from growing."""
+
+import dataclasses
+import functools
+import re
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import axis, exchange, wire
+from gossip_jax._util import _groups
+from gossip_jax.compression import Compressor, quantise, quantise_std, top_k
+
+W = 2
+KEY = jax.random.key(0)
+RING = gj.schedules.static(gj.graphs.ring(W))
+SPARSE = top_k(1 / 32, tile=64, values=quantise_std(2))
+PROTOCOLS = {
+    "4-bit": gj.elastic_gossip(0.5, wire_bits=4),
+    "gossip": gj.elastic_gossip(0.5),
+    "16-bit mean": gj.local_sgd(1, wire_dtype="bfloat16"),
+    "choco": gj.choco(quantise(4), 0.5),
+    "sparse": gj.sparse_loco(SPARSE, 1),
+}
+
+
+def first_step(protocol):
+    def step(updates, params):
+        return protocol.update(updates, protocol.init(params), params, round=RING(KEY, 1))
+
+    return step
+
+
+def leaves_of(rng, shapes):
+    """Each has its own scale, so that sharing one would show."""
+    return [rng.standard_normal((W, *shape), np.float32) / 4**i for i, shape in enumerate(shapes)]
+
+
+@pytest.mark.parametrize("platform", ["cpu", "gpu"])
+@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.slow_but_one
+def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkeypatch):
+    monkeypatch.setattr(axis, "_platform", lambda: platform)
+    monkeypatch.setattr(_groups, "_PARTS", 1)  # as many as the shallow model fills
+
+    def operations(layers):
+        params = [jax.ShapeDtypeStruct((W, *shape), "f") for shape in [(64, 64), (64,)] * layers]
+        lowered = gj.place(W, "pmap").map(first_step(PROTOCOLS[name])).lower(params, params)
+        return re.findall(r"stablehlo\.(\w+)", lowered.as_text())
+
+    shallow, deep = operations(2), operations(12)
+    for costly in ("collective_permute", "all_gather", "dot_general", "reduce", "scatter", "while"):
+        assert deep.count(costly) == shallow.count(costly), costly
+    assert len(deep) - len(shallow) < 20 * 100  # elementwise work and slices, for 20 more arrays
+
+
+@pytest.mark.parametrize("platform", ["cpu", "gpu"])
+@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.slow
+def test_grouped_arrays_give_the_results_of_separate_ones(name, platform, monkeypatch, rng):
+    updates, params = (leaves_of(rng, [(65, 70), (5,), (0,), ()] * 2) for _ in range(2))
+    with monkeypatch.context() as patch:
+        patch.setattr(_groups, "kind_of", lambda *_: None)
+        expected = gj.place(W, "pmap").map(first_step(PROTOCOLS[name]))(updates, params)
+    monkeypatch.setattr(axis, "_platform", lambda: platform)
+    specs = {"in_specs": jax.P("workers"), "out_specs": jax.P("workers")}  # with check_vma
+    step = jax.shard_map(first_step(PROTOCOLS[name]), mesh=gj.place(W, "pmap").mesh, **specs)
+    found = jax.jit(step)(updates, params)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), found, expected)
+
+
+def on_the_host():
+    """A user's compressor that `jax.vmap` cannot batch."""
+
+    def encode(array, key):
+        return jax.pure_callback(np.round, array, array).ravel().view(jnp.uint8)
+
+    return Compressor("rounded", encode, gj.compression.identity().decode)
+
+
+TILES = top_k(0.5, tile=3)  # its corner tile also sends padding
+HALVED = dataclasses.replace(TILES, name="halved", decode=lambda *given: TILES.decode(*given) / 2)
+
+
+@pytest.mark.parametrize("compressor", [TILES, HALVED, on_the_host()], ids=lambda one: one.name)
+@pytest.mark.slow_but_one
+def test_a_compressed_mean_is_that_of_each_decoded_message(compressor, rng):
+    @jax.jit
+    def decoded(array):
+        return compressor.decode(compressor.encode(array, KEY), array.shape, array.dtype, KEY)
+
+    changes = leaves_of(rng, [(5, 7)] * 3)
+    step = gj.place(W, "pmap").map(first_step(gj.sparse_loco(compressor, 1)))
+    updates, state = step([-one for one in changes], optax.tree.zeros_like(changes))
+    for change, update, error in zip(changes, updates, state.error, strict=True):
+        sent = np.stack([*map(decoded, change)])
+        np.testing.assert_array_equal(update, [-sent.mean(axis=0)] * W)
+        np.testing.assert_array_equal(error, change - sent)
+
+
+def test_a_users_combine_sees_one_leaf_at_a_time(rng):
+    def largest(tree):
+        def combine(total, mine, theirs, route):
+            return theirs.max(axis=0)
+
+        return exchange.receive(tree, RING(KEY, 1), "workers", combine, [leaf[0] for leaf in tree])
+
+    tree = leaves_of(rng, [(2, 3), (4,), (2, 3)])
+    for found, leaf in zip(gj.place(W, "pmap").map(largest)(tree), tree, strict=True):
+        np.testing.assert_array_equal(found, leaf[::-1].max(axis=1))
+
+
+def test_parts_hold_every_leaf_once_and_are_bounded(rng):
+    for _ in range(20):
+        leaves = [np.zeros(size**2, np.uint8) for size in rng.integers(0, rng.integers(2, 30), 150)]
+        size = _groups.part_bytes(leaves, 1)
+        parts = _groups.parts(leaves, size)
+        assert sorted(index for part in parts for index in part) == [*range(150)]
+        assert len(parts) <= 10
+        assert all(sum(leaves[index].size for index in part[:-1]) < 2 * size for part in parts)
+
+
+def test_the_released_functions_still_pack_and_cut():
+    leaves = [jnp.ones(9), jnp.arange(2.0), jnp.full((1, 2), 5.0)]
+    messages, unpack = wire.pack(leaves, 8)
+    assert [one.tolist() for one in messages] == [[1] * 9, [0, 1, 5, 5]]
+    assert [one.tolist() for one in unpack(messages)] == [one.tolist() for one in leaves]
+    assert wire.chunks(leaves, 8, 16) == [[1, 2], [0]]
