@@ -5,16 +5,18 @@ import itertools
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 import jax
 import tyro
 
 import gossip_jax as gj
 from experiments.bench import (
+    arrays,
     coding,
     commands,
     compiling,
+    deep,
     exchanges,
     finetuning,
     limits,
@@ -51,6 +53,7 @@ Section = Literal[
     "compile",
     "exchanges",
     "coding",
+    "deep",
     "commands",
     "finetune",
     "tpu",
@@ -74,13 +77,17 @@ class Bench:
     workers. peers: steps a second beside PyTorch DDP and decent-dp, with four workers on the CPU and
     the first of --backends; needs pip install '.[peers]'.
     compile: the trainer's compile time for 16 workers. exchanges: communication alone.
-    coding: the arithmetic of --wire-bits, beside a copy.
+    coding: the arithmetic of --wire-bits, beside a copy. deep: compiling and running an update with the
+    most of --workers. These two use the arrays of a transformer and of ResNet-50, scaled by --width.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
     protocols: tuple[ProtocolName, ...] | None = None
     """Protocols to measure. Default: all for overhead, and a few common ones for the other sections."""
+
+    deep_cases: tuple[deep.Name, ...] = get_args(deep.Name)
+    """The updates of deep. Compile times are also given relative to the first."""
 
     workers: tuple[int, ...] = (4, 8)
     """Numbers of workers for steps and overhead."""
@@ -204,8 +211,14 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             if rows:  # a machine may have a single device
                 yield "exchanges", rows, tables.exchanges(rows)
     if "coding" in bench.sections:
-        rows = coding.measure(traffic.num_bytes(steps.params(bench.width)) // 4, bench.repeats)
-        yield "coding", rows, tables.coding(rows)
+        for model, shapes in arrays.narrowed(bench.width).items():
+            rows = coding.measure(model, shapes, bench.repeats)
+            yield "coding", rows, tables.coding(rows)
+    if "deep" in bench.sections and bench.deep_cases:
+        number = min(max(bench.workers), len(jax.devices()))
+        for model, shapes in arrays.narrowed(bench.width).items():
+            rows = [deep.measure(model, shapes, one, number, bench.repeats) for one in bench.deep_cases]
+            yield "deep", rows, tables.deep(rows, number)
     if "commands" in bench.sections:
         for name in commands.CASES:
             rows = commands.measure(name, bench.repeats)

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from experiments.bench import compiling, finetuning, loop
 from experiments.bench.coding import Coding
 from experiments.bench.commands import Command
+from experiments.bench.deep import Update
 from experiments.bench.exchanges import Exchange
 from experiments.bench.limits import Rates
 from experiments.bench.peers import NUM_WORKERS, Speed
@@ -145,7 +146,26 @@ def coding(rows: Sequence[Coding]) -> Grid:
         (str(row.bits), f"{row.megabytes_per_second:,.0f}", f"{row.relative_error:.2f}") for row in rows
     ]
     note = f"a copy: {rows[0].copy_megabytes_per_second:,.0f} MB/s"
-    return Grid("Coding and decoding", ("bits", "MB/s", "relative error"), tuple(lines), note)
+    return Grid(
+        f"Coding and decoding, {rows[0].model}", ("bits", "MB/s", "relative error"), tuple(lines), note
+    )
+
+
+def deep(rows: Sequence[Update], num_workers: int) -> Grid:
+    """The cost of updates for one model with many arrays."""
+    lines = [
+        (
+            row.name,
+            f"{row.compile_seconds:.1f}",
+            f"{row.compile_seconds / rows[0].compile_seconds:.1f}",
+            f"{row.odd_step_ms:.0f}",
+            f"{row.even_step_ms:.0f}",
+        )
+        for row in rows
+    ]
+    header = ("update", "compile s", f"x {rows[0].name}", "odd step ms", "even step ms")
+    note = "CPU time; that of steps for each worker. Protocols with a period communicate at even steps."
+    return Grid(f"Updates, {rows[0].model}, {num_workers} workers", header, tuple(lines), note)
 
 
 def finetune(rows: Sequence[finetuning.Speed]) -> Grid:

@@ -8,7 +8,7 @@ import pytest
 import tyro
 
 from experiments.bench import __main__ as bench
-from experiments.bench import finetuning, limits, torch_group
+from experiments.bench import arrays, finetuning, limits, torch_group
 from tests.support import tiny_llama
 
 TINY = ["--width", "8", "--updates", "2", "--repeats", "1", "--backends", "vmap"]
@@ -23,6 +23,7 @@ def test_flag_values_of_the_first_release_are_accepted():
 def measured(called, monkeypatch, tmp_path):
     monkeypatch.setattr(limits, "rates", lambda repeats: limits.Rates(1.0, 1.0))
     monkeypatch.setattr(bench, "make_cpu_devices", lambda number: None)
+    monkeypatch.setattr(arrays, "narrowed", lambda width: {"small": arrays.transformer(32, 1)})
     cache = jax.config.jax_enable_compilation_cache  # pyright: ignore[reportAttributeAccessIssue]
 
     def measure(*flags):
@@ -57,6 +58,18 @@ def test_coding_times_exchanges_that_recover_the_difference(measured):
     found, _ = measured("--sections", "coding")
     error = {row["bits"]: row["relative_error"] for row in found["coding"]}
     assert 0 < error[8] < error[4] < 0.3
+
+
+def test_resnet50_has_its_published_size():
+    shapes = arrays.resnet50()
+    assert (len(shapes), len({*shapes}), sum(map(math.prod, shapes))) == (161, 28, 25_557_032)
+
+
+@pytest.mark.slow
+def test_deep_sets_each_update_beside_the_first(measured):
+    found, out = measured("--sections", "deep", "--workers", 2, "--deep-cases", "pmean", "dpsgd")
+    assert [row["name"] for row in found["deep"]] == ["pmean", "dpsgd"]
+    assert "x pmean" in out
 
 
 @pytest.mark.slow

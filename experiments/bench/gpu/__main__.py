@@ -14,6 +14,7 @@ import optax
 import tyro
 
 import gossip_jax as gj
+from experiments.bench import arrays
 from experiments.bench.gpu import hlo, programs, target
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import brief
@@ -23,12 +24,14 @@ Figures = dict[str, float]
 _COLLECTIVES = ("permutes", "reductions", "all-gathers")
 COLUMNS = {
     "step": (*_COLLECTIVES, "silent conditionals", "silent loops", "pair conditionals", "replicas"),
+    "update": (*_COLLECTIVES, "fusions", "loops", "conditionals", "replicas"),
     "trainer": (*_COLLECTIVES, "conditionals", "replicas"),
     "fine-tuning": (*_COLLECTIVES, "conditionals", "held GiB", "temporary GiB"),
 }
 """The figures in each table. replicas: temporary memory, as a multiple of the parameters'."""
 
 GOSSIP_BOUNDS = {"silent conditionals": 1, "silent loops": 0, "pair conditionals": 12, "replicas": 1.17}
+UPDATE_BOUNDS = {"permutes": 560, "loops": 40, "replicas": 2}
 MAX_GROWTH = 2.2
 """Of temporary memory, when the context doubles."""
 
@@ -96,6 +99,11 @@ def cases() -> Iterator[Case]:
             "step", f"Elastic Gossip, {schedule.__name__}, {layers} layers", build, GOSSIP_BOUNDS
         )
 
+    for model, shapes in (("GPT-2", arrays.transformer()), ("ResNet-50", arrays.resnet50())):
+        for name in ("pairing", "4-bit", "sparse"):
+            build = partial(programs.update, name=name, shapes=shapes)
+            yield Case("update", f"{model}, {name}", build, UPDATE_BOUNDS)
+
     for model, protocols in (
         ("mlp", gj.protocols.SPECS),
         ("resnet18", ("all_reduce", "elastic_gossip")),
@@ -132,6 +140,8 @@ def figures(built: programs.Built) -> Figures:
         "permutes": every["collective-permute"],
         "reductions": every["all-reduce"] + every["reduce-scatter"],
         "all-gathers": every["all-gather"] + every["all-to-all"],
+        "fusions": every["fusion"],
+        "loops": every["while"],
         "conditionals": every["conditional"],
         "silent conditionals": silent["conditional"],
         "silent loops": silent["while"],

@@ -16,6 +16,7 @@ from jax.stages import Compiled
 from jaxtyping import PyTree
 
 import gossip_jax as gj
+from experiments.bench import arrays, deep
 from gossip_jax import keys, traffic, training
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
@@ -96,6 +97,20 @@ def step(devices: Sequence[Any], optimizer: optax.GradientTransformation, layers
     arguments = _stacked(placement, (params, jax.eval_shape(optimizer.init, params), batch))
     lowered = placement.map(update, donate_argnums=(0, 1)).lower(*arguments)
     return Built.of_one(lowered.compile(), traffic.num_bytes(params))
+
+
+def update(devices: Sequence[jax.Device], name: deep.Name, shapes: arrays.Shapes) -> Built:
+    """AdamW and a protocol for arrays of these shapes, with donation and without a gradient."""
+    optimizer, placement = (
+        deep.optimizer_of(name, len(devices)),
+        gj.place(len(devices), devices=devices),
+    )
+    params = [jax.ShapeDtypeStruct(shape, jnp.float32) for shape in shapes]
+    arguments = _stacked(placement, (params, jax.eval_shape(optimizer.init, params), params))
+    mapped = placement.map(
+        lambda p, s, g: gj.apply_gradients(optimizer, g, s, p), donate_argnums=(0, 1)
+    )
+    return Built.of_one(mapped.lower(*arguments).compile(), traffic.num_bytes(params))
 
 
 def classifier(devices: Sequence[Any], model: str, protocol: str) -> Built:
