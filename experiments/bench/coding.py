@@ -12,6 +12,7 @@ from jax import Array
 import gossip_jax as gj
 from experiments.bench.arrays import Shapes
 from experiments.bench.timing import in_turn
+from gossip_jax import exchange
 
 _BITS = (3, 4, 8)
 
@@ -49,4 +50,4 @@ def measure(model: str, shapes: Shapes, repeats: int) -> list[Coding]:
 
 def _differences(bits: int, params: list[Array], round: gj.Round) -> list[Array]:
     zeros = [*map(jnp.zeros_like, params)]
-    return gj.exchange.mix(zeros, params, round, jnp.ones(1), "workers", wire_bits=bits)
+    return exchange.mix(zeros, params, round, jnp.ones(1), "workers", wire_bits=bits)

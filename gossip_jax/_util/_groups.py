@@ -135,7 +135,7 @@ class Groups:
             whole = lax.concatenate([row(index) for index in group], 1)
             return whole.reshape(whole.size if self.lengths else (len(group), *self.shapes[group[0]]))
 
-        return [joined(group) if len(group) > 1 else leaves[group[0]] for group in self.indices]
+        return [leaves[group[0]] if len(group) == 1 else joined(group) for group in self.indices]
 
     def split(self, arrays: Sequence[Array]) -> list[Array]:
         """Inverts `join`."""

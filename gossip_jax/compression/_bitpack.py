@@ -76,7 +76,7 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
         return (((seen <= ranks[..., None]).sum(2, jnp.int32) - ranks) << width) | low
     # A row's last word also holds bits of the next row, which come after all of its own ones.
     stream = jnp.pad(message[end:], (0, 8 - (message.size - end) % 4)).view(jnp.uint32)
-    starts = _row_starts(rows, length) + np.arange(0, length, 32, np.uint32)[None]
+    starts = _row_starts(rows, length) + np.arange(0, length, 32, dtype=np.uint32)[None]
     words = stream[starts >> 5] >> (starts & 31) | stream[(starts >> 5) + 1] << (32 - (starts & 31))
     return ((first_ones(words.view(jnp.int32), count) - ranks) << width) | low
 
@@ -91,7 +91,7 @@ def first_ones(words: Int32[Array, "rows n"], count: int) -> Int32[Array, "rows 
 
     zeros = jnp.zeros_like(words, shape=(len(words), count))
     index = highest(lambda i: (i <= last) & (at(before, i) <= ranks), last.bit_length(), zeros)
-    return 32 * index + position_in_word(at(words, index), ranks - at(before, index))
+    return 32 * index + position_in_word(at(words, index), jnp.subtract(ranks, at(before, index)))
 
 
 def ones_before(words: Int32[Array, "rows n"]) -> Int32[Array, "rows n"]:
@@ -114,7 +114,7 @@ def highest(holds: Callable[[Array], Array], bits: int, zeros: Array) -> Array:
         return lax.select(holds(found + bit), found + bit, found), None
 
     # On CPU, the loop keeps arithmetic from being fused with look-ups, which do not vectorise.
-    steps = 2 ** np.arange(bits, dtype=np.int32)[::-1]
+    steps = jnp.asarray(2 ** np.arange(bits)[::-1], jnp.int32)
     return lax.scan(refine, zeros, steps, unroll=not axis.is_on_cpu())[0] if bits else zeros
 
 

@@ -113,6 +113,8 @@ def _receive(
     is_coded = [wire_bits is not None and _lattice.is_coded(leaf) for leaf in leaves]
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     is_copy = axis.is_on_cpu() and not uses_gloo()
+    # There only small or coded leaves are joined, and their totals too. Elsewhere those stay in place.
+    joins_totals = is_elementwise and is_copy
 
     def kind(i: int, total: Array) -> Hashable | None:
         own = _groups.kind_of(
@@ -120,7 +122,7 @@ def _receive(
         )
         if own is None or not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
             return None
-        if not is_elementwise:
+        if not joins_totals:
             return own, is_coded[i]
         other = _groups.kind_of(total) if total.shape == leaves[i].shape else None
         return other and (own, is_coded[i], other)
@@ -132,22 +134,19 @@ def _receive(
         groups = _groups.Groups.vectors(sent, [*map(kind, part, own)], lengths)
         coded = [number for number, group in enumerate(groups.indices) if is_coded[part[group[0]]]]
         if route is not None and (coded or len(groups.indices) < len(part)) and not checks_vma:
-            sent, route = lax.optimization_barrier((sent, route))  # nor is it joined or rotated earlier
+            sent, route = lax.optimization_barrier((sent, route))  # no copies before the part is due
         if wire_bits and coded:
             swap = transport.coded(groups.join(sent), coded, round.step, wire_bits)
         else:
             swap = functools.partial(transport.swap, groups.join(sent))
 
-        # Joined for a single route, the totals would not be updated in place.
-        is_joined = is_elementwise and route is None
-
         def fold(own: list[Array], route: ArrayLike) -> list[Array]:
-            mine, theirs = swap(route) if is_joined else map(groups.split, swap(route))
+            mine, theirs = swap(route) if joins_totals else map(groups.split, swap(route))
             return [combine(*values, route) for values in zip(own, mine, theirs, strict=True)]
 
-        own = groups.join(own) if is_joined else own
+        own = groups.join(own) if joins_totals else own
         own = for_routes(fold, own) if route is None else fold(own, route)
-        new = dict(zip(part, groups.split(own) if is_joined else own, strict=True))
+        new = dict(zip(part, groups.split(own) if joins_totals else own, strict=True))
         return [new.get(i, total) for i, total in enumerate(totals)]
 
     def fold_route(totals: list[Array], route: ArrayLike) -> list[Array]:

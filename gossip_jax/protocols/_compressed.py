@@ -8,7 +8,6 @@ from typing import Any, Literal, get_args
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
-from jax.typing import ArrayLike
 from jaxtyping import PyTree
 
 from gossip_jax import axis, exchange, keys
@@ -153,7 +152,7 @@ def compressed_mean(
       its own decoded message, for error feedback.
     """
 
-    def average(tree: PyTree, key: Array, scale: ArrayLike) -> tuple[PyTree, PyTree]:
+    def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
         def mean_and_residual(messages: Array, leaf: Array) -> tuple[Array, Array]:
             messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
             total, senders, residual = sum_decoded(

@@ -99,7 +99,7 @@ def step(devices: Sequence[Any], optimizer: optax.GradientTransformation, layers
     return Built.of_one(lowered.compile(), traffic.num_bytes(params))
 
 
-def update(devices: Sequence[jax.Device], name: deep.Name, shapes: arrays.Shapes) -> Built:
+def update(devices: Sequence[Any], name: deep.Name, shapes: arrays.Shapes) -> Built:
     """AdamW and a protocol for arrays of these shapes, with donation and without a gradient."""
     optimizer, placement = (
         deep.optimizer_of(name, len(devices)),
