@@ -67,7 +67,8 @@ def test_resnet50_has_its_published_size():
 
 @pytest.mark.slow
 def test_deep_sets_each_update_beside_the_first(measured):
-    found, out = measured("--sections", "deep", "--workers", 2, "--deep-cases", "pmean", "dpsgd")
+    with jax.numpy_dtype_promotion("standard"):  # for the bias correction of AdamW
+        found, out = measured("--sections", "deep", "--workers", 2, "--deep-cases", "pmean", "dpsgd")
     assert [row["name"] for row in found["deep"]] == ["pmean", "dpsgd"]
     assert "x pmean" in out
 

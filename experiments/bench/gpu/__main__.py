@@ -31,7 +31,7 @@ COLUMNS = {
 """The figures in each table. replicas: temporary memory, as a multiple of the parameters'."""
 
 GOSSIP_BOUNDS = {"silent conditionals": 1, "silent loops": 0, "pair conditionals": 12, "replicas": 1.17}
-UPDATE_BOUNDS = {"permutes": 560, "loops": 40, "replicas": 2}
+GPT2_BOUNDS = {"permutes": 400, "fusions": 700, "loops": 20, "replicas": 1.5}
 MAX_GROWTH = 2.2
 """Of temporary memory, when the context doubles."""
 
@@ -102,7 +102,7 @@ def cases() -> Iterator[Case]:
     for model, shapes in (("GPT-2", arrays.transformer()), ("ResNet-50", arrays.resnet50())):
         for name in ("pairing", "4-bit", "sparse"):
             build = partial(programs.update, name=name, shapes=shapes)
-            yield Case("update", f"{model}, {name}", build, UPDATE_BOUNDS)
+            yield Case("update", f"{model}, {name}", build, GPT2_BOUNDS if model == "GPT-2" else {})
 
     for model, protocols in (
         ("mlp", gj.protocols.SPECS),
