@@ -13,7 +13,7 @@ from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.shares import Shares
 
-_MOST_CLAUSES, _MOST_WORKERS = 4, 8  # that one warning names
+_MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
 
 
 def warnings(setup: Setup) -> list[str]:
@@ -204,7 +204,8 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
     # A slow worker takes fewer steps, and its replica weighs less in each exchange.
     influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
     settings, clauses = setup.config.training, list[str]()
-    for count in np.unique(taken[taken < steps])[:_MOST_CLAUSES]:
+    counts = np.unique(taken[taken < steps])
+    for count in counts[:_MOST_CLAUSES]:
         workers = np.flatnonzero(taken == count)
         named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
         unread = f"{1 - count / steps:.0%} of its batches stay unread"
@@ -217,8 +218,10 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
         clauses.append(
             f"the data of worker{'s' * (len(workers) > 1)} {named} is "
             f"{taken[workers].sum() / taken.sum():.0%} of the examples trained on, counts "
-            f"{influence[workers].sum() / influence.sum():.0%} in the model, and {unread}"
+            f"{influence[workers].sum() / influence.sum():.1%} in the model, and {unread}"
         )
+    if len(counts) > _MOST_CLAUSES:
+        clauses.append(f"{np.isin(taken, counts[_MOST_CLAUSES:]).sum()} more workers skip fewer steps")
     return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
 
 

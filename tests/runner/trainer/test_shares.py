@@ -107,8 +107,9 @@ def test_a_warning_says_what_the_slow_workers_data_counts_and_what_stays_unread(
     def said(task, **settings):
         return "\n".join(advice.warnings(set_up(task, workers=2, **settings)))
 
-    assert "worker 1 is 20% of the examples trained on, counts 6% in the model, and 75% of its" in said(
-        streaming(max), steps=40, shares=(4, 1)
+    assert (
+        "worker 1 is 20% of the examples trained on, counts 5.9% in the model, and 75% of its"
+        in said(streaming(max), steps=40, shares=(4, 1))
     )
     assert "25% of it stays unread" in said(TASK, epochs=3, shares=(4, 1))
     assert not said(TASK, shares=(4, 4))
