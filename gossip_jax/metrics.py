@@ -86,7 +86,7 @@ def mean_replica(params: Any, weights: Values | None = None) -> Any:
 
 @on_own_mesh
 @jitted("buckets")
-def _means(leaves: list[Array], buckets: _groups.Indices, weights: Values | None) -> list[Array]:
+def _means(leaves: list[Array], buckets: _groups.Indices, weights: Values | None = None) -> list[Array]:
     def reduce(leaf: Array) -> Array:
         return _mean(leaf, weights).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
 

@@ -175,13 +175,18 @@ def varying(tree: Any, axis_name: AxisName) -> Any:
 
     With `check_vma=True`, `jax.shard_map` requires both branches of a conditional to have equal types,
     and the result of an exchange varies between workers. XLA removes the select, but slowly, so only
-    leaves whose type has to change get one.
+    leaves whose type has to change get one. So do 16-bit floats: without it, XLA may skip their
+    rounding in a worker's own arithmetic, and equal replicas would seem to differ.
     """
     always = axis.worker_index(axis_name) >= 0
     axes = axis.varying_over(always)
 
     def typed(leaf: Array) -> Array:
         is_typed = isinstance(leaf, Array) and (not axes or axes <= axis.varying_over(leaf))
-        return leaf if is_typed else jnp.where(always, leaf, leaf)
+        return (
+            leaf
+            if is_typed and leaf.dtype not in (jnp.bfloat16, jnp.float16)
+            else jnp.where(always, leaf, leaf)
+        )
 
     return jax.tree.map(typed, tree)
