@@ -15,9 +15,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 from jax.core import Tracer
-from jaxtyping import PyTree
 
 from gossip_jax._util._mesh import inner_axes, spec_of, varying_axes
+from gossip_jax._util._typing import PyTree
 
 MIN_BYTES = 2**17
 """Up to this size, copying an array into a shared message is cheaper than sending it separately."""

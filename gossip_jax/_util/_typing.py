@@ -1,10 +1,13 @@
 """Type annotations for cases in which JAX's own are too weak."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import jax
 from jax.typing import ArrayLike
+
+PyTree: TypeAlias = Any
+"""A pytree. Importing jaxtyping's would load a further package."""
 
 Values = ArrayLike | Sequence[Any]
 """The input of `jax.numpy.asarray`: an array, a number, or nested sequences of them."""

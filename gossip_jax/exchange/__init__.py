@@ -14,12 +14,12 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
-from jaxtyping import Float, Num, PyTree
+from jaxtyping import Float, Num
 
 from gossip_jax import axis, wire
 from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite, _groups
-from gossip_jax._util._typing import jitted
+from gossip_jax._util._typing import PyTree, jitted
 from gossip_jax.axis import AxisName
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._collectives import all_gather, mean

@@ -8,11 +8,11 @@ from typing import Any, Literal, get_args
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
-from jaxtyping import PyTree
 
 from gossip_jax import axis, exchange, keys
 from gossip_jax._util._groups import Groups, for_each_row
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
+from gossip_jax._util._typing import PyTree
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
 from gossip_jax.compression._sums import sum_decoded
 from gossip_jax.keys import Purpose

@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 from jax.typing import ArrayLike
-from jaxtyping import Key, PyTree
+from jaxtyping import Key
 
 from gossip_jax import axis, checks, exchange, traffic
 from gossip_jax._core import _arguments
@@ -17,7 +17,7 @@ from gossip_jax._core._protocol import Protocol
 from gossip_jax._util import _groups
 from gossip_jax._util._finite import without_masks
 from gossip_jax._util._mesh import with_auto_axes
-from gossip_jax._util._typing import jitted
+from gossip_jax._util._typing import PyTree, jitted
 from gossip_jax.compression import Compressor
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._compressed import (
