@@ -106,6 +106,7 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
 
         for module in ("storage.journal", "storage.states", "recovery.restore"):
             monkeypatch.setattr(f"gossip_jax.runner.{module}.initial_progress", start_poisoned)
+        monkeypatch.setitem(globals(), "initial_progress", start_poisoned)
 
     return at
 
