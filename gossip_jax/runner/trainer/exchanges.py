@@ -1,7 +1,7 @@
 """Carries out the transitions of `exchange_state` on the devices (see `gj.overlap`)."""
 
 import functools
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
@@ -48,9 +48,10 @@ class Exchanges:
         match action:
             case Action.START:
                 snapshot = jax.block_until_ready(_copy_into(self._correction, params))
-                self._flight = threads.start(
-                    lambda: self._run(snapshot, step, shares, is_at_once=False)
-                )
+                run = threads.as_here(lambda: self._run(snapshot, step, shares, is_at_once=False))
+                thread = ThreadPoolExecutor(1)
+                self._flight = thread.submit(run)
+                thread.shutdown(wait=False)
             case Action.APPLY:
                 params = _add(params, self._arrived())
             case Action.RUN:

@@ -3,7 +3,7 @@
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
-from concurrent import futures
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
@@ -134,17 +134,19 @@ class Stepper:
         """The second half of `train`."""
         group, planned, stopped = self._setup.group, segment.plans[0], threading.Event()
         end, epoch = min(planned.last_step, until or planned.last_step), f"epoch {planned.epoch}"
-        with group.synchronised_epoch(segment.dispatch, segment.plans, epoch):
+        with (
+            group.synchronised_epoch(segment.dispatch, segment.plans, epoch),
+            ThreadPoolExecutor(1) as thread,
+        ):
             self._hooks.on_phase("training")
             began = awake.seconds()
             # The steps get the new thread, since a user's stream may be bound to the one that made it.
-            steps = threads.start(lambda: self._take_steps(segment, end, stopped))
+            steps = thread.submit(threads.as_here(lambda: self._take_steps(segment, end, stopped)))
             try:
                 self._blocks.serve(steps, lambda: stopped.is_set() or self._hooks.wish() is Wish.STOP)
             except BaseException:
                 stopped.set()
                 self._blocks.cancel()
-                futures.wait([steps])
                 raise
             state, seconds = steps.result(), awake.seconds() - began
             losses = group.post(

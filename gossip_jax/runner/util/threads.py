@@ -1,7 +1,6 @@
 """Threads that run compiled programs as their caller would."""
 
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
 import jax
@@ -9,11 +8,8 @@ import jax
 Result = TypeVar("Result")
 
 
-def start(function: Callable[[], Result]) -> Future[Result]:
-    """Calls a function in a new thread, with the thread-local settings that JAX reads at run time."""
+def as_here(function: Callable[[], Result]) -> Callable[[], Result]:
+    """Gives a function this thread's values of the settings that JAX reads at run time."""
     for setting in (jax.enable_x64, jax.debug_nans, jax.debug_infs):
         function = setting(setting.value)(function)
-    thread = ThreadPoolExecutor(1)
-    future = thread.submit(function)
-    thread.shutdown(wait=False)
-    return future
+    return function
