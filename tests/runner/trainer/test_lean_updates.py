@@ -1,8 +1,10 @@
 """A training step makes no needless parameter copies, leaks no memory, and can be profiled."""
 
+import gc
 import gzip
 import json
 import re
+import time
 from collections.abc import Iterator
 
 import jax
@@ -83,9 +85,17 @@ def test_the_checker_detects_a_copy(dataset):
 @pytest.mark.slow
 def test_memory_does_not_grow_over_a_run(shallow_mlp):
     setup = set_up(Config(width=16, epochs=6, p=0.5, backend="vmap"), datasets.load("digits"))
-    sizes = []
+    sizes, earlier = [], {id(one): one for one in jax.live_arrays()}
     for progress, _ in stepper.epochs_of_one(setup, initial_progress(setup)):
         jax.block_until_ready(progress.state)
+        # XLA's thread may release the mean replica that it has scored only after the result is out.
+        shapes = {leaf.shape[1:] for leaf in jax.tree.leaves(progress.state.params)}
+        deadline = time.monotonic() + 60
+        while progress.mean is None and any(
+            one.shape in shapes for one in jax.live_arrays() if id(one) not in earlier
+        ):
+            assert time.monotonic() < deadline
+            gc.collect()
         sizes.append(sum(array.nbytes for array in jax.live_arrays()))
     sizes[-1] -= gj.traffic.num_bytes(progress.mean.params)  # which is kept for the test set
     assert len(set(sizes[1:])) == 1, "live arrays are the same after every epoch"
