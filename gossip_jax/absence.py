@@ -65,7 +65,8 @@ def _draw(
 def mask_workers(rounds: Round, absent: Values) -> Round:
     """Removes all contacts of inactive workers from rounds, whichever side initiated them.
 
-    Protocols in which all workers synchronise periodically ignore this: they wait for every worker.
+    `local_sgd`, `diloco` and their relatives average only the active workers, and give all the result.
+    They need a route round, such as `rounds.silent_round`: a peer round holds only contacts.
 
     Args:
       rounds: a round, or stacked rounds, of W workers.

@@ -25,6 +25,7 @@ class Purpose(enum.IntEnum):
     COMPRESSION = 6
     SHARDS = 7
     SAMPLE = 8
+    PARTICIPATION = 9
 
 
 def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:

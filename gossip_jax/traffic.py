@@ -10,11 +10,15 @@ workers on one device are not counted.
 
 All-reduce (All-reduce SGD, EASGD) is counted as a ring all-reduce, in which every worker sends
 `2 (W - 1) / W` times the parameters. No all-reduce sends less.
+
+These are the bytes *sent* by this library's transport. The bytes *needed* leave out what it sends
+between workers that are not in contact, and for inactive ones. They compare protocols, not programs.
 """
 
+import collections
 import dataclasses
-from collections.abc import Iterator
-from typing import Any
+import functools
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
@@ -22,13 +26,15 @@ import numpy as np
 from jaxtyping import Bool, Float64
 
 from gossip_jax._compat import _deprecated
+from gossip_jax._util._typing import PyTree
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.rounds import Round, in_contact, routes_in_use
+from gossip_jax.rounds import Round
 from gossip_jax.schedules import CommunicationSchedule
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
-_BATCH_ENTRIES = 2**25  # in the [rounds, W, W] and [rounds, E, W] arrays that are built at once
+Direction = Literal["both", "pull", "push"]
+"""Whether a worker that contacts a peer needs to swap with it, to receive, or to send."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,7 +42,8 @@ class Traffic:
     """The exchanges and bytes of a run. The traffic of consecutive parts of a run can be added."""
 
     exchanges: float  # between two workers (point-to-point), or among all (collective)
-    bytes_sent: Float64[np.ndarray, " W"]  # by each worker
+    bytes_sent: Float64[np.ndarray, " W"]  # by each worker; NaN if unknown
+    bytes_unneeded: Float64[np.ndarray, " W"] | float = 0.0  # the part that no contact needs
 
     @staticmethod
     def zero(num_workers: int) -> "Traffic":
@@ -48,12 +55,26 @@ class Traffic:
         """The most bytes that any one worker sends."""
         return float(self.bytes_sent.max())
 
+    @property
+    def bytes_needed(self) -> Float64[np.ndarray, " W"]:
+        """The bytes that each worker has to send for the protocol's contacts."""
+        return self.bytes_sent - self.bytes_unneeded
+
     def __add__(self, other: "Traffic") -> "Traffic":
-        return Traffic(self.exchanges + other.exchanges, self.bytes_sent + other.bytes_sent)
+        return Traffic(
+            self.exchanges + other.exchanges,
+            self.bytes_sent + other.bytes_sent,
+            self.bytes_unneeded + other.bytes_unneeded,
+        )
 
 
 def point_to_point(
-    rounds: Round, params: Any, wire_dtype: Any = None, num_devices: int | None = None
+    rounds: Round,
+    params: Any,
+    wire_dtype: Any = None,
+    num_devices: int | None = None,
+    *,
+    direction: Direction = "both",
 ) -> Traffic:
     """Counts the traffic of sending replicas over the routes in use.
 
@@ -65,24 +86,81 @@ def point_to_point(
       params: one worker's parameters, or their shapes and dtypes.
       wire_dtype: the dtype that they are sent in. Default: their own.
       num_devices: the number of devices, each with W / num_devices workers. Default: W.
+      direction: what a contact needs in a peer round.
     """
-    times, contacts = np.zeros(rounds.graph.num_routes, np.int64), 0
-    for batch in _batches(rounds):
-        in_use = np.asarray(routes_in_use(batch))
-        times += in_use.sum(axis=tuple(range(in_use.ndim - 1)), dtype=np.int64)
-        contacts += int(np.count_nonzero(in_contact(batch)))
-    return _over_routes(rounds.graph, times, contacts / 2, params, wire_dtype, num_devices)
+    graph, count = rounds.graph, rounds.num_workers
+    device = np.arange(count) * (num_devices or count) // count
+    if rounds.peer is None:
+        times, contacts, needed = _count_routes(rounds, device)
+    else:
+        times, contacts, needed = _count_peers(rounds, device, direction)
+    sent = _over_routes(graph, times, float(contacts), params, wire_dtype, num_devices)
+    unneeded = sent.bytes_sent - needed * float(num_bytes(params, wire_dtype))
+    return dataclasses.replace(sent, bytes_unneeded=unneeded)
 
 
-def _batches(rounds: Round) -> Iterator[Round]:
-    """Splits stacked rounds, so that counting those of many workers takes bounded memory."""
-    graph, shape = rounds.graph, np.shape(rounds.step)
-    size = max(_BATCH_ENTRIES // (graph.num_workers * max(graph.num_workers, graph.num_routes)), 1)
-    if np.size(rounds.step) <= size:
-        yield rounds
-        return
-    batch_of_round = np.arange(np.size(rounds.step)).reshape(shape) // size
-    yield from (select_rounds(rounds, batch_of_round == i) for i in range(batch_of_round.max() + 1))
+def unknown(rounds: Round, params: PyTree) -> Traffic:
+    """The contacts of a protocol that does not say what it sends, with NaN for the bytes."""
+    return Traffic(point_to_point(rounds, params).exchanges, np.full(rounds.num_workers, np.nan))
+
+
+def _count_peers(
+    rounds: Round, device: np.ndarray, direction: Direction
+) -> tuple[np.ndarray, int, np.ndarray]:
+    """Returns the uses of each route, the pairs in contact, and each worker's needed messages."""
+    graph, peers = rounds.graph, np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
+    step, worker = np.nonzero((peers >= 0) & (peers != np.arange(rounds.num_workers)))
+    peer = peers[step, worker]
+    is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
+    in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), _route_between(graph)
+    in_use[step, route[worker, peer]] = in_use[step, route[peer, worker]] = True
+    is_needed = (device[worker] != device[peer]) & (is_first | (direction != "both"))
+    senders = {"both": [worker, peer], "pull": [peer], "push": [worker]}[direction]
+    needed = np.bincount(np.stack(senders)[:, is_needed].ravel(), minlength=rounds.num_workers)
+    return in_use[:, :-1].sum(axis=0), int(is_first.sum()), needed
+
+
+@functools.lru_cache(maxsize=4)
+def _route_between(graph: Graph) -> np.ndarray:
+    """Returns int [W, W]: the first route on which worker i receives from worker k, or -1."""
+    found = np.full((graph.num_workers,) * 2, -1, np.int32)
+    route, receiver = np.nonzero(graph.first_route_mask)
+    found[receiver, graph.sources[route, receiver]] = route
+    return found
+
+
+def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:
+    """Like `_count_peers`, for route rounds. Equal rounds are counted together."""
+    graph, count = rounds.graph, rounds.num_workers
+    in_use = np.asarray(rounds.routes).reshape(np.size(rounds.step), graph.num_routes)
+    kinds = collections.Counter(row.tobytes() for row in np.hstack([in_use, _active(rounds)]))
+    contacts, needed = 0, np.zeros(count)
+    for kind, times in kinds.items():
+        routes, active = np.split(np.frombuffer(kind, bool), [graph.num_routes])
+        sources = graph.sources[routes]
+        route, receiver = np.nonzero(graph.receives[routes] & active & active[sources])
+        sender, receiver = np.divmod(np.unique(sources[route, receiver] * count + receiver), count)
+        pairs = np.minimum(sender, receiver) * count + np.maximum(sender, receiver)
+        contacts += times * len(np.unique(pairs))
+        needed += times * np.bincount(sender[device[sender] != device[receiver]], minlength=count)
+    return in_use.sum(axis=0), contacts, needed
+
+
+def _active(rounds: Round) -> Bool[np.ndarray, "T W"]:
+    shape = np.size(rounds.step), rounds.num_workers
+    return (
+        np.ones(shape, bool)
+        if rounds.inactive is None
+        else ~np.reshape(np.asarray(rounds.inactive), shape)
+    )
+
+
+def _needed_by_active(sent: Traffic, rounds: Round, period: int) -> Traffic:
+    """Marks what inactive workers send in a collective as unneeded."""
+    if rounds.inactive is None or not sent.exchanges:
+        return sent
+    inactive = ~_active(rounds)[is_sync_step(rounds, period).ravel()]
+    return dataclasses.replace(sent, bytes_unneeded=sent.bytes_sent * inactive.mean(axis=0))
 
 
 def expected_point_to_point(
@@ -95,6 +173,7 @@ def expected_point_to_point(
     """The expectation of `point_to_point` for the schedule `draw` over steps 1 to `num_updates`.
 
     In a round-robin schedule all routes count equally often, which is exact after whole cycles.
+    The needed bytes are left unknown.
     """
     times = draw.route_probability() * (num_updates // draw.period)
     exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
@@ -109,7 +188,8 @@ def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
       params: one worker's parameters, or their shapes and dtypes.
       period: τ.
     """
-    return _ring_all_reduce(rounds.num_workers, is_sync_step(rounds, period).sum().item(), params)
+    sent = _ring_all_reduce(rounds.num_workers, is_sync_step(rounds, period).sum().item(), params)
+    return _needed_by_active(sent, rounds, period)
 
 
 def expected_all_reduce(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
@@ -127,7 +207,8 @@ def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
     """
     times, others = is_sync_step(rounds, period).sum().item(), rounds.num_workers - 1
     each = float(times * others * num_bytes(message))
-    return Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
+    sent = Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
+    return _needed_by_active(sent, rounds, period)
 
 
 def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
@@ -162,10 +243,10 @@ def _over_routes(
 ) -> Traffic:
     """The traffic if route e is used `times[e]` times."""
     device = np.arange(graph.num_workers) * (num_devices or graph.num_workers) // graph.num_workers
-    is_sent = device[graph.sources] != device  # [E, W], by receiver
-    sent = [np.bincount(s, i, graph.num_workers) for s, i in zip(graph.sources, is_sent, strict=True)]
-    replicas = times @ np.array(sent).reshape(graph.sources.shape)
-    return Traffic(exchanges, replicas * float(num_bytes(params, wire_dtype)))
+    sources, times = graph.sources[times > 0], times[times > 0]
+    messages = times[:, None] * (device[sources] != device)  # by route and receiver
+    replicas = np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)
+    return Traffic(exchanges, replicas * float(num_bytes(params, wire_dtype)), np.nan)
 
 
 def _ring_all_reduce(num_workers: int, exchanges: int, params: Any) -> Traffic:

@@ -22,6 +22,7 @@ OuterStep = Callable[..., tuple[Any, Any]]
 """(values, state, round) -> (new values, new state), with values in float32 or wider."""
 
 _MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its own collective
+_NO_WEIGHT = 1e-20  # rounds to 0 in a mean, but a device with only inactive workers can divide by it
 
 
 def periodic(
@@ -34,7 +35,6 @@ def periodic(
     is_collective: bool = True,
     finish: OuterStep | None = None,
     start: int | None = None,
-    takes_weights: bool = False,
 ) -> Protocol:
     """Creates a protocol that replaces each worker's parameters at every τ-th step.
 
@@ -49,13 +49,11 @@ def periodic(
       communicate: maps the parameters after the local step to the new ones. It must treat leaves
         independently: it gets a list of some of them, and the same leaves of the state.
       has_outer: whether the state has outer parameters, `params`. Then `communicate` gets the
-        `displacement` from them.
-      is_collective: whether all workers take part, whatever the round says.
+        `displacement` from them, times the worker's weight. Otherwise it also gets the weights.
+      is_collective: whether all workers get one result. A round's inactive workers add nothing to it.
       finish: if given, maps all results of `communicate`, as one tree, to the new parameters. It also
         gets the extra arguments of `update`.
       start: if given, only steps after this one synchronise.
-      takes_weights: whether `communicate` also gets the workers' weights, or None, and applies them.
-        Otherwise it gets weighted values.
 
     Raises:
       ValueError: τ is out of range.
@@ -64,23 +62,34 @@ def periodic(
 
     def is_due(round: Round) -> Array:
         is_multiple = round.step % period == 0
+        if is_collective and round.inactive is not None:
+            is_multiple &= ~round.inactive.all(axis=-1)
         return is_multiple if start is None else is_multiple & (round.step > start)
 
     def advance(tree: Any, base: Any, state: Any, round: Any, extra_args: Any) -> tuple[Any, Any]:
         """Synchronises if due. The parameters are `base + tree`, or `tree` if `base` is None."""
         leaves, structure = jax.tree.flatten(tree)
         base = None if base is None else jax.tree.leaves(base)
+        inactive = round.inactive if is_collective else None
+        weights = _without(inactive, extra_args.get("worker_weights"))
 
         def exchanged(part: list[int], replica: Replica, state: Any) -> tuple[list[Array], Any]:
             own, values = _select(state, part), [replica.read(Piece(i)) for i in part]
             if has_outer:
                 values = displacement(own.params, values, [replica.like(i) for i in part])
-            weights = extra_args.get("worker_weights")  # their mean is 1
-            if weights is not None and not takes_weights:
-                values = [
-                    _finite.weighted(one, weights[axis.worker_index(axis_name)]) for one in values
-                ]
-            values, own = communicate(values, own, round, *[weights] * takes_weights)
+            withheld = []
+            if inactive is not None:
+                is_out = inactive[axis.worker_index(axis_name)]
+                values = [jnp.where(is_out & ~jnp.isfinite(one), 0, one) for one in values]
+                if hasattr(own, "error"):  # error feedback waits until the worker is active again
+                    withheld = [jnp.where(is_out, one, 0) for one in own.error]
+                    own = own._replace(error=[jnp.where(is_out, 0, one) for one in own.error])
+            if has_outer and weights is not None:
+                weight = weights[axis.worker_index(axis_name)]
+                values = [_finite.weighted(one, weight) for one in values]
+            values, own = communicate(values, own, round, *[weights] * (not has_outer))
+            if withheld:
+                own = own._replace(error=optax.tree.add(own.error, withheld))
             return values, _merge(state, part, own)
 
         def finished(values: list[Array], state: Any) -> tuple[list[Array], Any]:
@@ -141,6 +150,14 @@ def periodic(
         make_apply=lambda local: _in_place.then(local, synchronise),
         turns=Turns(is_due),
     )
+
+
+def _without(inactive: Array | None, weights: Array | None) -> Array | None:
+    """Returns the workers' weights, with a mean of 1, if the inactive ones count nothing."""
+    if inactive is None:
+        return weights
+    weights = jnp.where(inactive, _NO_WEIGHT, jnp.float32(1) if weights is None else weights)
+    return weights / weights.mean()
 
 
 class Replica(NamedTuple):

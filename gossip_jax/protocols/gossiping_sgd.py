@@ -7,9 +7,11 @@ push:  θ_i ← u_i + mean of θ_i and of θ_k for every k that selected i
 from typing import Any, Literal
 
 from jax import Array
+from jax.typing import DTypeLike
 
 from gossip_jax import traffic
 from gossip_jax._core._protocol import Protocol
+from gossip_jax._util._typing import PyTree
 from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.rounds import Round, initiated
@@ -86,6 +88,16 @@ def _push(round: Round) -> tuple[Round, Array]:
 _WEIGHTS = {"pull": _pull, "push": _push}
 
 
+def _traffic(
+    rounds: Round,
+    params: PyTree,
+    wire_dtype: DTypeLike | None = None,
+    num_devices: int | None = None,
+    variant: traffic.Direction = "pull",
+) -> traffic.Traffic:
+    return traffic.point_to_point(rounds, params, wire_dtype, num_devices, direction=variant)
+
+
 SPEC = Spec(
     factory=gossiping_sgd,
     label="Gossiping SGD",
@@ -94,7 +106,7 @@ SPEC = Spec(
     color="tab:orange",
     line="--",
     rounds="peers",
-    traffic=traffic.point_to_point,
+    traffic=_traffic,
     options=(
         Option(
             "variant",

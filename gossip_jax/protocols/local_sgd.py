@@ -27,7 +27,7 @@ def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -
     If `round.step % τ == 0`, every worker takes the mean of all parameters after the local step. The
     local optimizer's state, such as a momentum, is not averaged: with plain SGD and τ = 1 this is
     All-reduce SGD, but with a momentum or Adam it is not. Steps after the last multiple of τ are not
-    averaged.
+    averaged. Workers that the round marks as inactive count nothing, and get the mean too (FedAvg).
 
     Args:
       period: the communication period τ, 1 or more.
@@ -78,9 +78,7 @@ def averaging(
         """Keeps what rounding left out, so that progress below the wire precision is not lost."""
         return mean + _finite.difference(own, wire.round_to(own, wire_dtype))
 
-    return periodic(
-        owner, period, axis_name, optax.init_empty_state, average, start=start, takes_weights=True
-    )
+    return periodic(owner, period, axis_name, optax.init_empty_state, average, start=start)
 
 
 def count_traffic(rounds: Round, params: Any, period: int, wire_dtype: Any = None) -> Traffic:

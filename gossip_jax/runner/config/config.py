@@ -176,7 +176,8 @@ class Config:
     @property
     def exchanges_apart(self) -> bool:
         """Whether exchanges run between or beside the steps, and not as part of them."""
-        return bool(self.communication.overlap or self.communication.balance)
+        to = self.communication
+        return bool(to.overlap or to.balance or to.participation < 1 or to.worker_weights == "examples")
 
     @property
     def traced(self) -> dict[str, Any]:

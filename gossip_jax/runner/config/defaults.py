@@ -27,11 +27,11 @@ _FALLBACKS: dict[str, Any] = {
 }
 
 DEPENDS_ON = {
-    "dirichlet_alpha": ("shards", "dirichlet"),
-    "graph": ("peers", "graph"),
-    "routes": ("peers", "graph"),
+    "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
+    "graph": ("peers", ("graph",)),
+    "routes": ("peers", ("graph",)),
 }
-"""Settings that take effect only if another setting has this value."""
+"""Settings that take effect only if another setting has one of these values."""
 
 _IDLE_WITH = {
     "width": ("model", FIXED_WIDTH_MODELS),
@@ -88,7 +88,7 @@ def unused(config: "Config") -> set[str]:
     of_tasks = {name for other in TASKS.values() for name in (*other.options, *other.reads)}
     of_tasks.add("image_size")  # only a user's images read it
     names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all tasks have those
-    names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] != needed}
+    names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] not in needed}
     if config.communication.routes == "pairs":  # the one value for peers other than a graph
         names ^= {"routes"}
     if not spec.needs_schedule:

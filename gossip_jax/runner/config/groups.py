@@ -108,11 +108,13 @@ class DataConfig:
     """Train on a random subset of this size, taken after the validation split. Default: all."""
 
     shards: Shards = field(default="iid", metadata=RESULT | ADDED)
-    """How training examples are partitioned into equal shards: at random (iid), or non-IID, with
-    Dirichlet class proportions (dirichlet) or sorted by class (by_label)."""
+    """How training examples are partitioned. Into equal shards: at random (iid), with Dirichlet class
+    proportions (dirichlet), or sorted by class (by_label). Or without dropping any: two sorted pieces a
+    worker (two_pieces), each class in Dirichlet proportions over the workers (dirichlet_unequal), or by
+    the task's own IDs (by_group)."""
 
     dirichlet_alpha: float = field(default=1.0, metadata=RESULT | ADDED)
-    """With --shards dirichlet: the concentration. 0.1 is strongly non-IID, 1 mildly so."""
+    """The concentration of Dirichlet --shards. 0.1 is strongly non-IID, 1 mildly so."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -265,6 +267,19 @@ class CommunicationConfig:
     shares: tuple[int, ...] = field(default=(), metadata=RESULT | ADDED)
     """--balance with fixed shares, which is reproducible: one number a worker. With 4 1, the second
     takes one step for every four of the first."""
+
+    worker_weights: Literal["equal", "steps", "examples"] = field(
+        default="steps", metadata=COMPILED | ADDED
+    )
+    """What a replica counts in exchanges and in the mean replica: the same as the others, its share of
+    the steps under --balance, or its number of training examples, as in FedAvg. examples is for the
+    same protocols as --overlap."""
+
+    participation: Annotated[float, tyro.conf.arg(metavar="C")] = field(
+        default=1.0, metadata=COMPILED | ADDED
+    )
+    """Client sampling: in each period, only this random share of the workers trains and is averaged.
+    For local_sgd, which is then FedAvg, and diloco."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -122,11 +122,11 @@ def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
     _require(bits is None or not config["delayed"], "wire_bits", "left out with --delayed", bits)
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
-        why = f"without {flag(other)} {needed}"
+        why = f"without {flag(other)} {needed[0]}"
         if other == "peers" and not config.spec.needs_schedule:
             why = f"with {config.spec.name}"
-        elif config[other] == needed:
-            why = f"with {flag(other)} {needed}"
+        elif config[other] in needed:
+            why = f"with {flag(other)} {config[other]}"
         raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
 
 
@@ -193,9 +193,16 @@ def _check_exchanges_apart(config: "Config") -> None:
         f"a positive number for each of the {workers} workers",
         _listed(settings.shares),
     )
+    _require(0 < settings.participation <= 1, "participation", "in (0, 1]", settings.participation)
     if not config.exchanges_apart:
         return
-    given = flag(next(name for name in ("overlap", "shares", "balance") if config[name]))
+    flags = (flag(name) for name in ("overlap", "shares", "balance") if config[name])
+    given = next(flags, "--worker-weights examples")
+    if settings.participation < 1:
+        given, is_allowed = "--participation", settings.protocol in ("local_sgd", "diloco")
+        _require(is_allowed, "protocol", f"local_sgd or diloco with {given}", settings.protocol)
+        is_measured = settings.balance and not settings.shares  # speeds would follow the sample
+        _require(not is_measured, "balance", f"replaced by --shares with {given}", settings.balance)
     protocols = ", ".join(name for name, spec in SPECS.items() if spec.can_overlap)
     _require(config.spec.can_overlap, "protocol", f"one of {protocols} with {given}", settings.protocol)
     for name in ("asynchronous", "delayed", "drop_rate", "pace", "profile"):

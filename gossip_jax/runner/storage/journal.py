@@ -102,6 +102,7 @@ class Journal:
             "settings": self._settings(),
             "exchanges": progress.traffic.exchanges,
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
+            "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
             "other_bytes": self.setup.bill.total,
             "seconds": progress.seconds,
             "confirmed": self.confirmed,
@@ -157,7 +158,8 @@ class Journal:
         for worker in range(setup.config.training.workers):
             if worker not in setup.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
-        sent = Traffic(notes["exchanges"], np.array(notes["bytes_sent"], np.float64))
+        sizes = notes["bytes_sent"], notes.get("bytes_unneeded")  # None becomes NaN: unknown
+        sent = Traffic(notes["exchanges"], *(np.array(one, np.float64) for one in sizes))
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         if "loss" not in notes:
@@ -260,6 +262,8 @@ def _with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Pr
         (planned,) = plan.of_next_epoch([setup], [progress])
         if planned.communicates_at(step):  # it was counted before it had started
             total, early = progress.traffic, plan.sent(setup, planned, [step])
-            sent = Traffic(total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent)
+            sent = Traffic(
+                total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
+            )
             return progress._replace(exchange=Scheduled(step), traffic=sent)
     return progress

@@ -37,7 +37,7 @@ SET_ASIDE = "set-aside-"
 """With a number, the name of a directory with checkpoints that its parent run does not continue."""
 
 _LEFT_BY_A_KILLED_START = (LOCK, "config.json.partial")
-_TAIL_BYTES = 2**18  # of metrics.jsonl: hundreds of lines
+_TAIL_BYTES = 2**21  # of metrics.jsonl: two lines, even with dozens of metrics of 1,024 workers
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 
 

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array
+from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks import checks
 from gossip_jax.runner.tasks.data import Dataset, checksum, number_of
@@ -104,6 +105,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         load=functools.partial(_load_data, source),
         make=lambda dataset, frozen=None: _learner(source.load(), frozen),
         labels=functools.partial(_labels, source),
+        groups=functools.partial(_groups, source),
+        stacked=functools.partial(_stacked, source),
         frozen=functools.partial(_load_frozen, source),
         optimizer=lambda rate: _optimizer(source.load(), rate),
         schedule=lambda: source.load().schedule,
@@ -219,6 +222,34 @@ def _labels(source: Source, examples: Any) -> Any:
     if not 0 <= int(found.min()) <= int(found.max()) < MAX_CLASSES:
         raise ValueError(f"{expected}; got {found.min()} to {found.max()}")
     return found
+
+
+def _groups(source: Source, examples: PyTree) -> np.ndarray | None:
+    groups, what = source.load().groups, f"the groups function of {source.reference}"
+    if groups is None:
+        return None
+    with user_code(what):
+        found = np.asarray(groups(examples))
+        found = np.array(found.tolist()) if found.dtype == object else found  # as pandas holds strings
+    is_whole = found.dtype.kind == "f" and (found == found.round()).all()  # a column of the features
+    if not (found.dtype.kind in "biuSU" or is_whole) or found.shape != (number_of(examples),):
+        raise ValueError(
+            f"{what} must return an integer or a string for each example; got "
+            f"{found.dtype}{list(found.shape)}"
+        )
+    return found
+
+
+def _stacked(source: Source, params: PyTree) -> PyTree:
+    if (stacked := source.load().stacked) is None:
+        return None
+    with user_code(what := f"the stacked function of {source.reference}"):
+        marks = stacked(params)
+    try:
+        marks = jax.tree.broadcast(marks, params)
+        return jax.tree.map(lambda mark, leaf: bool(mark) and leaf.ndim > 0, marks, params)
+    except (ValueError, TypeError) as error:
+        raise ValueError(f"{what} must return booleans, in a prefix of the parameters' tree") from error
 
 
 def _learner(task: Task, frozen: Any) -> Learner:

@@ -1,10 +1,11 @@
-"""Partitions the training set into equal shards, IID or non-IID."""
+"""Partitions the training set into shards, IID or non-IID."""
 
 from typing import Any, Literal, TypeVar
 
 import jax
 import numpy as np
 from jax import Array
+from jaxtyping import PyTree
 
 from gossip_jax import keys
 from gossip_jax.keys import Purpose
@@ -12,8 +13,13 @@ from gossip_jax.runner.tasks import data
 
 T = TypeVar("T")  # a pytree of arrays, whose first axis indexes the examples
 
-Shards = Literal["iid", "dirichlet", "by_label"]
+Shards = Literal["iid", "dirichlet", "by_label", "two_pieces", "dirichlet_unequal", "by_group"]
 """How the examples are partitioned."""
+
+EQUAL = ("iid", "dirichlet", "by_label")
+"""The partitions of `divide`. The others are those of `divide_unequally`."""
+
+_MOST_DRAWS = 1_000
 
 
 def divide(
@@ -47,8 +53,7 @@ def divide(
     if shards == "iid":
         return equal
     assert labels is not None
-    key_data = jax.random.key_data(keys.derive(key, Purpose.SHARDS))
-    random = np.random.default_rng(np.asarray(key_data).tolist())
+    random = _generator(key)
     order = random.permutation(len(labels))
     classes, class_index = np.unique(labels[order], return_inverse=True)
     if shards == "by_label":
@@ -57,6 +62,64 @@ def divide(
     else:
         taken = order[_dirichlet_order(class_index, len(classes), num_workers, alpha, random)]
     return data.shard(data.take(train, taken), num_workers)
+
+
+def divide_unequally(
+    train: T, ids: np.ndarray, num_workers: int, shards: Shards, alpha: float, key: Array
+) -> T:
+    """Like `divide`, but keeps every example. Each leaf is an array of W objects, the workers' arrays.
+
+    `ids` are the examples' classes or, for `by_group`, their groups. These go to the workers in turn,
+    in ascending order. `two_pieces` sorts by class, cuts 2 W pieces, and gives each worker two at
+    random. `dirichlet_unequal` divides each class among the workers in Dirichlet proportions, and draws
+    again until no worker is empty.
+
+    Raises:
+      ValueError: a worker would have no example.
+    """
+    random, (names, index) = _generator(key), np.unique(ids, return_inverse=True)
+    available, unit = (
+        (len(names), "groups") if shards == "by_group" else (len(ids) // 2, "pairs of examples")
+    )
+    if available < num_workers:
+        raise ValueError(
+            f"with --shards {shards}, --workers must be at most the {available} {unit} in the "
+            f"training set; got {num_workers}"
+        )
+    owner, by_class = index % num_workers, np.argsort(index, kind="stable")
+    if shards == "two_pieces":
+        piece = np.arange(len(ids)) * 2 * num_workers // len(ids)
+        owner[by_class] = random.permutation(2 * num_workers)[piece] // 2
+    elif shards == "dirichlet_unequal":
+        counts = _dirichlet_counts(np.bincount(index), num_workers, alpha, random)
+        owner[by_class] = np.repeat(np.tile(np.arange(num_workers), len(names)), counts.ravel())
+    places = np.split(np.argsort(owner, kind="stable"), np.cumsum(np.bincount(owner))[:-1])
+    return jax.tree.map(lambda leaf: np.fromiter((leaf[own] for own in places), object), train)
+
+
+def sizes_of(shards: PyTree) -> np.ndarray:
+    """Returns int [W]: the number of examples in each shard."""
+    return np.array([len(own) for own in jax.tree.leaves(shards)[0]])
+
+
+def _generator(key: Array) -> np.random.Generator:
+    key_data = jax.random.key_data(keys.derive(key, Purpose.SHARDS))
+    return np.random.default_rng(np.asarray(key_data).tolist())
+
+
+def _dirichlet_counts(
+    class_sizes: np.ndarray, num_workers: int, alpha: float, random: np.random.Generator
+) -> np.ndarray:
+    """Returns int [classes, W]: how many examples of each class each worker gets."""
+    for _ in range(_MOST_DRAWS):
+        proportions = random.dirichlet(np.full(num_workers, alpha), len(class_sizes))
+        ends = np.rint(proportions.cumsum(axis=1) * class_sizes[:, None]).astype(int)
+        if (counts := np.diff(ends, prepend=0)).any(axis=0).all():
+            return counts
+    raise ValueError(
+        f"--shards dirichlet_unequal left a worker without examples in each of {_MOST_DRAWS:,} draws: "
+        f"give fewer --workers than {num_workers}, or a higher --dirichlet-alpha than {alpha}"
+    )
 
 
 def _dirichlet_order(
@@ -81,5 +144,5 @@ def _dirichlet_order(
 
 def label_counts(labels: np.ndarray) -> np.ndarray:
     """Counts each worker's examples by class: maps int [W, n] to int [W, classes]."""
-    num_classes = int(labels.max()) + 1
+    num_classes = max(int(row.max()) for row in labels) + 1
     return np.stack([np.bincount(row, minlength=num_classes) for row in labels])

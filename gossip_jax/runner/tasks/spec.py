@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import optax
 from jax import Array
+from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
@@ -44,6 +45,8 @@ class TaskSpec:
       reads: the settings that `load` takes.
       uses_data_dir: whether `--data-dir` can have an effect.
       labels: `examples -> int [n]`, the classes for non-IID shards. None if there are no classes.
+      groups: `examples -> [n]`, the IDs for `--shards by_group`, or None.
+      stacked: `params -> booleans`, see `Task`; or None if the task does not say.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None.
       optimizer: `learning rate -> transformation`, used if the setting `optimizer` is "task".
@@ -59,6 +62,8 @@ class TaskSpec:
     reads: tuple[str, ...] = ()
     uses_data_dir: bool = True
     labels: Callable[[Any], np.ndarray] | None = None
+    groups: Callable[[PyTree], np.ndarray | None] = lambda examples: None
+    stacked: Callable[[PyTree], PyTree] = lambda params: None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[[], Any] = lambda: None
     optimizer: Callable[[Array], optax.GradientTransformation] | None = None

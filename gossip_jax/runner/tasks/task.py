@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol, runtime_checkable
 
 import optax
+from jaxtyping import PyTree
+from numpy.typing import ArrayLike
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
@@ -13,7 +15,10 @@ from gossip_jax.runner.tasks.metric import Metric
 
 @runtime_checkable
 class Stream(Protocol):
-    """Training data that is read batch by batch. Use it as `Dataset.train`, with `--steps`."""
+    """Training data that is read batch by batch. Use it as `Dataset.train`, with `--steps`.
+
+    For `--worker-weights examples`, it also needs a method `num_examples(worker, num_workers)`.
+    """
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -51,6 +56,10 @@ class Task:
       frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
         saved.
       labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
+      groups: `examples -> [n]`, integers or strings such as the ID of each example's user or site.
+        `--shards by_group` gives worker i the i-th in ascending order.
+      stacked: `params -> booleans`, a prefix of their tree that marks arrays whose first axis counts
+        layers. An `--optimizer` that works on a matrix or a layer then sees each by itself.
       sample: `params -> str`, called on the host with the mean replica and printed after training.
       export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
       optimizer: each worker's optimizer, instead of `--optimizer`. Either a function
@@ -90,6 +99,8 @@ class Task:
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     eval_batch_size: int = 256
     name: str = "task"
+    groups: Callable[[PyTree], ArrayLike] | None = None
+    stacked: Callable[[PyTree], PyTree] | None = None
 
     def __post_init__(self) -> None:
         if not self.metrics or not all(isinstance(metric, Metric) for metric in self.metrics):
@@ -107,7 +118,8 @@ class Task:
                 )
         if not isinstance(self.eval_batch_size, numbers.Integral) or self.eval_batch_size < 1:
             raise ValueError(f"Task: eval_batch_size must be 1 or more; got {self.eval_batch_size}")
-        for name in ("init", "loss", "score", "count", "labels", "sample", "export", "schedule"):
+        optional = ("score", "count", "labels", "groups", "stacked", "sample", "export", "schedule")
+        for name in ("init", "loss", *optional):
             value = getattr(self, name)
             if not callable(value) and (value is not None or name in ("init", "loss")):
                 raise ValueError(f"Task: {name} must be a function; got {type(value).__name__}")

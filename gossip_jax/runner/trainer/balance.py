@@ -22,6 +22,7 @@ class Balancer:
     def __init__(self, setup: Setup, say: Callable[[str], object], is_replay: bool = False):
         self._setup, self._say, self._is_replay = setup, say, is_replay
         self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
+        self.may_advise &= setup.config.communication.participation == 1  # or some wait by design
 
     def follow(
         self, shares: Shares | None, step: int, active: np.ndarray, polls: Polls

@@ -19,11 +19,13 @@ from jaxtyping import PyTree
 
 from gossip_jax import keys
 from gossip_jax.keys import Purpose
+from gossip_jax.rounds import Round
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.dispatch import Block
+from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.partition import ShardStream, read_stream
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
@@ -192,7 +194,7 @@ def _permutation(key: Array, first_step: int, worker: int, size: int) -> Array:
 class Loaded(NamedTuple):
     """A block on the devices. What lies after its last step is padding."""
 
-    block: Block
+    cohorts: list[tuple[np.ndarray, Block]]  # each with its rows; without --participation, one of all
     steps: range  # for each of its steps, the number of steps before it
     is_active: np.ndarray  # bool [seeds, K, W]: who takes which of them
 
@@ -207,6 +209,7 @@ class Blocks:
         self._rows = dict(zip(setup.local_workers, setup.rows(setup.local_workers), strict=True))
         program, traced = setup.program, setup.traced
         workers = setup.workers if program.stepping is program.placement else setup.local_workers
+        self._is_sampled = setup.config.communication.participation < 1
         if len(workers) < setup.config.training.workers:
             traced[WORKERS] = np.array(workers, np.int32)
         if FROZEN in traced:
@@ -218,8 +221,15 @@ class Blocks:
     def seek(self, step: int, shares: Shares | None) -> None:
         """Reads what each worker needs after a step. Raises like `Batches.seek`."""
         (done,) = self._own_steps(np.array([step]), shares).tolist()
+        needed = {worker: done[row] for worker, row in self._rows.items()}
+        if self._is_sampled:
+            setup = self._setup
+            steps = np.array(setup.steps_of(step // setup.updates_per_epoch + 1))
+            takes_part = sampled(setup.config, setup.workers, np.append(steps, step + 1)).any(axis=0)
+            takes_part[min(needed)] = True  # for the shapes of a batch
+            needed = {worker: own for worker, own in needed.items() if takes_part[worker]}
         for batches in self._batches:
-            self._batch = batches.seek({worker: done[row] for worker, row in self._rows.items()})
+            self._batch = batches.seek(needed)
 
     def serve(self, steps: Future[PyTree], must_stop: Callable[[], bool]) -> None:
         """Reads ahead while another thread takes `steps`; once it `must_stop`, only what they need."""
@@ -236,9 +246,11 @@ class Blocks:
 
     def load(self, step: int, plans: Sequence[Plan], shares: Shares | None) -> Loaded:
         """Loads the block after a step."""
-        setup, program = self._setup, self._setup.program
+        setup = self._setup
         length = min(_MOST_STEPS, setup.updates_per_epoch, _MOST_BYTES // num_bytes(self._batch) or 1)
         steps = np.minimum(step + np.arange(1 + length), plans[0].last_step)
+        if self._is_sampled:  # the next period has other cohorts
+            steps = np.minimum(steps, (step // setup.config["period"] + 1) * setup.config["period"])
         # It ends before a slow worker's next epoch, which may still be being read.
         own_steps = self._own_steps(steps, shares)
         epoch_ends = (own_steps[0] // setup.updates_per_epoch + 1) * setup.updates_per_epoch
@@ -248,19 +260,39 @@ class Blocks:
         rounds, absent = stack([jax.tree.map(lambda leaf: leaf[indices], one[:2]) for one in plans])
         shape = len(plans), *is_taken.shape
         is_active = np.ones(shape, bool) if absent is None else ~absent.reshape(shape)
-        if shares is not None:  # then there is one seed, and the program has this process's workers
+        local, cohorts = np.array([*self._rows.values()]), list[tuple[np.ndarray, Block]]()
+        is_local = shares is not None or self._is_sampled
+        if is_local:  # then there is one seed, and the program has this process's workers
             is_active &= is_taken
-            absent = ~is_active[0][:, [*self._rows.values()]]
+            is_taken = is_active[0] if self._is_sampled else is_taken
+        for rows, trains in setup.program.cohorts.divide(is_taken[:, local].any(axis=0)):
+            chosen = local[rows]
+            if is_local:
+                absent = ~(is_active[0][:, chosen] & trains)
+            read = np.where(is_taken[:, chosen] & trains, own_steps[1:, chosen], 0)
+            workers = np.array(setup.workers, np.int32)[chosen]
+            cohorts.append((rows, self._block(workers, read, rounds, absent)))
+        return Loaded(cohorts, range(step, steps[-1]), is_active)
+
+    def _block(
+        self, workers: np.ndarray, steps: np.ndarray, rounds: Round, absent: np.ndarray | None
+    ) -> Block:
+        """Puts the batches of the workers' own steps [K, workers] on the devices; none for step 0."""
+        program, seeds = self._setup.program, len(self._batches)
         like, structure = jax.tree.flatten(self._batch)
-        leaves = [np.zeros((len(self._rows), *shape[:2], *one.shape), one.dtype) for one in like]
-        for index, (worker, row) in enumerate(self._rows.items()):
-            at = np.flatnonzero(is_taken[:, row])
+        leaves = [np.zeros((len(workers), seeds, len(steps), *one.shape), one.dtype) for one in like]
+        for index, worker in enumerate(workers.tolist()):
+            at = np.flatnonzero(steps[:, index])
             for seed, batches in enumerate(self._batches):
-                batches.take(worker, own_steps[1 + at, row], [leaf[index, seed] for leaf in leaves], at)
-        own = structure.unflatten(leaves if len(plans) > 1 else [leaf[:, 0] for leaf in leaves])
-        own = layout.view(program.local.scatter(own), program.local, program.stepping)
-        shared = Shared(*program.stepping.share((rounds, absent)), *self._constants)
-        return Loaded(Block(own, shared), range(step, steps[-1]), is_active)
+                batches.take(worker, steps[at, index], [leaf[index, seed] for leaf in leaves], at)
+        own = structure.unflatten(leaves if seeds > 1 else [leaf[:, 0] for leaf in leaves])
+        key, traced = self._constants
+        if self._is_sampled:
+            own = program.cohorts.placement.scatter(own)
+            traced = traced | {WORKERS: program.stepping.share(workers)}
+        else:
+            own = layout.view(program.local.scatter(own), program.local, program.stepping)
+        return Block(own, Shared(*program.stepping.share((rounds, absent)), key, traced))
 
     def _own_steps(self, steps: np.ndarray, shares: Shares | None) -> np.ndarray:
         """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""

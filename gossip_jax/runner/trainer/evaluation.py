@@ -64,11 +64,24 @@ def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | No
         seconds=progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,
         mean_age=steps - measured_at,
+        bytes_needed_per_worker=_bytes_needed(progress),
+        worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
     )
     is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
     is_kept = is_costly or progress.epoch == setup.config.training.epochs
     progress = progress._replace(mean=mean if is_kept else None, scores=None if reported else scored)
     return Epoch(progress._replace(metrics=measured), measured)
+
+
+def _of_all_workers(setup: Setup, scores: np.ndarray) -> list[float]:
+    every = np.full(setup.config.training.workers, np.nan)  # a lost worker has no score
+    every[list(setup.workers)] = scores
+    return every.tolist()
+
+
+def _bytes_needed(progress: Progress) -> float | None:
+    needed = float(progress.traffic.bytes_needed.mean())
+    return None if np.isnan(needed) else needed
 
 
 def _latest_mean(
@@ -93,23 +106,25 @@ def result(setup: Setup, progress: Progress) -> Result:
     assert scored.of_mean is not None
     found: dict[str, Any] = {}
     for name, of_mean in scored.of_mean.items():
-        every = np.full(num_workers, np.nan)  # a lost worker has no score
-        every[list(setup.workers)] = scored.by_metric[name]
-        found[f"rank0_{name}"] = float(every[0])
+        every = _of_all_workers(setup, scored.by_metric[name])
+        found[f"rank0_{name}"] = every[0]
         found[f"aggregate_{name}"] = of_mean
-        found[f"worker_{name}"] = every.tolist()
+        found[f"worker_{name}"] = every
     if setup.is_streamed:  # such a task usually starts from a trained model
         initial = _of_initial_model(setup, setup.test)
         found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
     steps = setup.steps_after(progress.epoch)
     bytes_sent = float(progress.traffic.bytes_sent.mean())
     all_reduce = traffic.expected_all_reduce(num_workers, mean.params, steps)
+    full, needed = max(float(all_reduce.bytes_sent.mean()), 1.0), _bytes_needed(progress)
     return Result(
         scores=found,
         consensus_distance=mean.distance,
         exchanges=int(progress.traffic.exchanges),
         bytes_sent_per_worker=bytes_sent,
-        share_of_all_reduce_bytes=bytes_sent / max(float(all_reduce.bytes_sent.mean()), 1.0),
+        share_of_all_reduce_bytes=bytes_sent / full,
+        bytes_needed_per_worker=needed,
+        needed_share_of_all_reduce_bytes=needed and needed / full,
         updates=steps,
         updates_per_second=steps / progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,

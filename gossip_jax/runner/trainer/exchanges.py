@@ -80,7 +80,8 @@ class Exchanges:
         round = self._plan.rounds_at(step)
         if 0 in round.num_routes and not round.is_silent:
             round = round.replace(num_routes=round.num_routes[1:])
-        weights = None if shares is None else shares.weights(step)[[*self._setup.workers]]
+        weights = self._setup.weights(shares, step)
+        weights = None if weights is None else weights[[*self._setup.workers]]
         return *self._place.share((round, weights, np.bool_(is_at_once))), *self._constants
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:

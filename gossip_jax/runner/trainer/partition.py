@@ -17,11 +17,12 @@ from gossip_jax.runner.tasks.task import Stream
 class Partition(NamedTuple):
     """A dataset, prepared for the workers of a run."""
 
-    shards: Any  # [W, n, ...] on the host; None if the task provides a stream
+    shards: Any  # on the host, with `leaf[worker]` [n, ...]; None if the task provides a stream
     validation: Any
     label_counts: np.ndarray | None
-    stream: Stream | None  # with --steps
+    stream: Stream | None  # with --steps, or with unequal shards
     updates_per_epoch: int
+    warnings: tuple[str, ...] = ()
 
 
 def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
@@ -38,27 +39,38 @@ def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
         validation = dataset.test if dataset.validation is None else dataset.validation
         return Partition(None, validation, None, dataset.train, settings.eval_every)
     train, validation = _split(config, dataset, key)
-    labels_of = config.task.labels or (lambda _: None)
-    labels = labels_of(train)
-    if labels is None and how.shards != "iid":
-        raise ValueError(f"--shards {how.shards} needs classes, and the task has no labels function")
-    shards = sharding.divide(train, labels, settings.workers, how.shards, how.dirichlet_alpha, key)
-    shard_size, local_batch = (
-        jax.tree.leaves(shards)[0].shape[1],
-        settings.batch_size // settings.workers,
-    )
-    if local_batch > shard_size:
-        raise ValueError(
-            f"--batch-size {settings.batch_size} takes {local_batch} examples from each worker, whose "
-            f"shard has {shard_size}: at most {shard_size * settings.workers} can be taken in all"
+    total, workers, warnings = data.number_of(train), settings.workers, list[str]()
+    is_equal = how.shards in sharding.EQUAL
+    if is_equal and how.train_examples is None and total > workers and total % workers:
+        warnings.append(
+            f"{total % workers} of the {total:,} training examples are left out, so that the {workers} "
+            f"shards are equal"
         )
-    counts = None
-    if labels is not None:
-        flat = labels_of(jax.tree.map(lambda leaf: leaf.reshape(-1, *leaf.shape[2:]), shards))
-        counts = sharding.label_counts(np.asarray(flat).reshape(settings.workers, shard_size))
-    if settings.eval_every is None:
-        return Partition(shards, validation, counts, None, shard_size // local_batch)
-    return Partition(shards, validation, counts, ShardStream(shards), settings.eval_every)
+        train = data.first(train, total := total - total % workers)
+    ids = labels = config.task.labels(train) if config.task.labels else None
+    if how.shards == "by_group":
+        if (ids := config.task.groups(train)) is None:
+            raise ValueError("--shards by_group needs IDs, from your own task with Task(groups=...)")
+        if (count := len(np.unique(ids))) > workers:
+            warnings.append(
+                f"the {count:,} groups go to the {workers} workers in turn, so some share one"
+            )
+    elif labels is None and how.shards != "iid":
+        raise ValueError(f"--shards {how.shards} needs classes, and the task has no labels function")
+    divide = sharding.divide if is_equal else sharding.divide_unequally
+    shards, labels = divide(
+        (train, labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
+    )
+    if settings.batch_size > total:
+        raise ValueError(
+            f"--batch-size {settings.batch_size} takes {settings.batch_size // workers} examples from "
+            f"each worker, whose shard has {total // workers}{' on average' * (not is_equal)}: at most "
+            f"{total} can be taken in all"
+        )
+    counts = None if labels is None else sharding.label_counts(labels)
+    stream = None if is_equal and settings.eval_every is None else ShardStream(shards)
+    steps = settings.eval_every or total // settings.batch_size
+    return Partition(shards, validation, counts, stream, steps, (*warnings,))
 
 
 def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
@@ -77,10 +89,6 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
             f"{config.task.name} has a validation set of its own: --validation-examples must be left "
             f"out; got {settings.validation_examples}"
         )
-    # Shards are equal. The user's own data has any size, so the remainder of fewer than W is dropped.
-    total, workers = data.number_of(train), config.training.workers
-    if settings.train_examples is None and total > workers:
-        train = data.first(train, total - total % workers)
     return train, validation
 
 
@@ -88,7 +96,7 @@ class ShardStream:
     """Cycles through shards that are in memory, in a new random order at each pass."""
 
     def __init__(self, shards: Any):
-        """Takes a pytree of arrays [W, n, ...]."""
+        """Takes those of a `Partition`."""
         self._shards = shards
 
     def batches(
@@ -96,13 +104,13 @@ class ShardStream:
     ) -> Any:
         """See `Stream.batches`."""
         chosen = self.indices(worker, first_step, num_steps, batch_size, seed)
-        return jax.tree.map(lambda leaf: leaf[worker, chosen.reshape(-1, batch_size)], self._shards)
+        return jax.tree.map(lambda leaf: leaf[worker][chosen.reshape(-1, batch_size)], self._shards)
 
     def indices(
         self, worker: int, first_step: int, num_steps: int, batch_size: int, seed: int
     ) -> np.ndarray:
         """Returns the places of those batches' examples in the worker's shard."""
-        size = jax.tree.leaves(self._shards)[0].shape[1]
+        size = len(jax.tree.leaves(self._shards)[0][worker])
         start, count = (first_step - 1) * batch_size, num_steps * batch_size
         passes = range(start // size, (start + count - 1) // size + 1)
         orders = [np.random.default_rng([seed, worker, one]).permutation(size) for one in passes]

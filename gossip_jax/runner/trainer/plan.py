@@ -10,8 +10,9 @@ import numpy as np
 import gossip_jax as gj
 from gossip_jax import training
 from gossip_jax.absence import draw_absences, mask_workers, restrict_to
-from gossip_jax.rounds import routes_in_use, silent_round
+from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config.schedules import without_one_way_edges
+from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import xla
@@ -84,6 +85,9 @@ def of_next_epoch(
         if config.skips_steps or any(isolated):  # some protocols refuse masked rounds
             absent = _absent(setup, progress, np.asarray(rounds.step))
             rounds, absent = mask_workers(rounds, absent), absent[:, list(workers)]
+        if config.communication.participation < 1:
+            absent = ~sampled(setup.config, workers, np.asarray(rounds.step))
+            rounds, absent = rounds.replace(inactive=absent), absent[:, list(workers)]
         if not setup.are_all_there:
             rounds = restrict_to(rounds, workers)
         if len(runs) == 1 and progress.isolated:  # seeds that train together share their graph
@@ -103,21 +107,15 @@ def communicates(setup: Setup, rounds: gj.Round) -> np.ndarray:
     if (turns := setup.program.step.turns) is not None:
         return np.asarray(turns.is_due(rounds))
     if setup.config.spec.needs_schedule and 0 in rounds.num_routes:
-        return np.asarray(routes_in_use(rounds)).sum(axis=1) > 0
+        return np.any(np.asarray(rounds.routes if rounds.peer is None else rounds.peer >= 0), axis=1)
     return np.ones(len(rounds.step), bool)
 
 
 def sent(setup: Setup, plan: Plan, steps: Sequence[int]) -> Traffic:
     """Counts the traffic of some of the plan's steps."""
-    total = Traffic.zero(setup.config.training.workers)
-    while size := len(steps):
-        if size != plan.last_step - plan.first_step:
-            size = 1 << (size.bit_length() - 1)  # counting is compiled for each length
-        total, steps = (
-            total + count_traffic(setup, plan.rounds_at(np.array(steps[:size]))),
-            steps[size:],
-        )
-    return total
+    if not steps:
+        return Traffic.zero(setup.config.training.workers)
+    return count_traffic(setup, plan.rounds_at(np.array(steps)))
 
 
 def _absent(setup: Setup, progress: Progress, steps: np.ndarray) -> np.ndarray:

@@ -17,6 +17,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, dispatch, fsdp, layout
 from gossip_jax.runner.trainer.dispatch import Block, Dispatcher, Workload
+from gossip_jax.runner.trainer.participation import Cohorts
 from gossip_jax.runner.trainer.scoring import Model, Scorer, batches_of
 from gossip_jax.runner.trainer.step import FROZEN, Step, Tally
 from gossip_jax.runner.util import memory
@@ -74,8 +75,10 @@ class Program:
         self._config, self._is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
         self.local = layout.placement_of_process(placement)
-        # Where the steps run. With --balance, processes take different ones, and none communicates.
-        self.stepping = self.local if compiled.communication.balance else placement
+        # Where the steps run. If processes take different ones, none of those communicates.
+        share = compiled.communication.participation
+        self.stepping = self.local if compiled.communication.balance or share < 1 else placement
+        self.cohorts = Cohorts(self.stepping, share)
         self._learner = make_learner(compiled, dataset, frozen)
         self.step = Step(compiled, self._data_parallel, updates_per_epoch)
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
@@ -141,7 +144,7 @@ class Program:
         if signature not in self.dispatchers:
             on_compile()
             made = Dispatcher(
-                self.step, self.stepping, self._workload(state, block), state, tally, block
+                self.step, self.cohorts.placement, self._workload(state, block), state, tally, block
             )
             capacity.require_steps_fit(made.memory, state, self.stepping, self._config)
             self.dispatchers[signature] = made

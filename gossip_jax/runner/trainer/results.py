@@ -2,6 +2,8 @@
 
 from typing import Any, NamedTuple
 
+_OF_WORKERS = "worker_validation_"
+
 
 class EpochMetrics(NamedTuple):
     """A line of metrics.jsonl."""
@@ -21,19 +23,28 @@ class EpochMetrics(NamedTuple):
     mean_age: int = 0
     """Steps since the mean replica's scores and the consensus distance were measured. Across hosts,
     the step at which they were is stored, as `mean_updates`."""
+    bytes_needed_per_worker: float | None = None  # see `Result`
+    worker_scores: dict[str, list[float]] | None = None
+    """Each worker's validation score by metric, NaN if it is lost; stored as
+    `worker_validation_accuracy`. Older records lack it."""
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
         values = self._asdict()
         step = self.updates - values.pop("mean_age")
         values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
-        return _flat(values)
+        by_worker = values.pop("worker_scores") or {}
+        return _flat(values) | {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "EpochMetrics":
         """Inverts `flat`. Raises KeyError if a value is missing or unknown."""
         values = cls._field_defaults | flat
         values["mean_age"] = flat["updates"] - values.pop("mean_updates", flat["updates"])
+        names = [name for name in flat if name.startswith(_OF_WORKERS)]
+        values["worker_scores"] = {
+            one.removeprefix(_OF_WORKERS): values.pop(one) for one in names
+        } or None
         return cls(**_divided(values, cls._fields, ("validation_",)))
 
 
@@ -50,6 +61,9 @@ class Result(NamedTuple):
     updates: int
     updates_per_second: float
     other_bytes_sent_per_worker: float | None = None  # beside the protocol's; None on one host
+    bytes_needed_per_worker: float | None = None
+    """The part of the bytes sent that the protocol's contacts need; None if it was not counted."""
+    needed_share_of_all_reduce_bytes: float | None = None
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""

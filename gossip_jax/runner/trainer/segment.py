@@ -59,7 +59,9 @@ class Segment:
         tally = Tally(*program.placement.scatter((sums, first_nonfinite)))
         self._state, self._tally = self._for_steps((state, tally))
         self._taken = np.zeros((len(setup.workers), len(runs)), int)
-        self.dispatch = program.dispatcher(self._state, self._tally, self._loaded.block, on_compile)
+        rows, block = self._loaded.cohorts[0]
+        state, tally = program.cohorts.take((self._state, self._tally), rows)
+        self.dispatch = program.dispatcher(state, tally, block, on_compile)
 
     def upcoming(self, limit: int) -> np.ndarray:
         """Loads the steps that one dispatch can take up to `limit`, and returns which communicate."""
@@ -73,20 +75,24 @@ class Segment:
 
     def take(self, upcoming: np.ndarray) -> bool:
         """Starts some of the `upcoming` steps. Returns whether this process has work in them."""
-        block, steps, is_active = self._loaded
+        cohorts, steps, is_active = self._loaded
         first, count, is_silent = self.step - steps.start, len(upcoming), not upcoming.any()
         taken = is_active[:, first : first + count].sum(axis=1).T
         has_work = not is_silent or bool(taken[self._rows].any())
-        if has_work or not self.dispatch.may_skip:
-            before, indices = self._tally, range(first, first + count)
+        indices = range(first, first + count)
+        for rows, block in cohorts if has_work or not self.dispatch.may_skip else ():
+            state, before = self._program.cohorts.take((self._state, self._tally), rows)
             try:
-                self._state, self._tally = self.dispatch(self._state, before, block, indices, is_silent)
+                after = self.dispatch(state, before, block, indices, is_silent)
             except Exception as error:
                 if type(error).__name__ != "InternalFloatingPointError":  # of jax.debug_nans
                     raise
                 raise FloatingPointError(
                     f"NaN or infinity in training, by step {self.step + count}"
                 ) from error
+            self._state, self._tally = self._program.cohorts.put(
+                (self._state, self._tally), rows, after
+            )
             jax.block_until_ready(before)  # a long queue would delay a pause, and can hang CPU devices
         self.step, self._taken = self.step + count, self._taken + taken
         return has_work

@@ -1,6 +1,6 @@
 """The fixed parts of a run, and how they are built from its settings."""
 
-import dataclasses
+import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -16,9 +16,12 @@ from gossip_jax.keys import Purpose
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.bill import Bill
+from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import Program, Programs
 from gossip_jax.runner.trainer.shares import Shares
@@ -41,7 +44,7 @@ class Setup(NamedTuple):
     key: Array
     draw: gj.Draw
     program: Program
-    shards: Any  # the training sets of all workers [W, n, ...], on the host; None if the task streams
+    shards: Any  # see `Partition`
     batch: Any  # the shapes of one worker's batch
     validation: Any
     test: Any
@@ -52,6 +55,8 @@ class Setup(NamedTuple):
     stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
     group: ProcessGroup = SINGLE_PROCESS
+    examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
+    warnings: tuple[str, ...] = ()  # about the data and the task
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -109,12 +114,20 @@ class Setup(NamedTuple):
         """Returns the number of steps that a run has taken."""
         return self.steps_after(at.epoch) + at.offset
 
+    def weights(self, shares: Shares | None, step: int) -> np.ndarray | None:
+        """Returns what each of the W workers counts after a step, if it takes part; None if equally."""
+        is_by_steps = self.config.communication.worker_weights == "steps"
+        return shares.weights(step) if shares and is_by_steps else self.examples
+
     def mean_weights(self, progress: Progress) -> np.ndarray | None:
         """Returns what each of the W workers counts in the mean replica; None if all count equally."""
-        if progress.shares is None or not progress.shares.weigh_mean:
+        if progress.shares is not None and not progress.shares.weigh_mean:
             return None
-        weights = progress.shares.weights(self.steps_done(progress))
-        return weights if np.ptp(weights) else None
+        weights = self.weights(progress.shares, step := self.steps_done(progress))
+        if self.config.communication.participation < 1:
+            (takes_part,) = sampled(self.config, self.workers, np.array([step])).astype(np.float32)
+            weights = takes_part if weights is None else takes_part * weights
+        return weights if weights is not None and np.ptp(weights) else None
 
 
 def set_up(
@@ -144,7 +157,7 @@ def set_up(
     local_batch = settings.batch_size // settings.workers
     present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
     program = (programs or Programs(dataset, group))(present, parts.updates_per_epoch)
-    about = dataset.about
+    about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
     if parts.shards is None:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
@@ -165,6 +178,8 @@ def set_up(
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
         stream=parts.stream,
         group=group,
+        examples=_count_examples(parts, settings.workers, group) if is_weighted else None,
+        warnings=parts.warnings,
     )
     capacity.require_fit(
         jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen
@@ -172,6 +187,27 @@ def set_up(
     if config.data.task is not None:
         _check_task(setup)
     return setup
+
+
+def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> np.ndarray:
+    """Returns float32 [W]. Each process asks its own stream, so lost workers have none."""
+    if parts.shards is not None:
+        return sizes_of(parts.shards).astype(np.float32)
+    if (count := getattr(parts.stream, "num_examples", None)) is None:
+        raise ValueError(
+            "the task streams its training data, so --worker-weights examples needs its method "
+            "num_examples(worker, num_workers)"
+        )
+    with user_code("the num_examples of the task's stream"):
+        own = [(one, float(count(one, num_workers))) for one in group.local_workers(num_workers)]
+    found = np.zeros(num_workers, np.float32)
+    for worker, size in itertools.chain(*group.all_gather(own, "the sizes of the data")):
+        if not 0 < size < 2**63:
+            raise ValueError(
+                f"the stream's num_examples must be positive; got {size} for worker {worker}"
+            )
+        found[worker] = size
+    return found
 
 
 def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
@@ -248,6 +284,6 @@ def count_traffic(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts the traffic of all W workers in stacked rounds of the present ones."""
     config = setup.config
     found = config.spec.count(rounds, setup.worker_state.params, **config.protocol_options)
-    bytes_sent = np.zeros(config.training.workers)  # a lost worker sends nothing
-    bytes_sent[list(setup.workers)] = found.bytes_sent
-    return dataclasses.replace(found, bytes_sent=bytes_sent)
+    sent, unneeded = np.zeros((2, config.training.workers))  # a lost worker sends nothing
+    sent[[*setup.workers]], unneeded[[*setup.workers]] = found.bytes_sent, found.bytes_unneeded
+    return traffic.Traffic(found.exchanges, sent, unneeded)

@@ -157,6 +157,9 @@ class Step:
         )
         with jax.named_scope("gradient"):
             backward = jax.value_and_grad(loss, has_aux=True)
+            if self.config.communication.participation < 1 and workers.replicas is None:
+                assert shared.absent is not None
+                backward = functools.partial(_unless, shared.absent[index, workers.worker()], backward)
             (value, model_state), grads = backward(params, model_state, batch, key)
         found = Gradient(value.astype(jnp.float32), grads, model_state)
         if total is None:
@@ -247,6 +250,13 @@ def _tallied(
         tracked = health.Tracked(state, first)
         (state, first), loss = health.track_nonfinite(update)(tracked, given, round, key)
     return state, Tally(tally.loss + loss.astype(jnp.float32), first)
+
+
+def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
+    """Returns the result of a function, or zeros without computing it."""
+    zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(function, *arguments))
+    typed = functools.partial(gj.exchange.varying, axis_name="workers")
+    return lax.cond(is_skipped, lambda: typed(zeros), lambda: typed(function(*arguments)))
 
 
 def _worker(shared: Shared) -> Array:

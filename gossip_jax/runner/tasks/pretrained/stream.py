@@ -48,6 +48,11 @@ class TokenStream:
         places = (drawn + start) % size
         return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
 
+    def num_examples(self, worker: int, num_workers: int) -> float:
+        """The worker's part of the sequences, which it divides with the others that have this text."""
+        has_own = len(self.texts) == num_workers
+        return self.num_sequences / (self.texts.count(self.texts[worker]) if has_own else num_workers)
+
     def require_batch(self, batch_size: int) -> None:
         """Raises ValueError if there are fewer sequences than one worker's batch takes."""
         if self.num_sequences < batch_size and not self.may_repeat:

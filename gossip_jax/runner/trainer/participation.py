@@ -1,0 +1,100 @@
+"""`--participation`: who takes part in a period, and how the others cost no computation.
+
+A device that holds several workers computes all of them in each step. So the steps are compiled for a
+smaller **cohort**, whose rows are copied out of the state and back. If a device has more participants
+than a cohort has places, several cohorts train in turn.
+"""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Sequence
+
+import jax
+import numpy as np
+from jax import Array
+from jaxtyping import PyTree
+
+import gossip_jax as gj
+from gossip_jax.keys import Purpose
+from gossip_jax.runner.config import Config
+
+
+def num_sampled(share: float, num_workers: int) -> int:
+    """Returns C W, rounded, and at least 1."""
+    return max(math.floor(share * num_workers + 0.5), 1)
+
+
+def sampled(config: Config, present: Sequence[int], steps: np.ndarray) -> np.ndarray:
+    """Returns bool [T, W]: who takes part in the period of each step. Steps are counted from 1."""
+    periods, index = np.unique(np.maximum(steps - 1, 0) // config["period"], return_inverse=True)
+    found = np.zeros((len(periods), config["workers"]), bool)
+    count = num_sampled(config["participation"], len(present))
+    for row, period in zip(found, periods.tolist(), strict=True):
+        seed = np.random.SeedSequence(config["seed"], spawn_key=(Purpose.PARTICIPATION, period))
+        order = np.random.default_rng(seed).permutation(len(row))
+        row[order[np.isin(order, present)][:count]] = True
+    return found[index]
+
+
+@dataclasses.dataclass(frozen=True)
+class Cohorts:
+    """Moves rows between the placement on which the steps would run, and that of a cohort."""
+
+    whole: gj.Placement
+    share: float
+
+    @functools.cached_property
+    def placement(self) -> gj.Placement:
+        """That of a cohort."""
+        size = num_sampled(self.share, self.whole.workers_per_device) * len(self.whole.devices)
+        is_whole = size == self.whole.num_workers
+        return self.whole if is_whole else dataclasses.replace(self.whole, num_workers=size)
+
+    def divide(self, takes_part: np.ndarray) -> list[tuple[np.ndarray, np.ndarray]]:
+        """Returns, for one cohort or more, its rows and which of them train. The others fill it up."""
+        if self.placement is self.whole:
+            return [(np.arange(len(takes_part)), takes_part)]
+        held, size = self.whole.workers_per_device, self.placement.workers_per_device
+        by_device = takes_part.reshape(-1, held)
+        rows = np.argsort(~by_device, kind="stable") + held * np.arange(len(by_device))[:, None]
+        counts = by_device.sum(axis=1, keepdims=True)
+        places = (start + np.arange(size) for start in range(0, max(counts.max(), 1), size))
+        return [(rows[:, own % held].ravel(), (own < counts).ravel()) for own in places]
+
+    def take(self, stacked: PyTree, rows: np.ndarray) -> PyTree:
+        """Returns a cohort's rows."""
+        if self.placement is self.whole:
+            return stacked
+        return self.placement.scatter(_take(stacked, self._within_devices(rows)))
+
+    def put(self, stacked: PyTree, rows: np.ndarray, cohort: PyTree) -> PyTree:
+        """Writes a cohort's rows back, in place."""
+        if self.placement is self.whole:
+            return cohort
+        return self.whole.scatter(_put(stacked, self._within_devices(rows), cohort))
+
+    def _within_devices(self, rows: np.ndarray) -> np.ndarray:
+        return rows.reshape(len(self.whole.devices), -1) % self.whole.workers_per_device
+
+
+def _by_device(leaf: Array, rows: Array) -> Array:
+    return leaf.reshape(len(rows), len(leaf) // len(rows), *leaf.shape[1:])
+
+
+@jax.jit
+def _take(stacked: PyTree, rows: Array) -> PyTree:
+    take = jax.vmap(lambda own, rows: own[rows])
+    return jax.tree.map(
+        lambda leaf: take(_by_device(leaf, rows), rows).reshape(rows.size, *leaf.shape[1:]), stacked
+    )
+
+
+@functools.partial(jax.jit, donate_argnums=0)
+def _put(stacked: PyTree, rows: Array, cohort: PyTree) -> PyTree:
+    put = jax.vmap(lambda own, rows, new: own.at[rows].set(new, unique_indices=True))
+    return jax.tree.map(
+        lambda leaf, new: put(_by_device(leaf, rows), rows, _by_device(new, rows)).reshape(leaf.shape),
+        stacked,
+        cohort,
+    )
