@@ -11,7 +11,7 @@ from jax import Array
 from jaxtyping import Key
 
 from gossip_jax import axis, keys
-from gossip_jax._core import _accumulation
+from gossip_jax._core import _accumulation, _order
 from gossip_jax._core._protocol import Join, Protocol
 from gossip_jax.optimizer import Optimizer, apply_gradients
 from gossip_jax.protocols import SPECS
@@ -218,7 +218,8 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
                     "decentralise: the function of the local optimizer must return both together, as "
                     "optax.chain(local, protocol) is; it returned the protocol alone"
                 )
-            return whole
+            whole = optax.with_extra_args_support(whole)
+            return optax.GradientTransformationExtraArgs(whole.init, _order.watched(whole.update))
 
         return Protocol(*optax.identity(), place=both)
     raise TypeError(
@@ -255,7 +256,9 @@ def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
 
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
         extra_args["outer_rounds"] = extra_args.get("outer_rounds", 0) + 1
-        return inner.update(updates, state, params, **extra_args)
+        result = inner.update(updates, state, params, **extra_args)
+        _order.note_local_step()
+        return result
 
     return update
 

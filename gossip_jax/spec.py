@@ -1,7 +1,7 @@
 """Descriptions of the protocols, for code that selects them by name: commands, reports and benchmarks.
 
 Each module of `gossip_jax.protocols` has a `SPEC` next to its factory, and `gossip_jax.protocols.SPECS`
-maps names to them. It is the only list of protocols.
+maps names to them. A user's own `Spec` needs no list: `--protocol FILE.py:NAME` finds it.
 """
 
 import dataclasses
@@ -16,6 +16,7 @@ from gossip_jax._core._protocol import Protocol as Protocol
 from gossip_jax.delayed import InFlight, delayed
 from gossip_jax.rounds import Round
 from gossip_jax.traffic import Traffic
+from gossip_jax.traffic import unknown as unknown_traffic
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,7 +89,7 @@ class Spec:
       line: its matplotlib line style.
       rounds: what it needs from a round: only the step, peers, pairs, a graph, or a static graph.
       traffic: `(rounds, params, **options) -> Traffic` for stacked rounds. It gets the options that its
-        signature names, and all others too if it takes `**options`.
+        signature names, and all others too if it takes `**options`. Default: unknown bytes.
       options: the hyperparameters that users can set.
       check: `(round, **options)`; raises ValueError if these options make replicas diverge. It gets a
         round as the schedule returns it, or its shapes.
@@ -113,12 +114,12 @@ class Spec:
     """
 
     factory: Callable[..., optax.GradientTransformationExtraArgs]
-    label: str
-    summary: str
-    color: str
-    line: str
-    rounds: Literal["none", "peers", "pairs", "graph", "fixed graph"]
-    traffic: Callable[..., Traffic]
+    label: str = ""
+    summary: str = ""
+    color: str = "crimson"
+    line: str = "-"
+    rounds: Literal["none", "peers", "pairs", "graph", "fixed graph"] = "graph"
+    traffic: Callable[..., Traffic] = unknown_traffic
     options: tuple[Option, ...] = ()
     check: Callable[..., None] = lambda round, **_: None
     make: Callable[..., optax.GradientTransformationExtraArgs] | None = None

@@ -1,5 +1,6 @@
 """Checks of the arguments of a protocol's `update`."""
 
+import warnings
 from typing import Any
 
 import jax
@@ -44,6 +45,16 @@ def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
         )
     check_floating(owner, params)
     return round
+
+
+def warn_if_masked(owner: str, round: object) -> None:
+    """Warns that a protocol ignores which workers a round marks as inactive, if it may mark any."""
+    if getattr(round, "inactive", None) is not None:
+        warnings.warn(
+            f"{owner} also counts the workers that the round marks as inactive; local_sgd and diloco "
+            f"leave them out",
+            stacklevel=2,
+        )
 
 
 def check_floating(owner: str, tree: Any) -> None:

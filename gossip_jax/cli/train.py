@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import inspect
 import math
 import sys
@@ -16,6 +17,7 @@ from gossip_jax.cli import _help
 from gossip_jax.runner import frontend, resume
 from gossip_jax.runner.config import Config, portable
 from gossip_jax.runner.config.config import GROUPS
+from gossip_jax.runner.config.defaults import describe, undescribed
 from gossip_jax.runner.elastic import continuation, discovery, division
 from gossip_jax.runner.elastic.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.elastic.options import ProcessOptions
@@ -27,8 +29,7 @@ from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks.custom import describe_in_child
-from gossip_jax.runner.tasks.loading import Source, UserCodeError
+from gossip_jax.runner.tasks.loading import UserCodeError, in_child
 from gossip_jax.runner.util import memory, numerics, xla
 from gossip_jax.runner.util.cli import (
     announce,
@@ -93,7 +94,7 @@ def run(config: Config, processes: ProcessOptions, is_scheduled: bool) -> None:
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
         if processes.is_distributed:
-            config = _with_task_info(config)
+            config = _described(config)
         else:
             frontend.make_devices(config)
         config = frontend.configure(config, make_console(quiet=bool(processes.process_id)))
@@ -159,12 +160,12 @@ def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int,
     return division.of_workers(processes, settings.workers, settings.devices_per_worker)
 
 
-def _with_task_info(config: Config) -> Config:
-    """Describes a user's task without importing it: it may use JAX, which a supervisor must not."""
-    data = config.data
-    if data.task is None or data.task_info is not None:
-        return config
-    return config.replace(task_info=describe_in_child(Source(data.task, data.task_args, data.task_dir)))
+def _described(config: Config) -> Config:
+    """Describes a user's code without importing it: it may use JAX, which a supervisor must not."""
+    for name in undescribed(config):
+        ask = functools.partial(describe, config, name)
+        config = config.replace(**in_child(ask, f"--{name} {config[name]}"))
+    return config
 
 
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:

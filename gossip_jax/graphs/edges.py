@@ -1,6 +1,7 @@
-"""Undirected graphs from a list of edges, with Metropolis-Hastings weights; chains and stars."""
+"""Graphs from a list of edges or from networkx; chains and stars."""
 
 import functools
+import numbers
 import operator
 from collections.abc import Iterable
 from typing import Any
@@ -17,6 +18,10 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     Neighbours i and k give each other the weight 1 / (1 + max(d_i, d_k)), with d the degree
     (Metropolis-Hastings). These weights are symmetric, so mixing conserves the sum over workers.
 
+    A networkx graph keeps its directions and weights. On an edge from k to i, worker i receives, and
+    gives k the edge's `weight`, unless all are 1. In a directed graph without weights, it weights
+    its sources and itself equally. That may not conserve the sum, which `push_sum` does not need.
+
     Args:
       num_workers: W, from 1 to `limits.MAX_WORKERS`.
       edges: at most `limits.MAX_EDGES` pairs of workers, in either order; or a networkx graph with the
@@ -24,6 +29,7 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
 
     Raises:
       ValueError: W is out of range, there are too many edges, or an edge does not join two workers.
+        A weight is missing or not positive, or those of a worker add up to more than 1.
 
     Examples:
       >>> from_edges(4, [(0, 1), (1, 2), (1, 3)]).weights.max(axis=0).tolist()
@@ -31,7 +37,46 @@ def from_edges(num_workers: int, edges: Any) -> Graph:
     """
     num_workers = limits.checked_workers("from_edges", num_workers)
     found = _checked_edges(num_workers, edges.edges if hasattr(edges, "edges") else edges)
-    return _of_edges(f"from_edges({num_workers}, {len(found)} edges)", num_workers, found)
+    graph = _of_edges(f"from_edges({num_workers}, {len(found)} edges)", num_workers, found)
+    if not hasattr(edges, "is_directed"):
+        return graph
+    arcs = {(int(k), int(i)): weight for k, i, weight in edges.to_directed().edges(data="weight")}
+    if len(arcs) < 2 * len(found):
+        graph = _of_arcs(num_workers, [*arcs])
+    return graph if all(one in (None, 1) for one in arcs.values()) else _weighted(graph, arcs)
+
+
+def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:
+    """The directed graph of distinct (source, receiver) pairs."""
+    colours = _edge_colouring(2 * num_workers, [(k, num_workers + i) for k, i in arcs])
+    sources = np.full((max(colours) + 1, num_workers), -1)
+    sources[colours, [i for _, i in arcs]] = [k for k, _ in arcs]
+    receives = sources >= 0
+    for row in sources:  # a route is a permutation, so each path is closed by a message that is ignored
+        for last in np.setdiff1d(np.arange(num_workers), row):
+            first = last
+            while row[first] >= 0:
+                first = row[first]
+            row[first] = last
+    name = f"from_edges({num_workers}, {len(arcs)} directed edges)"
+    return Graph(name, sources, receives / (1 + receives.sum(axis=0)), receives=receives)
+
+
+def _weighted(graph: Graph, arcs: dict[tuple[int, int], object]) -> Graph:
+    """The graph with these weights, by (source, receiver)."""
+    weights = np.zeros(graph.sources.shape)
+    remedy = "For an undirected graph without them, pass list(graph.edges)"
+    for route, worker in np.argwhere(graph.receives).tolist():
+        weight = arcs[arc := (int(graph.sources[route, worker]), worker)]
+        if not (isinstance(weight, numbers.Real) and float(weight) > 0):
+            raise ValueError(f"from_edges: weights must be positive; {arc} has {weight!r}. {remedy}")
+        weights[route, worker] = weight
+    if (totals := weights.sum(axis=0)).max() > 1 + 1e-6:
+        raise ValueError(
+            f"from_edges: a worker's mixing weights must add up to at most 1; those of worker "
+            f"{totals.argmax()} make {totals.max():g}. {remedy}"
+        )
+    return Graph(graph.name, graph.sources, weights, turn_weights=weights, receives=graph.receives)
 
 
 @functools.cache

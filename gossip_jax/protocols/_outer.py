@@ -1,7 +1,9 @@
 """Code shared by the protocols that synchronise the parameters every τ steps."""
 
+import contextlib
+import contextvars
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -13,7 +15,8 @@ from gossip_jax import axis, checks, traffic, wire
 from gossip_jax._core import _arguments, _in_place
 from gossip_jax._core._protocol import Protocol, Turns
 from gossip_jax._util import _finite, _groups
-from gossip_jax.exchange._conditional import when_in_stages
+from gossip_jax._util._typing import PyTree
+from gossip_jax.exchange._conditional import varying, when_in_stages
 from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.protocols._fragments import Piece, write_pieces
 from gossip_jax.rounds import Round
@@ -23,6 +26,7 @@ OuterStep = Callable[..., tuple[Any, Any]]
 
 _MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its own collective
 _NO_WEIGHT = 1e-20  # rounds to 0 in a mean, but a device with only inactive workers can divide by it
+_are_equal = contextvars.ContextVar("are_equal", default=False)
 
 
 def periodic(
@@ -237,6 +241,37 @@ def float32_shapes(params: Any) -> Any:
 def float32_copy(params: Any) -> Any:
     """Copies the parameters for a state, in float32 or wider. The originals may be donated."""
     return jax.tree.map(lambda leaf: jnp.array(leaf, copy=True), at_least_float32(params))
+
+
+def common_start(params: PyTree, axis_name: str) -> PyTree:
+    """Like `float32_copy`, but of worker 0 if the worker axis is bound.
+
+    Outer parameters move by the same amount on all workers, so a difference would stay for good.
+    """
+    try:
+        workers = axis.bound(axis_name)
+    except ValueError:
+        return float32_copy(params)
+
+    def of_first(leaf: Array) -> Array:
+        if axis.varying_over(workers.worker()) - axis.varying_over(leaf):  # known to be equal
+            return leaf
+        first = axis.stack_replicas(leaf, workers)[0]
+        if workers.num_devices > 1:
+            first = jax.lax.psum(jnp.where(workers.device() == 0, first, 0), workers.devices)
+        return varying(first, axis_name)
+
+    return float32_copy(params) if _are_equal.get() else jax.tree.map(of_first, float32_copy(params))
+
+
+@contextlib.contextmanager
+def equal_starts() -> Iterator[None]:
+    """Tells `common_start` that the replicas are equal, so that it sends nothing."""
+    token = _are_equal.set(True)
+    try:
+        yield
+    finally:
+        _are_equal.reset(token)
 
 
 def updated_params(params: Any, updates: Any) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 import optax
 
 from gossip_jax import axis, exchange, traffic
-from gossip_jax._core import _arguments
+from gossip_jax._core import _arguments, _order
 from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols._gradient_mean import behind_all_reduce
 from gossip_jax.spec import Spec
@@ -48,10 +48,12 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
       [-2.0, -2.0]
     """
 
-    def update(updates: Any, state: Any, params: Any = None, **_: Any):
+    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any):
         del params
         axis.bound(axis_name)
         _arguments.check_floating("all_reduce", updates)
+        _arguments.warn_if_masked("all_reduce", extra_args.get("round"))
+        _order.warn_if_after_local_step()
         return exchange.mean(updates, axis_name), state
 
     return _AllReduce(optax.init_empty_state, update, "before", axis_name)

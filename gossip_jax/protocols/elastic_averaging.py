@@ -90,13 +90,14 @@ def elastic_averaging(
         raise ValueError(f"elastic_averaging: phase must be 'together' or 'staggered'; got {phase!r}")
 
     def init(params: Any) -> ElasticAveragingState:
-        return ElasticAveragingState(_outer.float32_copy(params))
+        return ElasticAveragingState(_outer.common_start(params, axis_name))
 
     def whose_turn(round: Round) -> Array:
         return (round.step + _offsets(round.num_workers, period, phase)) % period == 0
 
     def checked(params: Any, round: Any) -> Round:
         round = _arguments.checked_round("elastic_averaging", params, round, axis_name)
+        _arguments.warn_if_masked("elastic_averaging", round)
         if isinstance(alpha, int | float):
             check_rate(round, alpha, period, phase)
         return round

@@ -169,7 +169,7 @@ class _Stream:
         return (rounds.step % self.interval == 0) | ((rounds.step - self.delay) % self.interval == 0)
 
     def init(self, params: Any) -> StreamingState:
-        start = _outer.float32_copy(params)
+        start = _outer.common_start(params, self.axis_name)
         _note_fragments(start, not differs_from_contiguous(start, self.count, self.pattern))
         optimizers = _fragment_optimizer.init(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
@@ -177,10 +177,12 @@ class _Stream:
 
     def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
+        _arguments.warn_if_masked(_NAME, round)
         return self._advance(updates, jax.tree.leaves(params), state, round)
 
     def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
+        _arguments.warn_if_masked(_NAME, round)
         return self._advance(params, None, state, round)
 
     def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:

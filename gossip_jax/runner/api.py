@@ -3,19 +3,23 @@
 import contextlib
 import dataclasses
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import jax
 from rich.console import Console
 
+from gossip_jax.compression import Compressor
 from gossip_jax.runner import frontend, resume
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+from gossip_jax.spec import Protocol, Spec
 
 
 @dataclasses.dataclass(frozen=True)
@@ -40,6 +44,9 @@ def train(
     *,
     quiet: bool = False,
     callback: frontend.Callback | None = None,
+    protocol: Callable[..., Protocol] | Protocol | Spec | str | None = None,
+    compressor: Callable[..., Compressor] | Compressor | str | None = None,
+    graph: object = None,
 ) -> FinishedRun:
     """Trains in this process and writes a run directory, as `gossip-jax train` does.
 
@@ -51,6 +58,10 @@ def train(
       callback: gets the `EpochMetrics` of each validation. If it returns True (also NumPy's or JAX's),
         the run ends there: it is saved and tested as if that had been its last epoch, and can be
         resumed. Any other result is ignored.
+      protocol: replaces that of `config`, which takes the same: a name, or whatever FILE.py:NAME may
+        name. An object must be passed again to resume.
+      compressor: likewise.
+      graph: likewise.
 
     Raises:
       ValueError: the settings, the task or the data are invalid.
@@ -59,7 +70,11 @@ def train(
       Diverged: a worker became NaN or infinite, and `on_nan` is "stop".
     """
     xla.configure()
-    config = config or Config()
+    loading.forget_edited()
+    methods = {"protocol": protocol, "compressor": compressor, "graph": graph}
+    config = (config or Config()).replace(
+        **{name: one for name, one in methods.items() if one is not None}
+    )
     if isinstance(task, Task):
         config = config.replace(task=task.name, task_object=task)
     elif task is not None:

@@ -37,6 +37,7 @@ from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import cache, strict_json
 from gossip_jax.runner.util.cli import DoesNotFitError, flag, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory
+from gossip_jax.runner.util.grids import UNKNOWN, percent
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 
 Callback = Callable[[EpochMetrics], object]
@@ -250,9 +251,15 @@ def show_result(config: Config, record: Record, out: Path, console: Console) -> 
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
     _show_improvement(config.task.metric, result.scores, console)
+    if (needed := result.bytes_needed_per_worker) is not None and needed < result.bytes_sent_per_worker:
+        console.print(
+            f"of those bytes, the protocol's contacts need {decimal(round(needed))}, "
+            f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's",
+            soft_wrap=True,
+        )
     if (other := result.other_bytes_sent_per_worker) is not None:
         sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
-        protocol, beside, total = (decimal(round(size)) for size in sizes)
+        protocol, beside, total = (decimal(round(size)) if size >= 0 else UNKNOWN for size in sizes)
         console.print(
             f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all",
             soft_wrap=True,

@@ -4,7 +4,14 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import Config, moved_task_args, names_of, names_that_may_change, portable
+from gossip_jax.runner.config import (
+    Config,
+    moved_task_args,
+    names_of,
+    names_that_may_change,
+    own,
+    portable,
+)
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.cli import flag
 
@@ -39,7 +46,7 @@ def checked(stored: Config, config: Config) -> Config:
     moved = moved_task_args(task, config.data.task_args, stored.data.task_dir, config.data.task_dir)
     config = config.replace(task_args=moved)
     before, now = (portable(one.select([*names_of("result"), "out"])) for one in (stored, config))
-    for name in sorted(before.keys() - may_change):
+    for name in sorted(before.keys() - {*may_change, "protocol_info"}):
         if now[name] != before[name]:
             raise ValueError(
                 f"{flag(name)} is {config[name]}, but {stored[name]} in the run in {path}, and "
@@ -74,9 +81,10 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
 
 def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
     """Returns the command that resumes a run, with `flags`, `changed` and any unstored settings."""
-    if config.data.task_object is not None:
+    objects = "".join(f", {name}=..." for name in own.SETTINGS if isinstance(config[name], own.Given))
+    if objects or config.data.task_object is not None:
         settings = "".join(f", {name}={value!r}" for name, value in changed.items())
-        return f"resume with: train(task, Config(resume={str(out)!r}{settings}))"
+        return f"resume with: train(task, Config(resume={str(out)!r}{settings}){objects})"
     directory, command = RunDirectory(out), ["gossip-jax train --resume", shlex.quote(str(out))]
     stored = directory.read_config() if directory.has_config else config
     shown = {*names_of("result"), "data_dir", "task_dir", "ray", "export"}

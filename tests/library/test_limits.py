@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import graphs, limits, traffic
+from gossip_jax import graphs, limits
 from gossip_jax.graphs.complete import matchings
 
 SIZED = [graphs.complete, graphs.ring, graphs.chain, graphs.star, graphs.hypercube, graphs.exponential]
@@ -46,15 +46,6 @@ def test_a_large_graph_is_analysed_without_a_matrix_for_each_turn():
     assert graphs.messages_per_worker(graph, in_turn=True) == 1
     contacts = gj.schedules.round_robin(graph).contact_probability()
     np.testing.assert_allclose(contacts, (1 - np.eye(600)) / 599)
-
-
-def test_traffic_counted_in_batches_equals_traffic_counted_at_once(monkeypatch):
-    rounds = gj.training.draw_rounds(gj.uniform_peers(4, 0.5), gj.keys.run_key(0), 1, 10)
-    expected = traffic.point_to_point(rounds, np.zeros(3))
-    monkeypatch.setattr(traffic, "_BATCH_ENTRIES", 4 * 24)
-    found = traffic.point_to_point(rounds, np.zeros(3))
-    assert found.exchanges == expected.exchanges > 0
-    np.testing.assert_array_equal(found.bytes_sent, expected.bytes_sent)
 
 
 def test_too_many_fragments_are_refused():

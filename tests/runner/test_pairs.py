@@ -24,7 +24,17 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import pairs
-from tests.support.numpy_trainer import BATCH, HELD_OUT, NAN_AFTER, START, TARGETS, TRAINED, Trainer, W
+from tests.support.numpy_trainer import (
+    BATCH,
+    HELD_OUT,
+    NAN_AFTER,
+    SIZES,
+    START,
+    TARGETS,
+    TRAINED,
+    Trainer,
+    W,
+)
 from tests.support.pairs import EPOCH, EPOCHS
 
 RUN = Path("run")
@@ -37,6 +47,9 @@ def examples(ids, poisoned):
 class Stream:
     def __init__(self, poisoned):
         self.poisoned = poisoned
+
+    def num_examples(self, worker, num_workers):
+        return SIZES[worker]
 
     def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
         ids = np.arange(len(TARGETS)).reshape(num_workers, -1, batch_size)
@@ -64,6 +77,7 @@ def configured(settings, poisoned=()):
         loss=loss,
         score=lambda params, batch: {"loss": distance(params, batch)},
         labels=lambda batch: (batch["target"][:, 0] > 1).astype(int),
+        groups=lambda batch: np.repeat(np.arange(W), SIZES)[batch["id"]],
     )
     given = {name: value for name, value in settings.items() if name.islower()}
     return Config(**pairs.COMMON | given, task=task.name, task_object=task, cache=False, out=RUN)
@@ -80,7 +94,10 @@ class Life:
         self.task, self.policy = self.config["task_object"], settings.get("on_nan", "stop")
         if self.policy == "stop":
             self.policy = "isolate" if config.spec.tolerates_dropout else "continue"
-        trainer = Trainer(config.replace(on_nan=self.policy), self.examples_of, "on_nan" in settings)
+        sizes = SIZES if "STREAM" in settings or config["shards"] == "by_group" else np.ones(W)
+        trainer = Trainer(
+            config.replace(on_nan=self.policy), self.examples_of, "on_nan" in settings, sizes
+        )
         self.outcomes = {epoch: trainer.epoch() for epoch in range(1, EPOCHS + 1)}
         self.tolerance = 1e-2 if config.protocol_options.get("wire_dtype") else 2e-5
         self.signals, self.step, self.ends, self.divergences = (
@@ -204,12 +221,18 @@ def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
 @pytest.mark.parametrize("pair", pairs.REFUSED, ids=pairs.name_of)
 def test_a_pair_that_does_not_fit_is_refused_before_training_by_both_names(pair):
     settings = pairs.settings_of(dict(pair))
-    config = configured(settings)
+    config = configured(
+        {"protocol": "local_sgd"} | settings if "participation" in settings else settings
+    )
     if "EXTENDED_AFTER" in settings:
         RUN.mkdir()
         (RUN / "config.json").write_text(json.dumps(to_stored(config.checked())))
         config = Config(resume=RUN, epochs=99, task_object=config["task_object"])
-    words = {"protocol": settings.get("protocol"), "STREAM": "streams", "EXTENDED_AFTER": "--epochs"}
+    words = {
+        "protocol": config["protocol"].rpartition(":")[2],
+        "STREAM": "streams",
+        "EXTENDED_AFTER": "--epochs",
+    }
     both = "".join(f"(?=.*{words.get(name, flag(name))})" for name in pairs.conflict(settings))
     with pytest.raises(ValueError, match=both):
         runner.train(config=config, quiet=True)

@@ -1,6 +1,6 @@
 """The trainer's documented rules in NumPy, for the task of tests/runner/test_pairs.py.
 
-It never pauses. From the package it takes only what is random: rounds, absences and shuffling.
+It never pauses. From the package it takes only what is random: rounds, absences, samples and shuffling.
 """
 
 import copy
@@ -12,7 +12,8 @@ import numpy as np
 import gossip_jax as gj
 from gossip_jax import keys, training
 from gossip_jax.absence import draw_absences
-from tests.support.pairs import EPOCH, EPOCHS
+from gossip_jax.runner.trainer.participation import sampled
+from tests.support.pairs import EPOCH, EPOCHS, OWN
 
 W, BATCH, TRAINED = 4, 4, 4
 START = np.array([0, 0, 0, 0, 0.3, -1.7, 0.011, 23.1], np.float32)  # the second half has no gradient
@@ -20,6 +21,7 @@ TARGETS = np.random.default_rng(0).normal(
     [1.0, 1.3, 1.6, 2.0], 1, (W * BATCH * EPOCH * EPOCHS, TRAINED)
 )
 HELD_OUT = np.array([0.3, 0.4, 0.45, 0.55])  # the workers pass it, so the last model is not the best
+SIZES = np.array([30, 3, 45, 18])  # of the groups, and of the streams
 NAN_AFTER = 8 * BATCH  # examples that worker 0 has seen
 
 
@@ -32,7 +34,7 @@ class Outcome(NamedTuple):
 
 
 class Trainer:
-    def __init__(self, config, examples_of, has_nan):
+    def __init__(self, config, examples_of, has_nan, sizes):
         """`examples_of(worker, first_step)` gives the IDs of an epoch's examples."""
         self.config, self.examples_of, self.has_nan = config, examples_of, has_nan
         self.protocol, self.key = config["protocol"], keys.run_key(config["seed"])
@@ -40,12 +42,18 @@ class Trainer:
             gj.in_contact(training.draw_rounds(config.draw, self.key, 1, EPOCH * EPOCHS))
         )
         self.dropped = np.asarray(draw_absences(self.key, 1, EPOCH * EPOCHS, W, config["drop_rate"]))
+        self.sampled, self.sizes = sampled(config, range(W), 1 + np.arange(EPOCH * EPOCHS)), sizes
         self.x, self.outer, self.velocity = np.tile(START.astype(float), (W, 1)), START.astype(float), 0
         self.m, self.v, self.error, self.correction, self.late = np.zeros((5, *self.x.shape))
         self.seen, self.late_weight = np.zeros((W, len(TARGETS))), np.zeros((W, 1))
         self.shares, self.read = np.array(config["shares"] or [1] * W), np.zeros(W, int)
         self.isolated, self.step, self.exchanges = np.zeros(W, bool), 0, 0
         self.is_scheduled, self.due = False, None
+
+    @property
+    def weights(self):
+        by_name = {"equal": np.ones(W), "steps": self.shares, "examples": self.sizes}
+        return by_name[self.config["worker_weights"]] * self.sampled[self.step - 1]
 
     def epoch(self):
         """Trains. Returns the outcome if the run continues, and that if it ends here."""
@@ -70,7 +78,7 @@ class Trainer:
         )
         self.read += now > before
         absent = self.dropped[self.step - 1] | (self.step % np.array(config["pace"] or [1] * W) > 0)
-        takes = (now > before) & ~absent & ~self.isolated
+        takes = (now > before) & ~absent & ~self.isolated & self.sampled[self.step - 1]
         ids, grads = np.array([self.batch(worker) for worker in range(W)]), np.zeros_like(self.x)
         grads[:, :TRAINED] = self.x[:, :TRAINED] - TARGETS[ids].mean(axis=1)
         if self.has_nan and takes[0] and self.seen[0].sum() == NAN_AFTER:
@@ -81,7 +89,7 @@ class Trainer:
         if self.protocol == "all_reduce":
             grads[:], self.exchanges = grads.mean(axis=0), self.exchanges + 1
         updates = self.updates(grads, takes)
-        if config.spec.needs_schedule and not (config["overlap"] or config["balance"]):
+        if config.spec.needs_schedule and not config.exchanges_apart:
             self.x = self.x + updates + self.gossip(takes)  # with the parameters from before the step
             return
         self.x = self.x + updates
@@ -128,9 +136,9 @@ class Trainer:
 
     def gossip(self, present):
         """Returns the pull of each worker's peers."""
-        contact, own = self.contact(present), self.shares[:, None]
+        contact, own = self.contact(present), self.weights[:, None]
         self.exchanges += contact.sum() // 2
-        alpha = contact * (1 / 3 if self.protocol == "dpsgd" else self.config["alpha"])
+        alpha = contact * (1 / 3 if self.protocol in ("dpsgd", OWN) else self.config["alpha"])
         weights = alpha * 2 * own.T / (own + own.T)
         if np.linalg.eigvals(np.diag(weights.sum(axis=1)) - weights).real.max() > 2.001:
             weights = alpha * np.minimum(1, own.T / own)
@@ -149,7 +157,7 @@ class Trainer:
             self.correction = self.gossip(~self.isolated)
             return
         self.exchanges += 1
-        sent = (self.x - self.outer) * (self.shares / self.shares.mean())[:, None]
+        sent = (self.x - self.outer) * (self.weights / self.weights.mean())[:, None]
         if self.protocol == "sparse_loco":
             total = config["error_decay"] * self.error + sent
             ranks = np.argsort(-np.nan_to_num(abs(total), nan=np.inf), kind="stable").argsort()
@@ -169,7 +177,7 @@ class Trainer:
 
     def outcome(self):
         active = ~self.isolated
-        params, seen = (np.average(one[active], 0, self.shares[active]) for one in (self.x, self.seen))
+        params, seen = (np.average(one[active], 0, self.weights[active]) for one in (self.x, self.seen))
         if self.config["aggregate_statistics"] == "rank0":
             seen = self.seen[active][0]
         score = np.square(params[:TRAINED] - HELD_OUT).sum() / 2

@@ -10,6 +10,8 @@ import random
 EPOCH, EPOCHS = 6, 4  # steps, and their number
 COMMON = {"workers": 4, "batch_size": 16, "learning_rate": 0.05, "momentum": 0.0, "seed": 1}
 _GOSSIP, _STEPS = {"protocol": "elastic_gossip"}, {"steps": EPOCHS * EPOCH, "eval_every": EPOCH}
+_MODULE = "tests.support.own_methods"
+OWN = f"{_MODULE}:mixing"
 
 FACTORS = {
     "protocol": {
@@ -17,6 +19,7 @@ FACTORS = {
         "pairing": _GOSSIP | {"peers": "pairing", "p": 0.6},
         "complete": _GOSSIP | {"peers": "graph", "graph": "complete", "routes": "every", "alpha": 0.4},
         "dpsgd": {"protocol": "dpsgd", "order": "awc"},
+        "own": {"protocol": OWN, "protocol_args": ("part=1",), "graph": f"{_MODULE}:circle"},
         "all_reduce": {"protocol": "all_reduce"},
         "local_sgd": {"protocol": "local_sgd"},
         "diloco": {"protocol": "diloco", "outer_momentum": 0.5, "outer_learning_rate": 0.8},
@@ -24,7 +27,7 @@ FACTORS = {
             "protocol": "sparse_loco",
             "error_decay": 0.9,
             "sparse_learning_rate": 0.8,
-            "compressor": "top_k",
+            "compressor": f"{_MODULE}:largest",
             "fraction": 0.25,
         },
     },
@@ -39,6 +42,8 @@ FACTORS = {
     "period": {"period3": {"period": 3}, "period5": {"period": 5}},  # one divides an epoch
     "overlap": {"": {}, "overlap2": {"overlap": 2}, "overlap6": {"overlap": 6}},
     "balance": {"": {}, "balance": {"balance": True}, "shares": {"shares": (8, 6, 1, 5)}},
+    "weights": {"": {}} | {one: {"worker_weights": one} for one in ("equal", "examples")},
+    "participation": {"": {}, "half": {"participation": 0.5}},
     "absence": {"": {}, "drop": {"drop_rate": 0.2}, "pace": {"pace": (1, 1, 2, 1)}},
     "delayed": {"": {}, "delayed": {"delayed": True}},
     "wire": {"": {}, "bfloat16": {"wire_dtype": "bfloat16"}, "bits": {"wire_bits": 4}},
@@ -56,7 +61,7 @@ FACTORS = {
     "clip": {"": {}, "clip": {"clip": 2.0}},
     "accumulate": {"": {}, "accumulate": {"accumulate": 2}},
     "length": {"epochs": {"epochs": EPOCHS}, "steps": _STEPS, "stream": _STEPS | {"STREAM": True}},
-    "shards": {"": {}, "by_label": {"shards": "by_label"}},
+    "shards": {"": {}, "by_label": {"shards": "by_label"}, "by_group": {"shards": "by_group"}},
     "validation": {"": {}, "rarely": {"validate_every": 2}},
     "statistics": {"": {}, "mean_state": {"aggregate_statistics": "mean"}},
     "devices": {
@@ -97,6 +102,8 @@ EXEMPT = {
     "says which process holds which state; see tests/runner/elastic and tests/runner/recovery": (
         "workers_per_process checkpoints collect_models abandon"
     ),
+    "is derived from the protocol": "protocol_info",
+    "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache",
     "is given in every run's life": "out resume",
 }
@@ -111,6 +118,7 @@ _CHOSEN = (
     "local_sgd bfloat16 fsdp",
     "uniform overlap6 period3 restart extension",
     "diloco overlap2 period3 extension every3 pmap",
+    "local_sgd half examples by_group period5 two_resumes export vmap",
 )
 
 
@@ -123,14 +131,20 @@ def settings_of(case):
 def conflict(settings):
     """Returns two settings that must be refused together, or None."""
     protocol, given = settings.get("protocol", "elastic_gossip"), settings.keys()
-    apart = [name for name in ("overlap", "shares", "balance") if name in given]
+    apart = [name for name in ("participation", "overlap", "shares", "balance") if name in given]
+    apart += ["worker_weights"] * (settings.get("worker_weights") == "examples")
     absent = [name for name in ("drop_rate", "pace") if name in given]
     pairs = [
         *itertools.product(apart, [*absent, "delayed"]),
         ("STREAM", "shards"),
         ("wire_bits", "delayed"),
+        ("participation", "balance"),
     ]
-    if protocol in ("dpsgd", "all_reduce"):
+    if protocol not in ("local_sgd", "diloco"):
+        pairs.append(("protocol", "participation"))
+    if protocol == OWN:
+        pairs += [("protocol", "delayed"), ("protocol", "wire_dtype")]
+    if protocol in ("dpsgd", "all_reduce", OWN):
         pairs += [("protocol", name) for name in apart]
     if protocol not in ("elastic_gossip", "dpsgd"):
         pairs += [("protocol", name) for name in absent]
@@ -141,6 +155,9 @@ def conflict(settings):
         pairs.append(("schedule", "EXTENDED_AFTER"))
     if settings.get("checkpoint_every") == 0:
         pairs.append(("checkpoint_every", "export"))
+    if "participation" in given:  # it needs a protocol that refuses these
+        pairs += [("participation", "wire_bits")]
+        pairs += [("participation", "on_nan")] * (settings.get("on_nan") in ("isolate", "restart"))
     return next((pair for pair in pairs if {*pair} <= given), None)
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import tyro
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import defaults, validation
+from gossip_jax.runner.config import defaults, own, validation
 from gossip_jax.runner.config.groups import (
     AsynchronousConfig,
     CommunicationConfig,
@@ -22,9 +22,10 @@ from gossip_jax.runner.config.groups import (
     OutputConfig,
     TrainingConfig,
 )
+from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.schedules import communication_schedule
-from gossip_jax.runner.tasks import custom, paths, registry
+from gossip_jax.runner.tasks import custom, loading, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.schedules import CommunicationSchedule
@@ -81,6 +82,8 @@ class Config:
 
     def replace(self, **settings: Any) -> "Config":
         """Returns a copy with other values of some settings."""
+        if settings.get("protocol", self["protocol"]) != self["protocol"]:
+            settings.setdefault("protocol_info", None)
         copy = dataclasses.replace(self, **settings)
         vars(copy)["_named"] |= vars(self)["_named"]
         return copy
@@ -147,7 +150,11 @@ class Config:
     @property
     def spec(self) -> Spec:
         """The description of the protocol."""
-        return SPECS[self.communication.protocol]
+        to = self.communication
+        if not own.is_own(to.protocol):
+            return SPECS[to.protocol]
+        source = Source(to.protocol, to.protocol_args, self.data.task_dir)
+        return OwnSpec.of(source, self.training.workers, to.protocol_info)
 
     @property
     def draw(self) -> CommunicationSchedule:
@@ -155,18 +162,44 @@ class Config:
         workers, to = self.training.workers, self.communication
         if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
-        return communication_schedule(workers, to.p, self.options.period, to.peers, to.graph, to.routes)
+        graph = to.graph
+        if self.has_own_graph:
+            graph = own.graph(graph, self.data.task_dir, workers)
+        return communication_schedule(workers, to.p, self.options.period, to.peers, graph, to.routes)
+
+    @property
+    def has_own_graph(self) -> bool:
+        """Whether `draw` runs a user's code."""
+        return own.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
 
     @property
     def depends_on_p(self) -> bool:
         """Whether p changes the rounds."""
+        if self.has_own_graph:
+            return self.communication.routes in ("at_random", "matcha")
         often, seldom = (self.replace(p=p).draw.route_probability() for p in (1.0, 0.5))
         return not np.array_equal(often, seldom)
 
     @property
     def protocol_options(self) -> dict[str, Any]:
-        """The options that this protocol takes, by name."""
-        return self.select(option.name for option in self.spec.options)
+        """The options that this protocol takes, by name. This imports a user's compressor."""
+        options = self.select(option.name for option in self.spec.options)
+        if own.is_own(reference := options.get("compressor", "")):
+            sizes = self.select(("fraction", "bits"))
+            options["compressor"] = own.compressor(reference, self.data.task_dir, **sizes)
+        return options
+
+    def code(self) -> dict[str, str]:
+        """Imports the user's code, and returns a digest of it by setting. A graph's is of its edges."""
+        data, found = self.data, dict[str, str | None]()
+        for name in ("task", "protocol", *["compressor"] * self.spec.has("compressor")):
+            is_given = name == "task" and data.task_object is not None
+            if own.is_own(self[name]) and not is_given:
+                own.find(name, self[name], data.task_dir, Spec)
+                found[name] = loading.digest_of(self[name], data.task_dir)
+        if self.has_own_graph:
+            found["graph"] = f"{hash(own.graph(self['graph'], data.task_dir, self['workers'])):08x}"
+        return {name: digest for name, digest in sorted(found.items()) if digest}
 
     @property
     def skips_steps(self) -> bool:
@@ -219,15 +252,19 @@ def names_that_may_change() -> list[str]:
 
 def as_json(value: Any) -> Any:
     """Returns the value of a setting as JSON stores it."""
-    if isinstance(value, custom.TaskInfo):
+    if isinstance(value, custom.TaskInfo | ProtocolInfo):
         return value.to_json()
     if isinstance(value, tuple):
         return list(value)
-    return str(value) if isinstance(value, Path) else value
+    return str(value) if isinstance(value, Path | own.Given) else value
 
 
 def _as_declared(name: str, value: Any) -> Any:
-    """Accepts a string for a path, a list for a tuple, and NumPy's scalars."""
+    """Accepts a string for a path, a list for a tuple, NumPy's scalars, and a user's objects."""
+    if name in own.SETTINGS and not isinstance(value, str | None):
+        return own.Given.of(name, value)
+    if name == "protocol_args" and isinstance(value, dict):
+        return tuple(f"{key}={one}" for key, one in value.items())
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, str) and FIELDS[name].type == Path | None:

@@ -4,6 +4,9 @@ import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from gossip_jax.runner.config import own
+from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.own_protocol import ProtocolInfo, Source
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.tasks.custom import OWN, TaskInfo
 from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
@@ -13,7 +16,7 @@ if TYPE_CHECKING:
     from gossip_jax.runner.config.config import Config
 
 # Records hold α, τ and p for every protocol, also if it does not use them.
-_FALLBACKS: dict[str, Any] = {
+FALLBACKS: dict[str, Any] = {
     "alpha": 0.5,
     "period": 1,
     "p": 1 / 32,
@@ -48,18 +51,34 @@ _IDLE_WITH = {
 _MAX_DEFAULT_EVAL_EVERY = 500
 
 
+def undescribed(config: "Config") -> list[str]:
+    """Returns "task" and "protocol", if they are a user's and must be imported to be described."""
+    is_own = {"task": config.data.task is not None, "protocol": own.is_own(config["protocol"])}
+    return [name for name in is_own if is_own[name] and config[f"{name}_info"] is None]
+
+
+def describe(config: "Config", name: str) -> dict[str, TaskInfo | ProtocolInfo]:
+    """Imports one of `undescribed`, and returns the setting that describes it."""
+    if name == "task":
+        return {"task_info": TaskInfo.of(config.task)}
+    source = Source(config["protocol"], config["protocol_args"], config["task_dir"])
+    return {"protocol_info": ProtocolInfo.of(source, config["workers"])}
+
+
 def filled(config: "Config") -> "Config":
     """Returns the config with a value for each setting that was left to its protocol or task."""
+    for name in undescribed(config):
+        config = config.replace(**describe(config, name))
     spec, task = config.spec, config.task
-    defaults = _FALLBACKS | {"model": next(iter(task.models), None)}
+    defaults = FALLBACKS | {"model": next(iter(task.models), None)}
     if spec.rounds in ("graph", "fixed graph"):
         defaults["peers"] = "graph"
     elif spec.rounds == "pairs":
         defaults |= {"peers": "pairing", "p": 1.0}
     defaults |= {**task.defaults, **spec.defaults}  # a protocol's own momentum replaces the task's
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
-    if config.data.task is not None:
-        defaults |= {"task_dir": Path.cwd(), "task_info": TaskInfo.of(task)}
+    if config.data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS):
+        defaults["task_dir"] = Path.cwd()
     data = config.data
     if "task_dir" in task.reads or any(
         p and not p.is_absolute() for p in (data.text_file, data.data_dir)
@@ -68,6 +87,8 @@ def filled(config: "Config") -> "Config":
     if config.data.task_dir is not None:
         config = config.replace(task_dir=config.data.task_dir.absolute())
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
+        config = config.replace(layerwise=True)
     if config.communication.shares:
         config = config.replace(balance=True)
     if config.asynchrony.ray is not None:
@@ -93,6 +114,10 @@ def unused(config: "Config") -> set[str]:
         names ^= {"routes"}
     if not spec.needs_schedule:
         names |= {"peers", "graph", "routes"}
+    if not own.is_own(config.communication.protocol):
+        names.add("protocol_args")
+    if config.optimization.optimizer not in LAYERWISE:
+        names.add("layerwise")
     if config.optimization.optimizer != "sgd":
         names.add("momentum")
     if config.optimization.optimizer == OWN:
@@ -107,6 +132,8 @@ def idle(config: "Config") -> set[str]:
     names = {name for name, (other, values) in _IDLE_WITH.items() if config[other] in values}
     if config.data.task is not None:
         names.add("dataset")
+    if own.is_own(config.options.compressor):
+        names |= {"chunk", "tile", "value_bits", "pack_indices"}
     if not config.task.uses_data_dir:
         names.add("data_dir")
     if config.training.steps is not None:

@@ -3,11 +3,12 @@
 import dataclasses
 from dataclasses import field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal, get_args
 
 import tyro
 
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.roles import (
     ADDED,
     COMPILED,
@@ -23,6 +24,7 @@ from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.tasks.shards import Shards
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util.cli import or_own
 from gossip_jax.workers import Backend
 
 LogName = Literal["tensorboard", "wandb"]
@@ -37,7 +39,9 @@ else:
 _DATASETS = tyro.conf.arg(metavar="{" + ",".join([*TASKS, "FILE.npz", "FOLDER", "NAME"]) + "}")
 DatasetName = Annotated[str, _DATASETS]
 _PROTOCOLS = tyro.conf.arg(
+    metavar=or_own(SPECS),
     help="; ".join(["How workers communicate", *(f"{s.name}: {s.summary}" for s in SPECS.values())])
+    + ". Or your own, as FILE.py:NAME or MODULE:NAME: a function that returns a Protocol, or a Spec.",
 )
 
 
@@ -59,8 +63,8 @@ class DataConfig:
     """Keyword arguments of the function that --task names, such as rank=8 dropout=0.1."""
 
     task_dir: Path | None = field(default=None, metadata=PLACE_COMPILED | MAY_CHANGE)
-    """The directory in which --task and relative paths of data are looked up. Default: the one in
-    which the run was started."""
+    """The directory in which your own code and relative paths of data are looked up. Default: the one
+    in which the run was started."""
 
     task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED | ADDED)
     """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
@@ -227,12 +231,17 @@ class OptimizerConfig:
     """Clip each worker's gradient (with all_reduce, the mean gradient) to this global norm; 0 disables
     clipping. Default: 1 for text, else 0."""
 
+    layerwise: bool | None = field(default=None, metadata=COMPILED | ADDED)
+    """With muon, lamb and other optimizers that work on a matrix or a layer: give them each of a
+    model's stacked layers by itself, and muon a convolution as a matrix. Default: True, except in runs
+    begun before 0.6.0."""
+
 
 @dataclasses.dataclass(frozen=True)
 class CommunicationConfig:
     """The protocol and its communication schedule."""
 
-    protocol: Annotated[ProtocolName, _PROTOCOLS] = field(default="elastic_gossip", metadata=COMPILED)
+    protocol: Annotated[str, _PROTOCOLS] = field(default="elastic_gossip", metadata=COMPILED)
 
     p: float | None = field(default=None, metadata=RESULT)
     """Communication probability: the chance that a worker starts an exchange at a step. Default: 1/32,
@@ -243,8 +252,11 @@ class CommunicationConfig:
     neighbours in --graph. Default: pairing for noloco, graph for protocols that need one, else uniform.
     """
 
-    graph: GraphName = field(default="ring", metadata=RESULT | ADDED)
-    """With --peers graph: the topology. A torus is as square as possible; base is the Base-2 graph."""
+    graph: Annotated[str, tyro.conf.arg(metavar=or_own(get_args(GraphName)))] = field(
+        default="ring", metadata=RESULT | ADDED
+    )
+    """With --peers graph: the topology. A torus is as square as possible; base is the Base-2 graph.
+    Your own is a Graph, a networkx graph, a list of edges, or a function of W that returns one."""
 
     routes: RoutesName | None = field(default=None, metadata=RESULT | ADDED)
     """With --peers graph, the edges used at a step: all (every), round-robin (in_turn), a random set
@@ -280,6 +292,14 @@ class CommunicationConfig:
     )
     """Client sampling: in each period, only this random share of the workers trains and is averaged.
     For local_sgd, which is then FedAvg, and diloco."""
+
+    protocol_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    """Keyword arguments of your own --protocol, such as radius=0.5."""
+
+    protocol_info: tyro.conf.Suppress[ProtocolInfo | None] = field(
+        default=None, metadata=COMPILED | ADDED
+    )
+    """Describes a user's protocol, as `task_info` does a task."""
 
 
 @dataclasses.dataclass(frozen=True)

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import optax
 import optax.contrib
+from jaxtyping import PyTree
 
 from gossip_jax.runner.util import keywords
 
@@ -17,6 +18,8 @@ from gossip_jax.runner.util import keywords
 _UNSUPPORTED = ("lbfgs", "noisy_sgd")
 SCALAR_RATE_ONLY = ("optimistic_adam", "sm3")
 """Optimizers whose learning rate cannot be a schedule."""
+LAYERWISE = ("adafactor", "fromage", "lamb", "lars", "muon", "novograd", "sm3")
+"""Optimizers whose update of an entry depends on the others in its array."""
 _FLOOR = 0.1  # the share of the peak learning rate to which a cosine schedule decays
 
 
@@ -39,6 +42,7 @@ def make(
     learning_rate: Any,
     momentum: float,
     clip: float = 0.0,
+    stacked: Callable[[PyTree], PyTree] | None = None,
 ) -> optax.GradientTransformation:
     """Builds an optimizer.
 
@@ -48,6 +52,7 @@ def make(
       learning_rate: a scalar, traced or not, or a schedule.
       momentum: the momentum of SGD, which is Nesterov's unless `arguments` say otherwise.
       clip: the largest global norm of the gradient; 0 for no limit.
+      stacked: `TaskSpec.stacked`, for `--layerwise`.
 
     Raises:
       ValueError: the name or an argument is unknown.
@@ -55,7 +60,36 @@ def make(
     given = _parsed(name, arguments)
     if name == "sgd":
         given = {"momentum": momentum or None, "nesterov": True} | given  # 0 would keep a buffer
-    return clipped(_function(name)(learning_rate, **given), clip)
+    if stacked and name == "muon":
+        given.setdefault("muon_weight_dimension_numbers", functools.partial(jax.tree.map, _as_matrix))
+    made = _function(name)(learning_rate, **given)
+    return clipped(_by_layer(made, stacked) if stacked else made, clip)
+
+
+def _as_matrix(leaf: jax.Array) -> optax.contrib.MuonDimensionNumbers | None:
+    """A convolution's outputs are on its last axis. Three axes are ambiguous, and get Adam."""
+    if leaf.ndim in (0, 1, 3):
+        return None
+    return optax.contrib.MuonDimensionNumbers(tuple(range(leaf.ndim - 1)), leaf.ndim - 1)
+
+
+def _by_layer(
+    optimizer: optax.GradientTransformation, stacked: Callable[[PyTree], PyTree]
+) -> optax.GradientTransformation:
+    """Maps an optimizer over the first axis of the stacked arrays. Without any, it stays the same."""
+    mapped = optax.GradientTransformation(jax.vmap(optimizer.init), jax.vmap(optimizer.update))
+
+    def of(params: PyTree) -> optax.GradientTransformation:
+        if not any(jax.tree.leaves(marks := stacked(params))):
+            return optimizer
+        depths = jax.tree.map(lambda mark, leaf: len(leaf) if mark else 0, marks, params)
+        parts = {depth: mapped if depth else optimizer for depth in sorted({*jax.tree.leaves(depths)})}
+        return optax.partition(parts, lambda _: depths)
+
+    return optax.GradientTransformation(
+        lambda params: of(params).init(params),
+        lambda updates, state, params=None: of(updates).update(updates, state, params),
+    )
 
 
 def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.GradientTransformation:

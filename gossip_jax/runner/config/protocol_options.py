@@ -2,14 +2,16 @@
 
 import dataclasses
 from dataclasses import field
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, get_args
 
 import tyro
 
 from gossip_jax.protocols import SPECS
+from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config.roles import ADDED, OPTION
+from gossip_jax.runner.util.cli import or_own
 
-_Compressor = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
+_COMPRESSORS = tyro.conf.arg(metavar=or_own(["None", *get_args(CompressorName)]))
 _ADDED_OPTION = OPTION | ADDED
 
 
@@ -76,7 +78,7 @@ class ProtocolOptions:
     pair_learning_rate: Annotated[float | None, _help("pair_learning_rate")] = field(
         default=None, metadata=_ADDED_OPTION
     )
-    compressor: Annotated[_Compressor | None, _help("compressor")] = field(
+    compressor: Annotated[str | None, _help("compressor"), _COMPRESSORS] = field(
         default=None, metadata=_ADDED_OPTION
     )
     fraction: Annotated[float | None, _help("fraction")] = field(default=None, metadata=_ADDED_OPTION)

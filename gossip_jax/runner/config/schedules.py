@@ -13,20 +13,29 @@ GraphName = Literal["complete", "ring", "chain", "star", "torus", "hypercube", "
 RoutesName = Literal["every", "in_turn", "at_random", "matcha", "pairs"]
 
 
-def routes_of(graph: str, routes: str | None) -> str:
+def routes_of(graph: str | gj.Graph, routes: str | None) -> str:
     """Returns `--routes`, or its default for this graph."""
     return routes or ("in_turn" if graph == "base" else "every")
 
 
 @functools.cache  # so that a program compiled for a schedule serves every seed
 def communication_schedule(
-    num_workers: int, p: float, period: int, peers: str | None, graph: str, routes: str | None
+    num_workers: int,
+    p: float,
+    period: int,
+    peers: str | None,
+    graph: str | gj.Graph,
+    routes: str | None,
 ) -> gj.CommunicationSchedule:
     """Returns the schedule that the settings of these names describe."""
     if peers != "graph":
         draw = gj.pairing if peers == "pairing" else gj.uniform_peers
         return draw(num_workers, p, period, routes="pairs" if routes == "pairs" else "auto")
-    if graph == "complete":
+    if isinstance(graph, gj.Graph):
+        if routes == "matcha" and graph.inverse is None:
+            raise ValueError(f"--routes matcha needs an undirected --graph; {graph.name} is directed")
+        made = graph
+    elif graph == "complete":
         made = gj.graphs.complete(num_workers, "matchings")  # by default, small ones have pairs
     else:
         made = make_graph(graph, num_workers)

@@ -6,8 +6,12 @@ from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
+from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.places import earlier_task_args
+from gossip_jax.runner.config.validation import BUILT_IN
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.util import numerics
 
@@ -63,8 +67,11 @@ def typed(key: str, value: Any) -> Any:
             items = "whole numbers" if of is int else "strings"
             raise ValueError(f"{key} must be a list of {items}; got {value!r}")
         return tuple(value)
-    if kind is TaskInfo:
-        return TaskInfo.from_json(value)
+    if key in BUILT_IN and not (value in BUILT_IN[key] or own.is_own(value)):
+        names = ", ".join(filter(None, BUILT_IN[key]))
+        raise ValueError(f"{key} must be one of {names}, or FILE.py:NAME; got {value!r}")
+    if kind in (TaskInfo, ProtocolInfo):
+        return kind.from_json(value)
     if kind is float and type(value) is int:
         return float(value)
     if kind is Path and type(value) is str:
@@ -96,6 +103,10 @@ def completed(settings: dict[str, Any]) -> dict[str, Any]:
             found.setdefault(name, as_json(one.metadata.get("earlier", one.default)))
     if "overlap" not in settings and found["task"] is not None:
         found["task_args"] = earlier_task_args(found["task"], typed("task_args", found["task_args"]))
+    if "layerwise" not in settings and found["optimizer"] in LAYERWISE:
+        found["layerwise"] = False
+    if own.is_own(settings["protocol"]) and found["protocol_info"] is None:
+        raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
     spec = SPECS.get(settings["protocol"])
     for option in spec.options if spec else ():
         if found.get(option.name) is None:

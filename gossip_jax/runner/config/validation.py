@@ -3,14 +3,16 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
 from gossip_jax import checks
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import optimizers
-from gossip_jax.runner.config.defaults import DEPENDS_ON
+from gossip_jax.protocols._compressed import CompressorName
+from gossip_jax.runner.config import optimizers, own
+from gossip_jax.runner.config.defaults import DEPENDS_ON, FALLBACKS
 from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
+from gossip_jax.runner.config.schedules import GraphName
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import require_local
@@ -34,6 +36,13 @@ LIMITS = {
 """The largest value of each size, far above real use. The trainer also checks that a run fits in
 memory.
 """
+
+BUILT_IN = {
+    "protocol": (*SPECS,),
+    "graph": get_args(GraphName),
+    "compressor": (*get_args(CompressorName), None),
+}
+"""The values of `own.SETTINGS` beside a user's own."""
 
 _COUNTS = ("epochs", "validate_every", "text_bytes", "period", "validation_examples", "train_examples")
 _MILESTONES = ("halve_after", "tenth_after")
@@ -63,8 +72,10 @@ def check_ranges(config: "Config") -> None:
     features, seed = config.architecture.features, config.training.seed
     _require(features % 32 == 0, "features", "a multiple of 32", features)
     _require(0 <= seed < 2**32, "seed", "in [0, 2^32)", seed)
-    protocol = config.communication.protocol
-    _require(protocol in SPECS, "protocol", f"one of {', '.join(SPECS)}", protocol)
+    for name, choices in BUILT_IN.items():
+        is_known = config[name] in choices or own.is_own(config[name])
+        allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
+        _require(is_known, name, allowed, config[name])
     for name, choices in _choices(type(config)).items():
         if config[name] not in choices:  # the command line has checked these, but Python has not
             _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
@@ -114,12 +125,20 @@ def check_compatible(config: "Config") -> None:
     _check_optimizer(config.optimization)
 
 
-def check_dependencies(config: "Config", without_effect: Iterable[str]) -> None:
+def check_dependencies(config: "Config", without_effect: Collection[str]) -> None:
     """Raises ValueError if one of these settings has no effect because of one that it depends on."""
     bits, spec = config.options.wire_bits, config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
     _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
     _require(bits is None or not config["delayed"], "wire_bits", "left out with --delayed", bits)
+    if own.is_own(protocol := config.communication.protocol):
+        for name in sorted({*without_effect} & vars(config.options).keys()):
+            allowed = f"left out with {protocol}, whose options are --protocol-args NAME=VALUE"
+            _require(config[name] == FALLBACKS.get(name), name, allowed, config[name])
+    elif arguments := config.communication.protocol_args:
+        _require(
+            False, "protocol_args", f"left out with {protocol}, which has flags", _listed(arguments)
+        )
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other)} {needed[0]}"
@@ -140,7 +159,7 @@ def _choices(config_type: type) -> dict[str, tuple[Any, ...]]:
                 found[name] = get_args(kind)
             elif get_args(kind) and get_origin(get_args(kind)[0]) is Literal:
                 found[name] = (*get_args(get_args(kind)[0]), None)
-    del found["model"], found["protocol"]  # they have checks of their own
+    del found["model"]  # it has a check of its own
     return found
 
 
@@ -199,7 +218,10 @@ def _check_exchanges_apart(config: "Config") -> None:
     flags = (flag(name) for name in ("overlap", "shares", "balance") if config[name])
     given = next(flags, "--worker-weights examples")
     if settings.participation < 1:
-        given, is_allowed = "--participation", settings.protocol in ("local_sgd", "diloco")
+        given, on_nan = "--participation", config.faults.on_nan
+        _require(on_nan in ("stop", "continue"), "on_nan", f"stop or continue with {given}", on_nan)
+        _require(not config["wire_bits"], "wire_bits", f"left out with {given}", config["wire_bits"])
+        is_allowed = settings.protocol in ("local_sgd", "diloco")
         _require(is_allowed, "protocol", f"local_sgd or diloco with {given}", settings.protocol)
         is_measured = settings.balance and not settings.shares  # speeds would follow the sample
         _require(not is_measured, "balance", f"replaced by --shares with {given}", settings.balance)

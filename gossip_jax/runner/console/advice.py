@@ -1,5 +1,6 @@
 """Warnings about settings that are valid but unlikely to do what the user wants."""
 
+import re
 from collections.abc import Iterable, Sequence
 
 import jax
@@ -8,12 +9,29 @@ import numpy as np
 from gossip_jax import traffic, training
 from gossip_jax.exchange import _lattice
 from gossip_jax.mixing import preserves_sum
+from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
 from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
+from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.shares import Shares
 
 _MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
+_SAMPLED_ROUNDS = 128
+_HIGHER_IS_BETTER = {
+    "accuracy",
+    "acc",
+    "auc",
+    "auroc",
+    "f1",
+    "precision",
+    "recall",
+    "bleu",
+    "iou",
+    "reward",
+}
+_REVERSING = {"loss", "error", "neg", "negative", "gap", "drop", "minus"}
 
 
 def warnings(setup: Setup) -> list[str]:
@@ -31,8 +49,14 @@ def warnings(setup: Setup) -> list[str]:
         _wire_bits_save_little,
         _unequal_shares,
         _own_schedule_lags,
+        _disconnected_graph,
+        _wasted_bytes,
+        _unread_examples,
+        _stale_statistics,
+        _metric_direction,
+        _three_axes,
     )
-    return [warning for check in checks if (warning := check(setup))]
+    return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
 
 
 def _second_momentum(setup: Setup) -> str | None:
@@ -68,7 +92,7 @@ def _period_too_long(setup: Setup) -> str | None:
         or not setup.are_all_there
     ):
         return None
-    if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).bytes_sent.any():
+    if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).exchanges:
         return None  # some protocols also communicate within a period
     return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
 
@@ -188,6 +212,8 @@ def _unequal_shares(setup: Setup) -> str | None:
     if config.communication.balance and setup.group.size == 1 and setup.are_all_there:
         return "--balance compares the speeds of processes, and there is only one; --shares fixes them"
     if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
+        if config.communication.worker_weights != "steps":
+            return "the machines have different data, and with --balance a slower one reads less"
         return (
             "the machines have different data, and with --balance each one's counts by the square of "
             "its speed: of two machines, one of a quarter of the speed supplies 20% of the examples, "
@@ -201,6 +227,8 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
     starts, weights = map(np.array, zip(*shares.up_to(steps).history, strict=True))
     between = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
     taken = between.sum(axis=0)
+    if setup.config.communication.worker_weights != "steps":
+        weights = np.ones(weights.shape) * (1 if setup.examples is None else setup.examples)
     # A slow worker takes fewer steps, and its replica weighs less in each exchange.
     influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
     settings, clauses = setup.config.training, list[str]()
@@ -210,7 +238,7 @@ def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
         named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
         unread = f"{1 - count / steps:.0%} of its batches stay unread"
         if setup.shards is not None:
-            shard = jax.tree.leaves(setup.shards)[0].shape[1]
+            shard = sizes_of(setup.shards)[workers].mean()
             passes = count * (settings.batch_size // settings.workers) / shard
             unread = (
                 f"{1 - passes:.0%} of it stays unread" if passes < 1 else f"it gets {passes:.1f} passes"
@@ -235,6 +263,98 @@ def _own_schedule_lags(setup: Setup) -> str | None:
         "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "
         "that skip some: give the optimizer as a function of the learning rate, and Task(schedule=...)"
     )
+
+
+def _disconnected_graph(setup: Setup) -> str | None:
+    if not setup.config.has_own_graph:
+        return None
+    groups = groups_in_turn(setup.draw.graph, 1, (1,) * setup.draw.num_workers)
+    if len(groups) == 1:
+        return None
+    return f"--graph {setup.config['graph']} has {len(groups)} parts that do not all reach each other"
+
+
+def _wasted_bytes(setup: Setup) -> str | None:
+    config = setup.config
+    if config["participation"] < 0.5 and setup.group.spans_hosts:
+        return (
+            "--participation saves computation, but every machine takes part in each average: to send "
+            "less, give a longer --period or --wire-dtype"
+        )
+    if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
+        return None
+    if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
+        return None
+    rounds = plan.draw(setup._replace(draw=config.replace(period=1).draw), 1, _SAMPLED_ROUNDS)
+    counted = traffic.point_to_point(rounds, np.zeros(1))
+    if (sent := counted.bytes_sent.sum()) <= 2 * (needed := counted.bytes_needed.sum()):
+        return None
+    period = max(round(config["period"] / (2 * config["p"])), 1)
+    return (
+        f"one contact makes a whole matching of workers send, so this run sends {sent / needed:.0f} "
+        f"times the bytes that its contacts need. --peers pairing --p 1 --period {period} has about as "
+        f"many exchanges and wastes none; so does --routes pairs, for up to some dozens of workers"
+    )
+
+
+def _unread_examples(setup: Setup) -> str | None:
+    config, share = setup.config, setup.config["participation"]
+    if setup.shards is None:
+        return (
+            f"with --participation, about {1 - share:.0%} of the stream's batches stay unread"
+            if share < 1
+            else None
+        )
+    if config["shards"] in EQUAL and share == 1:
+        return None
+    sizes, steps = sizes_of(setup.shards), setup.steps_after(config["epochs"])
+    read = round(share * steps * config["batch_size"] / config["workers"])
+    if not (unread := np.maximum(sizes - read, 0).sum()):
+        return None
+    return (
+        f"a worker reads {'about ' * (share < 1)}{read:,} examples in this run, and the largest shard "
+        f"has {sizes.max():,}, so {unread:,} of all {sizes.sum():,} stay unread: train for longer"
+    )
+
+
+def _stale_statistics(setup: Setup) -> str | None:
+    config = setup.config
+    if config["participation"] == 1 or config["aggregate_statistics"] == "mean":
+        return None
+    if not jax.tree.leaves(setup.worker_state.model_state):
+        return None
+    return (
+        "the mean replica takes the batch statistics of worker 0, which rests in some periods: with "
+        "--participation, give --aggregate-statistics mean"
+    )
+
+
+def _metric_direction(setup: Setup) -> str | None:
+    metric = setup.config.task.metric
+    words = {*re.split(r"[\W_]+", metric.name.lower())}
+    if metric.is_higher_better or not words & _HIGHER_IS_BETTER or words & _REVERSING:
+        return None
+    return (
+        f"the lowest {metric.name} counts as the best, in tuning and for the best checkpoint: write "
+        f"Metric(name={metric.name!r}, is_higher_better=True)"
+    )
+
+
+def _three_axes(setup: Setup) -> str | None:
+    config, name = setup.config, setup.config["optimizer"]
+    if name not in LAYERWISE or not config["layerwise"]:
+        return None
+    marks = config.task.stacked(params := setup.worker_state.params)
+    if name != "muon" and (marks is not None or config.data.task is None):
+        return None
+    axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)]) - (jax.tree.leaves(marks) or 0)
+    if not (count := (axes == 3).sum()):
+        return None
+    fate = "trains with Adam" if name == "muon" else "takes for one layer"
+    remedy = ". If they hold stacked layers, say so with Task(stacked=...)" * (
+        config.data.task is not None
+    )
+    return f"{name} {fate} each of the {count} array(s) with three axes{remedy}"
 
 
 def _named(groups: Iterable[Sequence[int]]) -> str:

@@ -45,6 +45,8 @@ def _traffic(setup: Setup) -> str:
     rounds = plan.draw(setup, 1, counted)
     sent = config.spec.count(rounds, setup.worker_state.params, **config.protocol_options)
     protocol = float(sent.bytes_sent.mean()) * steps / counted
+    if math.isnan(protocol):
+        return "network: unknown, since the protocol has no Spec that counts its traffic"
     others = _other_traffic(setup, protocol)
     if not protocol:
         return f"network: no bytes are sent in these {steps:,} steps{others}"

@@ -6,9 +6,11 @@ from collections.abc import Sequence
 import numpy as np
 
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.report import volumes
 from gossip_jax.runner.report.intervals import contrast
 from gossip_jax.runner.report.results import Results, RowRuns, grouped
 from gossip_jax.runner.storage.provenance import different_data
+from gossip_jax.runner.storage.revisions import edited
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric
@@ -31,14 +33,17 @@ _SETTINGS = {
     "p": "p",
     "period": "τ",
     "alpha": "α",
+    "participation": "C",
 }
-_PROVISIONAL, _AT_EDGE, _MAY_HAVE_DIVERGED = "†", "‡", "§"
+_PROVISIONAL, _AT_EDGE, _MAY_HAVE_DIVERGED, _EDITED = "†", "‡", "§", "*"
 _MARKS = {
     _PROVISIONAL: "not all values of the row's grid were tried, or a diverged worker was handled "
     "otherwise than the table says.",
     _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
     _MAY_HAVE_DIVERGED: "a worker was NaN or infinite at the end of a run, or a seed is missing, whose "
     "run may have diverged.",
+    _EDITED: "the code of the task, protocol, compressor or graph was changed between runs, so they "
+    "may not be comparable.",
 }
 _DIVERGED = "diverged"
 _CONFIDENCE = 0.95
@@ -74,13 +79,19 @@ def _summary(
     shown = [of for of in SCORES if of in always or of in published]
     lengths = [runs.length if runs else Length.of(row.config) for row, runs in rows]
     units = {"steps" if length.steps else "epochs" for length in lengths}
+    present = [runs for _, runs in rows if runs]
+    counts, changed = volumes.of_table(present), _with_edited_code(present)
     lines = tuple(
         (
             row.label,
             *(_setting((runs.row if runs else row).config, name) for name in varied),
-            *((_length(runs, len(units) > 1), _count(runs)) if runs else ("", NOT_RUN)),
+            *(
+                (_length(runs, len(units) > 1), _count(runs) + _EDITED * (row.label in changed))
+                if runs
+                else ("", NOT_RUN)
+            ),
             *(cell for of in shown for cell in _score_cells(table, row, runs, of, of in published)),
-            percent(runs.values("share_of_all_reduce_bytes").mean()) if runs else "",
+            *(percent(one.share(runs)) if runs else "" for one in counts),
         )
         for row, runs in rows
     )
@@ -96,17 +107,19 @@ def _summary(
     in_points = bool(published) and table.metric.is_share
     return Grid(
         title,
-        (*header, "bytes"),
+        (*header, *([f"bytes {one.word}" for one in counts] if counts[1:] else ["bytes"])),
         lines,
         f"Test {_with_unit(table.metric)} after the last step: mean ± standard deviation over n seeds; "
-        f"{'differences in percentage points; ' * in_points}bytes as a share of All-reduce's."
+        f"{'differences in percentage points; ' * in_points}"
+        f"bytes{' sent' * (len(counts) == 1)} as a share of All-reduce's."
+        + volumes.NOTE * (len(counts) > 1)
         + _footnotes(lines),
     )
 
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    lines, metric = [], rows[0].table.metric
+    lines, metric, counts = [], rows[0].table.metric, volumes.of_table(rows)
     for runs in rows:
         worst, best = metric.worst_and_best(np.concatenate(runs.worker_scores()))
         distance = runs.values("consensus_distance").mean()
@@ -118,14 +131,22 @@ def details(rows: Sequence[RowRuns]) -> Grid:
                 f"{metric.in_report(worst)} – {metric.in_report(best)}",
                 f"{distance:.3g}" if np.isfinite(distance) else _DIVERGED,
                 f"{runs.values('exchanges').mean():,.0f}",
-                megabytes(runs.values("bytes_sent_per_worker").mean()),
+                *(megabytes(one.size(runs)) for one in counts),
                 f"{runs.values('updates_per_second').mean():.1f}",
             )
         )
     scores = ("worker 0", "mean replica", "mean worker", "worst worker", "range")
     return Grid(
         f"{rows[0].table.title}; {rows[0].length}",
-        ("row", "n", *scores, "distance", "exchanges", "MB sent", "steps/s"),
+        (
+            "row",
+            "n",
+            *scores,
+            "distance",
+            "exchanges",
+            *(f"MB {one.word}" for one in counts),
+            "steps/s",
+        ),
         tuple(lines),
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
         "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
@@ -133,6 +154,8 @@ def details(rows: Sequence[RowRuns]) -> Grid:
         "depend on the machine and its load, so they do not compare rows."
         + f" {_DIVERGED}: a worker became NaN or infinite{', which counts as 0%' * metric.is_share}."
         * any(_DIVERGED in line[1:] for line in lines)
+        + volumes.NOTE * (len(counts) > 1)
+        + f" Warning: {_MARKS[_EDITED]}" * bool(_with_edited_code(rows))
         + _data_warnings(rows),
     )
 
@@ -179,7 +202,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
     chosen = dict[str, str]()
 
     def place(runs: RowRuns, choice: Choice) -> tuple[str, float | None]:
-        values = runs.row.settings_of(choice)
+        values = runs.row.tuned_values(choice)
         rate = values.pop("learning_rate", None)
         return ", ".join([runs.row.label, *(f"{name} {one}" for name, one in values.items())]), rate
 
@@ -188,11 +211,10 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
             line, rate = place(runs, choice)
             cells.setdefault(line, {})[rate] = metric.in_report(score)
         line, rate = place(runs, runs.choice)
-        is_at_edge = any(
-            value in (min(values), max(values))
-            for (_, values), value in zip(runs.row.grid, runs.choice, strict=True)
-            if type(value) in (int, float) and len(values) > 1
-        )
+        grid, is_at_edge = [*map(runs.row.tuned_values, runs.row.choices)], False
+        for name, value in runs.row.tuned_values(runs.choice).items():
+            values = {one[name] for one in grid if type(one[name]) in (int, float)}
+            is_at_edge |= len(values) > 1 and value in (min(values), max(values))
         chosen[line] = ("yes" if rate is None else f"{rate:g}") + _AT_EDGE * is_at_edge
     rates = sorted({rate for line in cells.values() for rate in line}, key=lambda rate: rate or 0)
     lines = tuple(
@@ -219,6 +241,20 @@ def spread(metric: Metric, scores: np.ndarray) -> str:
 def _footnotes(lines: Sequence[tuple[str, ...]]) -> str:
     cells = "".join(cell for line in lines for cell in line[1:])
     return "".join(f" {mark} {meaning}" for mark, meaning in _MARKS.items() if mark in cells)
+
+
+def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
+    """Returns the labels of the rows that name code of which the runs have seen several versions."""
+    found = set[str]()
+    for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
+        for group in grouped(
+            rows, lambda runs, names=names: (*runs.config.select(names).values(),)
+        ).values():
+            if names[0] in edited(
+                start for runs in group for one in runs.records for start in one.provenance
+            ):
+                found |= {runs.row.label for runs in group}
+    return found
 
 
 def _data_warnings(rows: Sequence[RowRuns]) -> str:

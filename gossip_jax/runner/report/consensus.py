@@ -93,6 +93,8 @@ def grid(graphs: Sequence[Mixing]) -> Grid:
 
 
 def _has_fixed_graph(config: Config) -> bool:
+    if config.has_own_graph:  # a report runs none of a user's code
+        return False
     is_on_graph = config.spec.needs_schedule and config.communication.peers == "graph"
     return is_on_graph and 1 < config.training.workers <= _MAX_WORKERS and not config.depends_on_p
 

@@ -7,7 +7,7 @@ import numpy as np
 from matplotlib.colors import to_hex
 
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.report import labels
+from gossip_jax.runner.report import labels, volumes
 from gossip_jax.runner.report.charts import (
     Axis,
     Chart,
@@ -57,18 +57,19 @@ def score_over_steps(rows: Sequence[RowRuns]) -> Chart:
 
 
 def score_over_bytes(rows: Sequence[RowRuns]) -> Chart | None:
-    """Plots the validation score, with its deviation over seeds, over the bytes sent so far."""
+    """Plots the validation score, with its deviation over seeds, over the bytes so far."""
+    volume = volumes.of_plot(rows)
 
     def curve(runs: RowRuns) -> _Curve:
-        sent = _history(runs, "bytes_sent_per_worker").mean(axis=0) / 1e6
+        sent = _history(runs, volume.key).mean(axis=0) / 1e6
         scores = validation_scores(runs, "mean")
         mean, deviation = scores.mean(axis=0), scores.std(axis=0, ddof=len(scores) > 1)
         return _Curve(np.where(sent > 0, sent, np.nan), mean, (mean - deviation, mean + deviation))
 
-    sending = [runs for runs in rows if runs.values("bytes_sent_per_worker").all()]
+    sending = [runs for runs in rows if (runs.values("bytes_sent_per_worker") > 0).all()]
     if not sending:
         return None
-    x = Axis("MB sent by a worker so far (log scale)", is_log=True)
+    x = Axis(f"MB {volume.word} by a worker so far (log scale)", is_log=True)
     y = Axis(f"validation {rows[0].table.metric.heading}")
     return score_chart(x, y, lambda rows: _panels(rows, curve), sending)
 

@@ -17,6 +17,8 @@ def partition(config: Config) -> str:
     """Names a non-IID partition of the data; empty for an IID one."""
     if config.data.shards == "dirichlet":
         return f"Dirichlet {config.data.dirichlet_alpha:g}"
+    if config.data.shards == "dirichlet_unequal":
+        return f"Dirichlet {config.data.dirichlet_alpha:g}, unequal sizes"
     return "" if config.data.shards == "iid" else config.data.shards.replace("_", " ")
 
 
@@ -79,7 +81,7 @@ def _describe(runs: RowRuns, omit: Collection[str]) -> str:
         is_periodic = config["period"] > 1 and config["p"] == 1
         parts += frequency(config)[: 1 if is_periodic else 2]
     for name in names_of("result"):
-        is_shown = name not in {*hidden, "graph", "routes", "p", "period", "task_info"}
+        is_shown = name not in {*hidden, "graph", "routes", "p", "period", "task_info", "protocol_info"}
         if is_shown and any(other[name] != config[name] for other in others):
             words, value = _SYMBOLS.get(name, name.replace("_", " ")), config[name]
             parts.append(words * value if isinstance(value, bool) else f"{words} = {value}")

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from gossip_jax.runner.config import defaults, names_of
 from gossip_jax.runner.report import html_page, static_charts
 from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Document, figure_path
 from gossip_jax.runner.report.results import Results
@@ -46,7 +47,7 @@ def export(document: Document, results: Results, directory: Path) -> None:
     """Writes each figure as PDF, a line a run to `runs.csv`, and a line a validation to `curves.csv`.
 
     Only the best choice from a grid is included. A run that several tables share has a line for each
-    of them, with the same `run`.
+    of them, with the same `run`. Settings that a run does not use are empty.
     """
     for name, figure in document.figures.items():
         static_charts.write_pdf(figure, directory / f"{name}.pdf")
@@ -54,10 +55,13 @@ def export(document: Document, results: Results, directory: Path) -> None:
     paths = {id(record): "/".join(path.parts[-3:]) for path, record in results.records.items()}
     for row in results.of(*results.tables):
         mean = f"mean_worker_{row.table.metric.name}"
+        unused = dict.fromkeys(
+            (row.config.unused | defaults.idle(row.config)) & {*names_of("result")} - {"epochs"}
+        )
         for record, score in zip(row.records, row.scores("mean"), strict=True):
             key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
             key["run"] = paths[id(record)]
-            runs.append(key | record.settings | record.result.flat() | {mean: score})
+            runs.append(key | record.settings | unused | record.result.flat() | {mean: score})
             key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
             validations += [key | metrics.flat() for metrics in record.metrics]
     _write(directory / "runs.csv", _csv(runs))

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from gossip_jax.runner.report import comparison, labels, plots
+from gossip_jax.runner.report import comparison, labels, plots, volumes
 from gossip_jax.runner.report.document import GENERAL_TITLE, Page
 from gossip_jax.runner.report.provenance import training_time
 from gossip_jax.runner.report.results import Results
@@ -31,10 +31,12 @@ def headline(results: Results, table: Table) -> str:
     best = rows[scores.index(metric.best(scores))]
     (name,) = labels.legend_names([best])
     score = comparison.spread(metric, best.scores("mean")) + "%" * metric.is_share
+    volume = volumes.of_plot([best])
+    share, verb = volume.share(best), "with" if volume is volumes.SENT else "which needs"
+    cost = f"{verb} {percent(share)} of All-reduce's bytes" if share >= 0 else "whose bytes are unknown"
     return escaping.markdown(
         f"The best test {metric.label} after {length} is {score} (mean over workers, "
-        f"n = {len(best.records)}), by {name}, with "
-        f"{percent(best.values('share_of_all_reduce_bytes').mean())} of All-reduce's bytes."
+        f"n = {len(best.records)}), by {name}, {cost}."
     )
 
 

@@ -1,9 +1,10 @@
 """The plots that a report tries for every set of rows, with their captions."""
 
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from gossip_jax.runner.report import curve_plots, score_plots
+from gossip_jax.runner.report import curve_plots, score_plots, volumes
 from gossip_jax.runner.report.charts import Chart, Figure
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import RowRuns
@@ -75,7 +76,17 @@ def add_all(document: Document, rows: Sequence[RowRuns], name: str, source: str)
     for plot in PLOTS:
         chart = plot.make(rows[:MAX_ROWS])
         if chart is not None:
-            figure = Figure(chart, plot.caption.format(metric=metric.label) + cut, source)
+            caption = plot.caption.format(metric=metric.label) + cut
+            figure = Figure(
+                chart, caption + _on_bytes(rows[:MAX_ROWS]) * plot.name.endswith("bytes"), source
+            )
             kind = plot.name.format(metric=slug(metric.name))
             shown[plot] = document.add_figure(f"{name}-{kind}", figure)
     return shown
+
+
+def _on_bytes(rows: Sequence[RowRuns]) -> str:
+    is_needed = volumes.of_plot(rows) is volumes.NEEDED
+    unknown = ", ".join(runs.row.label for runs in rows if math.isnan(volumes.SENT.size(runs)))
+    counted = ". Only the bytes that the protocol's contacts need are counted" * is_needed
+    return counted + f". Left out, since their bytes are unknown: {unknown}" * bool(unknown)

@@ -198,7 +198,7 @@ class Results:
         for table in self.tables:
             for row in table.rows if table.group == group else ():
                 can_have_length = length.steps or not row.config.training.steps
-                if row.config.communication.protocol != protocol or not can_have_length:
+                if row.config.spec.name != protocol or not can_have_length:
                     continue
                 for chosen in map(row.at, row.choices):
                     config = chosen.run(0, *length)

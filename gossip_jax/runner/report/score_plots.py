@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.report import labels
+from gossip_jax.runner.report import labels, volumes
 from gossip_jax.runner.report.charts import (
     DASHES,
     MARKERS,
@@ -70,7 +70,9 @@ def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
 
 def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
     """Plots the mean test loss or error against a worker's traffic, with a panel for each partition."""
-    if len({runs.config.communication.protocol for runs in rows if _megabytes(runs) > 0}) < 2:
+    volume = volumes.of_plot(rows)
+    rows = [runs for runs in rows if volume.size(runs) >= 0]
+    if len({runs.config.communication.protocol for runs in rows if volume.size(runs) > 0}) < 2:
         return None
     metric = rows[0].table.metric
     is_error = metric.is_share and metric.is_higher_better
@@ -88,9 +90,9 @@ def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
 
     def panels(rows: Sequence[RowRuns]) -> list[Panel]:
         groups = grouped(rows, lambda runs: labels.partition(runs.config))
-        return [Panel(title, _traffic_series(group, loss)) for title, group in groups.items()]
+        return [Panel(title, _traffic_series(group, loss, volume)) for title, group in groups.items()]
 
-    x = Axis("MB sent by a worker over the run (log scale)", is_log=True)
+    x = Axis(f"MB {volume.word} by a worker over the run (log scale)", is_log=True)
     return score_chart(x, y, panels, rows)
 
 
@@ -135,7 +137,9 @@ def _levels(rows: Sequence[RowRuns]) -> list[Series]:
     return levels
 
 
-def _traffic_series(rows: Sequence[RowRuns], loss: Callable[[RowRuns], np.ndarray]) -> list[Series]:
+def _traffic_series(
+    rows: Sequence[RowRuns], loss: Callable[[RowRuns], np.ndarray], volume: volumes.Volume
+) -> list[Series]:
     """Returns a line for each protocol, size and graph; a level if it sends nothing."""
     has_sizes = len(labels.values_of(rows, "workers") - {1}) > 1
     row_names = labels.legend_names(rows, ("shards", "dirichlet_alpha"))
@@ -146,13 +150,14 @@ def _traffic_series(rows: Sequence[RowRuns], loss: Callable[[RowRuns], np.ndarra
     kinds, series = [kind for kind, _ in lines], []
     for number, (kind, line) in enumerate(lines):
         protocol, workers, graph = kind
-        line, spec = sorted(line, key=_megabytes), line[0].config.spec
+        line, spec = sorted(line, key=volume.size), line[0].config.spec
         name = ", ".join(filter(None, (protocol, f"W = {workers}" * has_sizes, graph)))
         if len(line) == 1:
             name = name_of[line[0].row.label]
         elif kinds.count(kind) > 1:
             name += f": {', '.join(runs.row.label for runs in line)}"
-        sent, (mean, error) = [*map(_megabytes, line)], _mean_and_deviation([*map(loss, line)])
+        sent = [volume.size(runs) / 1e6 for runs in line]
+        mean, error = _mean_and_deviation([*map(loss, line)])
         if sent[-1] == 0:
             earlier = sum(not len(one.x) for one in series)
             dash = DASHES[1 + earlier % (len(DASHES) - 1)]
@@ -185,7 +190,3 @@ def _contact_rate(runs: RowRuns) -> float:
 
 def _worker0(runs: RowRuns) -> np.ndarray:
     return runs.table.metric.scale * runs.scores("rank0")
-
-
-def _megabytes(runs: RowRuns) -> float:
-    return float(runs.values("bytes_sent_per_worker").mean()) / 1e6

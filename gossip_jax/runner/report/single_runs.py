@@ -15,7 +15,7 @@ from gossip_jax.runner.sweep.table import Length, Row, Table
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.grids import Grid
 
-_BASIC = ("dataset", "task", "task_info", "model", "protocol", "workers", "batch_size")
+_BASIC = ("dataset", "task", "task_info", "model", "protocol", "protocol_info", "workers", "batch_size")
 """The defaults of the other settings depend on these."""
 
 
@@ -77,6 +77,6 @@ def _settings(rows: Sequence[RowRuns]) -> Grid:
 
 def _shown(config: Config, name: str) -> str:
     replaced_by = {"dataset": "task", "epochs": "steps"}.get(name)
-    if name == "task_info" or config[name] is None or (replaced_by and config[replaced_by]):
+    if name.endswith("_info") or config[name] is None or (replaced_by and config[replaced_by]):
         return ""
     return " ".join(map(str, config[name])) if isinstance(config[name], tuple) else str(config[name])

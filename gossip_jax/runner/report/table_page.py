@@ -36,7 +36,7 @@ def add(
     parts = [escaping.code_span(command) if command else "", shown.get(None, "")]
     if known := labels.abbreviations(table):
         names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
-        parts.append(f"Rows are named after their protocol: {names}.")
+        parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
     parts.append(_partition_figure(document, results, table, name))
     if graphs := consensus.of_table(table):
         figure = document.add_figure(f"{name}-mixing", consensus.figure(graphs))

@@ -14,7 +14,7 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.revisions import is_outdated
+from gossip_jax.runner.storage.revisions import edited, is_outdated
 from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.exchange_state import ExchangeState, InFlight, Scheduled
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
@@ -196,6 +196,8 @@ class Journal:
         config, changes = self.setup.config, []
         if is_outdated(config.settings(), self.provenance):
             changes.append(f"{config.spec.name} was changed since this run began")
+        for name in edited(self.provenance[-2:]):
+            changes.append(f"--{name} {config[name]} was changed since this run was last trained")
         used = [start["frozen"] for start in self.provenance if "frozen" in start]
         if len(used) > 1 and not frozen.are_same(*used[-2:]):
             changes.append("the task's frozen parameters differ from those used so far")
@@ -226,6 +228,8 @@ class Journal:
             entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
+        if code := setup.config.code():
+            entry["code"] = code
         if setup.about:
             entry["data"] = setup.about
         if setup.preprocessing:

@@ -38,11 +38,19 @@ def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, A
       provenance: an entry for each start and resumption of the run.
     """
     protocol = settings["protocol"]
+    if protocol not in SPECS:  # a user's own has a digest of its code instead
+        return False
     current = SPECS[protocol].revision
     equivalent = {current}
     if (protocol, current) == ("quasi_global_momentum", 2) and _has_constant_rate(settings):
         equivalent.add(1)  # revision 2 changed only the response to a changing learning rate
     return any(_revision(protocol, start) not in equivalent for start in provenance)
+
+
+def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Returns the settings, such as "task", whose code differs between some provenance entries."""
+    names = [name for name, _ in {item for start in starts for item in start.get("code", {}).items()}]
+    return sorted({name for name in names if names.count(name) > 1})
 
 
 def _revision(protocol: str, start: Mapping[str, Any]) -> int | None:

@@ -144,6 +144,11 @@ class TrainedModel:
         """Returns the model as `load_model` does."""
         extra = {"frozen": self._frozen} if frozen and self.has_frozen else {}
         if self._source is None:
+            if self.config.data.task is not None and any(map(_has_class, self._arrays)):
+                self.warnings.append(
+                    "the task was passed from Python, so its classes come back as dicts and lists: "
+                    "pass it again, as in load_model(run, task=task)"
+                )
             return (
                 leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()}) | extra
             )
@@ -362,6 +367,12 @@ def _task_source(config: Config, task: Task | str | None, task_dir: Path | None)
         return None
     arguments = moved_task_args(data.task, data.task_args, data.task_dir, task_dir)
     return Source(data.task, arguments, task_dir or data.task_dir, task)
+
+
+def _has_class(name: str) -> bool:
+    """Returns whether a leaf lies in a container that is no dict, list or plain tuple."""
+    keys = "".join(f"[{key!r}]" for key in leaves.path_of(name)[1:])
+    return not name.endswith(keys)
 
 
 def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:

@@ -55,9 +55,13 @@ class Job(NamedTuple):
 def expected_settings(config: Config, record: Record) -> dict[str, Any]:
     """Returns the settings that a record must have to count as a run of `config`.
 
-    It may differ in `on_nan`, which the report marks, and in settings that the run does not read.
+    It may differ in `on_nan`, which the report marks, in settings that the run does not read, and in
+    the description of a user's protocol, whose code is compared instead. One from before `layerwise`
+    counts too.
     """
-    expected = config.settings() | {"on_nan": record.settings["on_nan"]}
+    expected = config.settings() | {name: record.settings[name] for name in ("on_nan", "protocol_info")}
+    if record.settings["layerwise"] is False:
+        expected["layerwise"] = False
     different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
     unread = different and different & config.unused
     return expected | {name: record.settings[name] for name in unread}

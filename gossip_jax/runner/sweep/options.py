@@ -110,7 +110,10 @@ class SweepOptions:
             table.group,
             name,
             config.replace(backend=self.backend, data_dir=data_dir),
-            "".join(f" {name} = {config[name]}" for name, _ in row.grid),
+            "".join(
+                f" {name} = {value}"
+                for name, value in row.tuned_values(row.choice_of(config.settings())).items()
+            ),
             tuple(old_names),
         )
 

@@ -1,5 +1,6 @@
 """Trains the jobs that have no record yet. It can be interrupted at any time, and repeats no run."""
 
+import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -16,7 +17,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.revisions import is_outdated
+from gossip_jax.runner.storage.revisions import edited, is_outdated
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.job import Job, distinct
 from gossip_jax.runner.sweep.table import Table
@@ -131,6 +132,12 @@ def _prepare(jobs: Sequence[Job], results: Path, console: Console) -> tuple[list
             dataset = config.load()
             datasets[config.source] = dataset, Programs(dataset)
     warnings = [*_outdated_records(finished, results), *_changed_data(jobs, finished, datasets)]
+    warnings += _edited_code(finished, results)
+    earlier = _rows_without_layerwise(missing, finished, results, datasets)
+    for index, job in enumerate(missing):
+        if (job.group, job.label) in earlier:
+            missing[index] = job._replace(config=job.config.replace(layerwise=False))
+            warnings.append(f"{job.label}: its runs began with layerwise = false, and keep that")
     one_of_each_row = {(job.group, job.name): job for job in missing}.values()
     started = [job for job in missing if job.checkpoints(results).positions()]
     for job in dict.fromkeys([*one_of_each_row, *started]):
@@ -162,6 +169,34 @@ def _outdated_records(finished: Mapping[Job, Record], results: Path) -> Iterator
             f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
             f"move their folders out of {results / 'runs' / group}"
         )
+
+
+def _edited_code(finished: Mapping[Job, Record], results: Path) -> Iterator[str]:
+    """Yields a warning for each file of the user's that some records have not seen as it is now."""
+    rows: dict[tuple[str, str], dict[str, None]] = {}
+    for job, record in finished.items():
+        if any("code" in start for start in record.provenance):
+            for name in edited([*record.provenance, {"code": job.config.code()}]):
+                rows.setdefault((f"the {name} {job.config[name]}", job.group), {})[job.label] = None
+    for (what, group), labels in rows.items():
+        yield (
+            f"{what} was changed after runs of {', '.join(labels)}. To run them again, move their "
+            f"folders out of {results / 'runs' / group}, or give the table another group"
+        )
+
+
+def _rows_without_layerwise(
+    missing: Sequence[Job], finished: Mapping[Job, Record], results: Path, datasets: _Datasets
+) -> set[tuple[str, str]]:
+    """Returns the group and label of rows that a release without `layerwise` began."""
+    begun = [job for job, record in finished.items() if record.settings["layerwise"] is False]
+    for job in missing:
+        if job.config["layerwise"] and job.checkpoints(results).positions():
+            with contextlib.suppress(ValueError):
+                config = job.config.replace(layerwise=False)
+                _check(job._replace(config=config), results, *datasets[config.source])
+                begun.append(job)
+    return {(job.group, job.label) for job in begun if job.config["layerwise"]}
 
 
 def _changed_data(

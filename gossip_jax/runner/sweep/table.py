@@ -9,8 +9,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Config, OnNan
+from gossip_jax.runner.config import Config, OnNan, own
 from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.util import keywords
 
 _IN_EVERY_NAME = {"protocol", "workers", "p", "period", "alpha", "epochs", "steps", "train_examples"}
 _MAX_FOLDER_BYTES = 255
@@ -117,11 +118,20 @@ class Row:
 
     def choice_of(self, settings: Mapping[str, Any]) -> Choice:
         """Returns the choice with which a run was made."""
-        return tuple(settings[name] for name, _ in self.grid)
+        values = (settings[name] for name, _ in self.grid)
+        return tuple(tuple(one) if isinstance(one, list) else one for one in values)
 
     def settings_of(self, choice: Choice) -> dict[str, Any]:
         """Returns the values of a choice, by the names of their settings."""
         return {name: value for (name, _), value in zip(self.grid, choice, strict=True)}
+
+    def tuned_values(self, choice: Choice) -> dict[str, Any]:
+        """Like `settings_of`, with each option of a user's protocol by its own name."""
+        values = self.settings_of(choice)
+        for name, _, text in (one.partition("=") for one in values.pop("protocol_args", ())):
+            is_taken = name in values or name == "learning_rate"
+            values["protocol_args." * is_taken + name] = keywords.parse_value(text)
+        return values
 
     def at(self, choice: Choice) -> "Row":
         """Returns the row with the values of a choice."""
@@ -132,7 +142,9 @@ class Row:
 
     def name(self, config: Config) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
-        parts = [config.communication.protocol, f"W{config.training.workers}"]
+        parts = [config.spec.name, f"W{config.training.workers}"]
+        if own.is_own(config.communication.protocol):  # another file may use the same name
+            parts += [digest(config.communication.protocol)]
         if config.spec.needs_schedule:
             parts += [f"p{config.communication.p!r}"]
         if config.options.period != 1:
@@ -211,5 +223,5 @@ def digest(text: str) -> str:
 def _in_name(setting: str, value: Any) -> str:
     """Returns a value as part of a folder name. Names that earlier releases could write are kept."""
     text = value.name if isinstance(value, Path) else str(value)
-    is_free_text = setting in ("dataset", "task", "task_args")
+    is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

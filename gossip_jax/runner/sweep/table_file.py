@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import difflib
+import itertools
 import math
 import re
 from collections.abc import Collection, Iterator
@@ -12,6 +13,7 @@ from typing import Any
 import tomli_w
 
 from gossip_jax.runner.config import DEFAULTS, KINDS, Config, names_of, typed
+from gossip_jax.runner.config.own import is_own
 from gossip_jax.runner.config.validation import LIMITS
 from gossip_jax.runner.sweep import toml_file
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Published, Row, Table, digest, slug
@@ -36,7 +38,13 @@ _KEYS = {
     "rows": dict,
 }
 _ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
-_SETTINGS = {*names_of("result")} - {"seed", "validate_every", "task_info", *_ASYNCHRONOUS}
+_SETTINGS = {*names_of("result")} - {
+    "seed",
+    "validate_every",
+    "task_info",
+    "protocol_info",
+    *_ASYNCHRONOUS,
+}
 _TUNABLE = {*names_of("protocol"), "p", "learning_rate", "momentum", "warmup", "clip"}
 _PUBLISHED = [one.name for one in dataclasses.fields(Published)]
 _RESOLVED = "resolved"
@@ -82,6 +90,7 @@ class Source:
             self._is_copy = _RESOLVED in content
             resolved = _section(content.pop(_RESOLVED, {}), _RESOLVED)
             self._tasks = _section(resolved.pop("tasks", {}), "tasks")
+            self._protocols = _section(resolved.pop("protocols", {}), "protocols")
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
@@ -137,6 +146,14 @@ class Source:
                     place["task_info"] = typed("task_info", self._tasks[label])
                 elif not import_tasks and isinstance(own, dict) and "task" in shared | own:
                     raise ValueError("this copy lacks the metrics of its task: run the table again")
+                if label in self._protocols:
+                    place["protocol_info"] = typed("protocol_info", self._protocols[label])
+                elif (
+                    not import_tasks
+                    and isinstance(own, dict)
+                    and is_own((shared | own).get("protocol"))
+                ):
+                    raise ValueError("this copy does not describe its protocol: run the table again")
                 rows.append(_row(label, shared, own, place))
                 choices += math.prod(len(values) for _, values in rows[-1].grid)
                 if choices > MAX_CHOICES:
@@ -155,6 +172,10 @@ class Source:
         for task in tasks.values():  # TOML has no null
             task["defaults"] = {name: one for name, one in task["defaults"].items() if one is not None}
         resolved = self._implied | ({"tasks": tasks} if tasks else {})
+        if protocols := {
+            row.label: info.to_json() for row in rows if (info := row.config["protocol_info"])
+        }:
+            resolved["protocols"] = protocols
         if self._is_copy or not resolved:
             return self._text
         comment = "# Added by gossip-jax table, so that a report needs no other file."
@@ -233,6 +254,8 @@ def _row(label: str, shared: dict[str, Any], row: Any, place: dict[str, Any]) ->
         shared = {key: value for key, value in shared.items() if key not in ("task", "task_args")}
     grid = _tuned(shared | own)
     first = {key: values[0] for key, values in grid.items() if values}
+    if isinstance(options := (shared | own).get("protocol_args"), dict):
+        first["protocol_args"] = _combinations(options)[0]
     given = {key: typed(key, value) for key, value in (shared | own | first).items()}
     given |= place
     text_file, directory = given.get("text_file"), place["task_dir"]
@@ -254,9 +277,22 @@ def _row(label: str, shared: dict[str, Any], row: Any, place: dict[str, Any]) ->
 
 def _tuned(settings: dict[str, Any]) -> dict[str, list[Any]]:
     """Returns the settings that have a list of values to choose from."""
-    return {
-        key: value for key, value in settings.items() if key in _TUNABLE and isinstance(value, list)
-    }
+    tuned = {key: one for key, one in settings.items() if key in _TUNABLE and isinstance(one, list)}
+    options = settings.get("protocol_args")
+    if isinstance(options, dict) and any(isinstance(one, list) for one in options.values()):
+        tuned["protocol_args"] = _combinations(options)
+    return tuned
+
+
+def _combinations(options: dict[str, Any]) -> list[list[str]]:
+    """Returns each choice from `protocol_args = { NAME = VALUE or [VALUES] }`, as NAME=VALUE."""
+    each = [
+        [f"{name}={one}" for one in (values if isinstance(values, list) else [values])]
+        for name, values in sorted(options.items())
+    ]
+    if not 0 < (count := math.prod(map(len, each))) <= MAX_CHOICES:
+        raise ValueError(f"protocol_args must have 1 to {MAX_CHOICES:,} combinations; got {count:,}")
+    return [*map(list, itertools.product(*each))]
 
 
 def _grid_values(key: str, values: list[Any]) -> Choice:

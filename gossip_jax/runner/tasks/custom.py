@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import json
-import multiprocessing
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -60,37 +59,6 @@ class TaskInfo:
             return cls(metrics, tuple(sorted(content["defaults"].items())))
         except (KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"task_info must hold metrics and defaults; got {content!r}") from error
-
-
-def describe_in_child(source: Source) -> TaskInfo:
-    """Imports a task in a forked process, so that this one creates no JAX backend.
-
-    Raises:
-      ValueError: as `Source.load`.
-    """
-    reader, writer = multiprocessing.Pipe(duplex=False)
-
-    def describe() -> None:
-        jax.config.update("jax_platforms", "cpu")  # other processes may hold the accelerators
-        try:
-            writer.send(TaskInfo.of(source.load()))
-        except ValueError as error:
-            writer.send(str(error))
-        except KeyboardInterrupt:  # the parent reports it
-            pass
-
-    child = multiprocessing.get_context("fork").Process(target=describe)
-    with writer:
-        child.start()
-    try:
-        with reader:
-            answer = reader.recv()
-    except EOFError:
-        answer = f"--task {source.reference} ended the process that imported it"
-    child.join()
-    if isinstance(answer, str):
-        raise ValueError(answer)
-    return answer
 
 
 def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
@@ -300,7 +268,8 @@ def _learner(task: Task, frozen: Any) -> Learner:
                 f"the task's score function must return a dict with a scalar for each of its metrics: "
                 f"{', '.join(names)}"
             )
-        return {
+        unlisted: dict[str, Any] = dict.fromkeys(map(str, scores))  # named, for a warning
+        return unlisted | {
             one.name: jnp.asarray(found[one.name], jnp.float32)
             * (number_of(batch) if one.is_mean else 1)
             for one in task.metrics

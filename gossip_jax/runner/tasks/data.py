@@ -28,6 +28,8 @@ class Dataset:
       about: JSON values that describe the data. They are stored with a run, which refuses to resume
         if they have changed. If there is a key "sha256", only that is compared; otherwise, so is a
         checksum of the arrays.
+      scores_initial: whether the initial model is tested too, as `aggregate_initial_NAME`, which suits
+        a pretrained one. Default: if `train` is a stream.
     """
 
     train: Any
@@ -35,6 +37,7 @@ class Dataset:
     num_validation: int | None = None
     validation: Any = dataclasses.field(default=None, kw_only=True)
     about: dict[str, Any] = dataclasses.field(default_factory=dict, kw_only=True)
+    scores_initial: bool | None = dataclasses.field(default=None, kw_only=True)
 
     @property
     def preprocessing(self) -> dict[str, Any]:

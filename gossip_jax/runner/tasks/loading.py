@@ -1,4 +1,4 @@
-"""Finds the task that `--task FILE.py:NAME` or `--task MODULE:NAME` names."""
+"""Imports the task, protocol, compressor or graph that FILE.py:NAME or MODULE:NAME names."""
 
 import contextlib
 import dataclasses
@@ -8,15 +8,23 @@ import importlib
 import importlib.machinery
 import importlib.util
 import inspect
+import multiprocessing
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
+import jax
+
+from gossip_jax.runner.tasks.sources import Sources, is_library
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
+
+T = TypeVar("T")
+
+_imported: dict[tuple[str, Path], tuple[ModuleType, Sources | None]] = {}  # by location and directory
 
 
 @dataclasses.dataclass(frozen=True)
@@ -29,7 +37,7 @@ class Source:
     given: Task | None = None
 
     def load(self) -> Task:
-        """Imports the task, once a process. This runs the user's code.
+        """Imports the task, once until `forget_edited`. This runs the user's code.
 
         Raises:
           ValueError: it cannot be found, or its code raises; the message names the file and line.
@@ -38,7 +46,7 @@ class Source:
 
 
 class UserCodeError(ValueError):
-    """A function of a task raised an exception."""
+    """A user's function raised an exception."""
 
 
 @contextlib.contextmanager
@@ -50,7 +58,7 @@ def user_code(what: str) -> Iterator[None]:
         raise
     except Exception as error:
         frames = traceback.extract_tb(error.__traceback__)
-        own = [frame for frame in frames if not _is_library(frame.filename)]
+        own = [frame for frame in frames if not is_library(frame.filename)]
         if not own and isinstance(error, ValueError | OSError):  # a message of a built-in task
             raise UserCodeError(str(error)) from error
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
@@ -58,37 +66,86 @@ def user_code(what: str) -> Iterator[None]:
         raise UserCodeError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
 
 
-def _is_library(filename: str) -> bool:
-    package = str(Path(__file__).parents[2])
-    return filename.startswith(("<", package, sys.prefix, sys.base_prefix)) or "-packages" in filename
+def find(flag: str, reference: str, directory: Path | None, kind: type) -> object:
+    """Returns the object that a flag's value names. Raises like `Source.load`.
+
+    If the name is unknown, the message suggests the module's instances of `kind`.
+    """
+    location, _, name = reference.rpartition(":")
+    if not location or not name.isidentifier():
+        raise ValueError(f"{flag} must be FILE.py:NAME or MODULE:NAME; got {reference}")
+    if (key := (location, directory or Path.cwd())) not in _imported:
+        with _beside(*key):
+            _imported[key] = _import(flag, *key)
+    module, _ = _imported[key]
+    if not hasattr(module, name):
+        others = [key for key, value in vars(module).items() if isinstance(value, kind)]
+        hint = f"; it has {', '.join(others)}" if others else ""
+        raise ValueError(f"{flag} {reference}: {location} defines no {name}{hint}")
+    return getattr(module, name)
+
+
+def digest_of(reference: str, directory: Path | None) -> str | None:
+    """Identifies the code that was imported for a reference; None if it is built in, or none was."""
+    _, sources = _imported.get((reference.rpartition(":")[0], directory or Path.cwd()), (None, None))
+    return sources.digest if sources else None
+
+
+def forget_edited() -> None:
+    """Has the files that were edited since their import be imported again. Call it between runs."""
+    for key, (_, sources) in [*_imported.items()]:
+        if sources is None or not sources.have_changed:
+            continue
+        del _imported[key]
+        _load.cache_clear()
+        files = {*map(str, sources.files)}
+        for name, module in [*sys.modules.items()]:
+            if name != "__main__" and inspect.getattr_static(module, "__file__", None) in files:
+                del sys.modules[name]
+        for file in files:  # bytecode misses an edit that keeps the size, within the same second
+            with contextlib.suppress(OSError):
+                Path(importlib.util.cache_from_source(file)).unlink()
+
+
+def in_child(function: Callable[[], T], what: str) -> T:
+    """Calls a function in a forked process, so that a user's code creates no JAX backend in this one.
+
+    Raises:
+      ValueError: the function did, or the code of `what` ended the process.
+    """
+    reader, writer = multiprocessing.Pipe(duplex=False)
+
+    def answer() -> None:
+        jax.config.update("jax_platforms", "cpu")  # other processes may hold the accelerators
+        try:
+            writer.send(function())
+        except ValueError as error:
+            writer.send(ValueError(str(error)))
+        except KeyboardInterrupt:  # the parent reports it
+            pass
+
+    child = multiprocessing.get_context("fork").Process(target=answer)
+    with writer:
+        child.start()
+    try:
+        with reader:
+            result = reader.recv()
+    except EOFError:
+        result = ValueError(f"{what} ended the process that imported it")
+    child.join()
+    if isinstance(result, ValueError):
+        raise result
+    return result
 
 
 @functools.cache
 def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
-    location, _, name = reference.rpartition(":")
-    if not location or not name.isidentifier():
-        raise ValueError(f"--task must be FILE.py:NAME or MODULE:NAME; got {reference}")
-    if location.endswith(".py"):
-        path = (directory / Path(location).expanduser()).resolve()
-        with _modules_of(path.parent, but=path.stem):
-            return _find(_import_file(path, location), reference, arguments)
-    # A built-in task imports nothing from the directory in which it happens to be started.
-    with contextlib.nullcontext() if location.startswith("gossip_jax.") else _modules_of(directory):
-        with _importing(location):
-            module = importlib.import_module(location)
-        return _find(module, reference, arguments)
-
-
-def _find(module: ModuleType, reference: str, arguments: tuple[str, ...]) -> Task:
-    location, _, name = reference.rpartition(":")
-    if not hasattr(module, name):
-        tasks = [key for key, value in vars(module).items() if isinstance(value, Task)]
-        hint = f"; it has {', '.join(tasks)}" if tasks else ""
-        raise ValueError(f"--task {reference}: {location} defines no {name}{hint}")
-    found = getattr(module, name)
+    found = find("--task", reference, directory, Task)
     if callable(found):
-        settings = _parse_arguments(found, arguments, reference)
-        with user_code(f"--task {reference}"):
+        settings = parse_arguments(
+            "--task-args", inspect.signature(found).parameters, arguments, reference
+        )
+        with _beside(reference.rpartition(":")[0], directory), user_code(f"--task {reference}"):
             found = found(**settings)
     elif arguments:
         raise ValueError(f"--task {reference} is not a function, so it takes no --task-args")
@@ -100,32 +157,48 @@ def _find(module: ModuleType, reference: str, arguments: tuple[str, ...]) -> Tas
     return found
 
 
-def _import_file(path: Path, location: str) -> ModuleType:
+def _beside(location: str, directory: Path) -> contextlib.AbstractContextManager[None]:
+    if location.endswith(".py"):
+        path = (directory / Path(location).expanduser()).resolve()
+        return _modules_of(path.parent, but=path.stem)
+    # A built-in task imports nothing from the directory in which it happens to be started.
+    return contextlib.nullcontext() if location.startswith("gossip_jax.") else _modules_of(directory)
+
+
+def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sources | None]:
+    if not location.endswith(".py"):
+        with _importing(flag, location):
+            module = importlib.import_module(location)
+        if location.startswith("gossip_jax.") or not (file := getattr(module, "__file__", None)):
+            return module, None
+        depth = location.count(".") + hasattr(module, "__path__")
+        return module, Sources.of(Path(file), Path(file).parents[depth])
+    path = (directory / Path(location).expanduser()).resolve()
     if not path.is_file():
-        raise ValueError(f"--task: there is no file {path}; if it has moved, give --task-dir")
+        raise ValueError(f"{flag}: there is no file {path}; if it has moved, give --task-dir")
+    sources = Sources.of(path, path.parent)
     name = f"_gossip_jax_task_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
     if name not in sys.modules:
         spec = importlib.util.spec_from_file_location(name, path)
         assert spec is not None
-        assert spec.loader is not None
         sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look their module up
         try:
-            with _importing(location):
-                spec.loader.exec_module(sys.modules[name])
+            with _importing(flag, location):  # from its source, since bytecode can be stale
+                exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except ValueError:
             del sys.modules[name]
             raise
-    return sys.modules[name]
+    return sys.modules[name], sources
 
 
 @contextlib.contextmanager
-def _importing(location: str) -> Iterator[None]:
+def _importing(flag: str, location: str) -> Iterator[None]:
     try:
-        with user_code(f"--task: importing {location}"):
+        with user_code(f"{flag}: importing {location}"):
             yield
     except SystemExit as error:
         raise UserCodeError(
-            f"--task: importing {location} called sys.exit({error.code!r}); put a script's own code "
+            f"{flag}: importing {location} called sys.exit({error.code!r}); put a script's own code "
             f'under if __name__ == "__main__"'
         ) from error
 
@@ -167,17 +240,17 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
         sys.modules.update(hidden)
 
 
-def _parse_arguments(
-    function: Callable[..., Any], arguments: Sequence[str], reference: str
+def parse_arguments(
+    flag: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
-    parameters = inspect.signature(function).parameters
+    """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
     takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
     settings: dict[str, Any] = {}
     for argument in arguments:
         name, equals, text = argument.partition("=")
         if not equals or not (takes_any or name in parameters):
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
-            raise ValueError(f"--task-args must be NAME=VALUE, and {reference} {names}; got {argument}")
+            raise ValueError(f"{flag} must be NAME=VALUE, and {reference} {names}; got {argument}")
         one = parameters.get(name)
         if one and (one.annotation in (str, "str") or isinstance(one.default, str)):
             settings[name] = text
@@ -185,7 +258,7 @@ def _parse_arguments(
         settings[name] = keywords.parse_value(text)
         if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
             kind = "true or false" if isinstance(one.default, bool) else "a number"
-            raise ValueError(f"--task-args: {name} must be {kind}; got {text}")
+            raise ValueError(f"{flag}: {name} must be {kind}; got {text}")
         if one and isinstance(one.default, float) and type(settings[name]) is int:
             settings[name] = float(settings[name])
     return settings

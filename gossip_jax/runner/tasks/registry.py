@@ -2,13 +2,19 @@
 
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
-from gossip_jax.runner.tasks.spec import TaskSpec
+from gossip_jax.runner.tasks.pretrained import settings as finetuning
+from gossip_jax.runner.tasks.spec import Arguments, TaskSpec
 from gossip_jax.runner.tasks.text import language
 
 TASKS: dict[str, TaskSpec] = {
     task.name: task for task in (*classification.TASKS, quadratic.TASK, *language.TASKS)
 }
 """The built-in tasks by name, in the order in which `--help` lists them."""
+
+
+def arguments_of(task: str | None) -> Arguments:
+    """Describes the arguments of a value of `--task`."""
+    return finetuning.ARGUMENTS if task == finetuning.TASK else Arguments()
 
 
 def find(dataset: str) -> TaskSpec:

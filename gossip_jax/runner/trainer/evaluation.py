@@ -110,7 +110,7 @@ def result(setup: Setup, progress: Progress) -> Result:
         found[f"rank0_{name}"] = every[0]
         found[f"aggregate_{name}"] = of_mean
         found[f"worker_{name}"] = every
-    if setup.is_streamed:  # such a task usually starts from a trained model
+    if setup.scores_initial:
         initial = _of_initial_model(setup, setup.test)
         found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
     steps = setup.steps_after(progress.epoch)

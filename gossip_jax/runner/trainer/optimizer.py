@@ -34,7 +34,7 @@ def make_parts(
     options: dict[str, Any] = dict(traced)
     rate = learning_rate(compiled, options.pop("learning_rate"), updates_per_epoch)
     spec = compiled.spec
-    options |= compiled.select(spec.compiled)
+    options = compiled.protocol_options | options
     if spec.needs_key:
         options["key"] = key
     if callable(rate) and spec.follows_learning_rate:
@@ -68,7 +68,8 @@ def local_optimizer(config: Config, rate: Any) -> optax.GradientTransformation:
     ).values()
     if name == OWN and (own := config.task.optimizer):
         return optimizers.clipped(own(rate), clip)
-    return optimizers.make(name, arguments, rate, momentum, clip)
+    stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
+    return optimizers.make(name, arguments, rate, momentum, clip, stacked)
 
 
 def _by_round(config: Config, rate: Callable[[Any], Any]) -> optax.GradientTransformationExtraArgs:

@@ -40,7 +40,7 @@ def profile(setup: Setup, directory: Path) -> None:
             traced.enter_context(trace)
         for index in sorted(np.concatenate(chosen).tolist()):
             round = jax.tree.map(lambda leaf, index=index: leaf[index : index + 1], rounds)
-            name = _name(round) if count_traffic(setup, round).bytes_sent.any() else "silence"
+            name = _name(round) if count_traffic(setup, round).exchanges else "silence"
             epoch, offset = divmod(index, setup.updates_per_epoch)
             segment = stepper.prepare([warm._replace(epoch=epoch, offset=offset)])
             with (

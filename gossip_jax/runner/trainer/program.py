@@ -120,8 +120,9 @@ class Program:
         assert write is not None
         return write(params, model_state, key)
 
-    def trace_task(self, key: Array, batch: Any, *evaluation_sets: Any) -> None:
-        """Traces the task's functions without running them, to raise their errors."""
+    def trace_task(self, key: Array, batch: Any, *evaluation_sets: Any) -> set[str]:
+        """Traces the task's functions to raise their errors, and returns the names of its scores."""
+        names = set[str]()
 
         def trace(frozen: Any, batch: Any, evaluation_sets: Any) -> None:
             learner = self.learner(frozen)
@@ -129,11 +130,12 @@ class Program:
             with user_code("the gradient of the task's loss function"):
                 jax.grad(learner.loss, has_aux=True)(params, model_state, batch, key)
             for examples in evaluation_sets:
-                learner.score(params, model_state, examples)
+                names.update(learner.score(params, model_state, examples))
 
         scored = [one for examples in evaluation_sets for one in batches_of(self._learner, examples)]
         by_shape = {str(jax.tree.map(np.shape, one)): one for one in scored}
         jax.eval_shape(trace, self.local_frozen, batch, [*by_shape.values()])
+        return names
 
     def dispatcher(
         self, state: WorkerState, tally: Tally, block: Block, on_compile: Callable[[], object]

@@ -5,9 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 from jax import Array
 
 import gossip_jax as gj
@@ -19,7 +17,7 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import capacity
+from gossip_jax.runner.trainer import capacity, protocol_check
 from gossip_jax.runner.trainer.bill import Bill
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
@@ -57,6 +55,7 @@ class Setup(NamedTuple):
     group: ProcessGroup = SINGLE_PROCESS
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
     warnings: tuple[str, ...] = ()  # about the data and the task
+    scores_initial: bool = False  # see `Dataset`
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -151,7 +150,8 @@ def set_up(
     """
     config = config.checked()
     settings, key = config.training, keys.run_key(config.training.seed)
-    _check_protocol(config, key)
+    protocol_check.check_options(config, key)
+    _require_same_code(config, group)
     parts = partition(config, dataset, key)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     local_batch = settings.batch_size // settings.workers
@@ -180,13 +180,19 @@ def set_up(
         group=group,
         examples=_count_examples(parts, settings.workers, group) if is_weighted else None,
         warnings=parts.warnings,
+        scores_initial=parts.shards is None
+        if dataset.scores_initial is None
+        else dataset.scores_initial,
     )
+    if protocol_check.own_flags(config):
+        params, _ = jax.eval_shape(
+            lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
+        )
+        protocol_check.check_own(config, key, params)
     capacity.require_fit(
         jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen
     )
-    if config.data.task is not None:
-        _check_task(setup)
-    return setup
+    return setup if config.data.task is None else _with_checked_task(setup)
 
 
 def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> np.ndarray:
@@ -230,18 +236,14 @@ def _with_data_by_worker(
     return about | {"by_worker": {str(one): checksum for ones, checksum in gathered for one in ones}}
 
 
-def _check_protocol(config: Config, key: Array) -> None:
-    """Lets the protocol refuse its options and rounds before anything is written or compiled."""
-    options = config.protocol_options
-    round = jax.eval_shape(config.draw, key, 1)
-    config.spec.check(round, **options)  # in the program, α is traced
-    protocol = config.spec.join(optax.identity(), **options)
-
-    def update(params: Array, round: gj.Round) -> Any:
-        return protocol.update(params, protocol.init(params), params, round=round)
-
-    of_all = jax.vmap(update, in_axes=(0, None), axis_name="workers")
-    jax.eval_shape(of_all, jax.ShapeDtypeStruct((round.num_workers, 1), jnp.float32), round)
+def _require_same_code(config: Config, group: ProcessGroup) -> None:
+    """Raises ValueError unless all processes communicate alike. Their tasks may name other paths."""
+    for name, digest in config.code().items():
+        if name != "task" and len({*group.all_gather(digest, f"the code of --{name}")}) > 1:
+            raise ValueError(
+                f"--{name} {config[name]} differs between the processes: give all the same files, and "
+                f"seed what is random in them"
+            )
 
 
 def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> Any:
@@ -256,14 +258,20 @@ def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> An
     )
 
 
-def _check_task(setup: Setup) -> None:
+def _with_checked_task(setup: Setup) -> Setup:
     """Traces a user's functions, so that their errors appear before anything is written."""
     parts = setup.config.training.accumulate
     batch = jax.tree.map(
         lambda leaf: jax.ShapeDtypeStruct((len(leaf) // parts, *leaf.shape[1:]), leaf.dtype),
         setup.batch,
     )
-    setup.program.trace_task(setup.key, batch, setup.validation, setup.test)
+    names = setup.program.trace_task(setup.key, batch, setup.validation, setup.test)
+    unlisted = sorted(names - {metric.name for metric in setup.config.task.metrics})
+    warnings = (
+        f"the task's score {name} is not recorded: add Metric(name={name!r}) to its metrics"
+        for name in unlisted
+    )
+    return setup._replace(warnings=(*setup.warnings, *warnings))
 
 
 def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:

@@ -16,6 +16,7 @@ from gossip_jax import axis, health, keys, training
 from gossip_jax._core._protocol import Turns
 from gossip_jax.absence import skip_inactive
 from gossip_jax.keys import Purpose
+from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.spec import Learner
@@ -89,7 +90,8 @@ class Step:
     def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
         """Returns the state before the first step."""
         optimizer = gj.decentralise(*self.parts(traced), explicit_rounds=True)
-        state = training.init_worker(params, model_state, optimizer)
+        with equal_starts():
+            state = training.init_worker(params, model_state, optimizer)
         if not self.config.exchanges_apart:
             return state
         correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None

@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -68,6 +68,11 @@ class BrokenPipeSafeStream:
 def announce(text: str) -> None:
     """Prints a line at once, and does not fail if the reader is gone."""
     print(text, file=BrokenPipeSafeStream(sys.stdout), flush=True)
+
+
+def or_own(names: Iterable[str]) -> str:
+    """Returns the placeholder of a flag that takes one of these names, or a user's own code."""
+    return "{" + ",".join([*names, "FILE.py:NAME"]) + "}"
 
 
 def flag(name: str) -> str:

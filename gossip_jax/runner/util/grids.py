@@ -2,6 +2,7 @@
 
 import dataclasses
 import fractions
+import math
 
 from rich import box
 from rich.cells import cell_len
@@ -12,6 +13,8 @@ from rich.text import Text
 from gossip_jax.runner.util import escaping
 
 _GAP = 2  # characters between two columns on a terminal
+UNKNOWN = "unknown"
+"""Stands for bytes that were not counted."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -100,6 +103,8 @@ def _text(text: str, style: str = "") -> Text:
 
 def percent(share: float) -> str:
     """Formats a share with two significant digits, three from 10%, and no decimals from 100%."""
+    if math.isnan(share):
+        return UNKNOWN
     if share >= 0.9995:
         return f"{100 * share:,.0f}%"
     return f"{100 * share:.{3 if share >= 0.1 else 2}g}%"
@@ -107,6 +112,8 @@ def percent(share: float) -> str:
 
 def megabytes(count: float) -> str:
     """Formats bytes as whole MB, or with two significant digits below 10 MB."""
+    if math.isnan(count):
+        return UNKNOWN
     mega = count / 1e6
     return f"{mega:,.0f}" if mega >= 9.95 else f"{mega:.2g}"
 

@@ -19,6 +19,6 @@ def takes(function: Callable[..., Any], name: str) -> bool:
     return name in inspect.signature(function).parameters
 
 
-def call(function: Callable[..., Any], *arguments: Any, **offered: Any) -> Any:
+def call(function: Callable[..., Any], /, *arguments: Any, **offered: Any) -> Any:
     """Calls a function with `arguments`, and with those of `offered` that its signature names."""
     return function(*arguments, **{name: one for name, one in offered.items() if takes(function, name)})

@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args
 
 from tyro.conf import DisallowNone, Suppress
 
+from gossip_jax.runner.tasks.spec import Arguments
 from gossip_jax.runner.util import keywords
 
 TASK = "gossip_jax.runner.tasks.pretrained.task:finetune"
@@ -14,6 +15,8 @@ TASK = "gossip_jax.runner.tasks.pretrained.task:finetune"
 
 PATHS = ("model", "eval_file", "adapter")
 """The arguments that may be paths. A run also stores a checksum of each, so they may move."""
+
+ARGUMENTS = Arguments(PATHS, local=("remat",), earlier=("literal_reader=True",))
 
 DEFAULT_STEPS = 1000
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")

@@ -151,6 +151,7 @@ class Finetuning:
             sample=self.sample if self.config.sample_tokens else None,
             export=self.export,
             eval_batch_size=1,
+            stacked=lambda params: {name: name == "layers" for name in params},
             defaults={
                 "optimizer": "adamw",
                 "learning_rate": 2e-5 if self.lora is None else 2e-4,

@@ -1,0 +1,87 @@
+"""A user's own protocol, compressor or graph: FILE.py:NAME, MODULE:NAME, or an object from Python."""
+
+import functools
+import re
+from collections.abc import Callable, Set
+from pathlib import Path
+from typing import Self
+
+import gossip_jax as gj
+from gossip_jax.compression import Compressor
+from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.util import keywords
+
+SETTINGS = ("protocol", "compressor", "graph")
+_PYTHON = "<python>:"
+
+
+class Given(str):
+    """The value of a setting that was passed as an object. Only its text is stored."""
+
+    value: object
+
+    @classmethod
+    def of(cls, setting: str, value: object) -> Self:
+        """Names an object after itself if it has a name, or else after its setting."""
+        name = str(getattr(value, "__name__", None) or getattr(value, "name", None) or setting)
+        given = cls(_PYTHON + (re.sub(r"\W+", "_", name).strip("_") or setting))
+        given.value = value
+        return given
+
+
+def is_own(value: object) -> bool:
+    """Returns whether the value of one of `SETTINGS` names a user's code."""
+    return isinstance(value, str) and ":" in value
+
+
+def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
+    """Like `loading.find`, also for a `Given`."""
+    if isinstance(reference, Given):
+        return reference.value
+    if reference.startswith(_PYTHON):
+        raise ValueError(
+            f"the {setting} of this run was passed from Python, so pass it again there: "
+            f"train(task, Config(resume=...), {setting}=...)"
+        )
+    return loading.find(f"--{setting}", reference, directory, kind)
+
+
+def compressor(reference: str, directory: Path | None, **options: object) -> Compressor:
+    """Returns a compressor. A function gets those of the options that it names. Raises ValueError."""
+    found = find("compressor", reference, directory, Compressor)
+    if callable(found):
+        with loading.user_code(f"--compressor {reference}"):
+            found = keywords.call(
+                found, **{name: one for name, one in options.items() if one is not None}
+            )
+    if not isinstance(found, Compressor):
+        raise ValueError(
+            f"--compressor {reference} must be a gossip_jax.compression.Compressor, or a function that "
+            f"returns one; got {type(found).__name__}"
+        )
+    return found
+
+
+def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
+    """Returns the graph of a run, or raises ValueError."""
+    found = find("graph", reference, directory, gj.Graph)
+    with loading.user_code(what := f"--graph {reference}"):
+        found = _called(found, num_workers) if callable(found) and not isinstance(found, Set) else found
+    if isinstance(found, list | tuple | Set) or hasattr(found, "edges"):
+        try:
+            found = gj.graphs.from_edges(len(getattr(found, "nodes", range(num_workers))), found)
+        except ValueError as error:
+            raise ValueError(f"{what}: {error}") from error
+    if not isinstance(found, gj.Graph):
+        raise ValueError(
+            f"{what} must be a gossip_jax.Graph, a networkx graph, a list of edges, or a function of "
+            f"the number of workers that returns one; got {type(found).__name__}"
+        )
+    if found.num_workers != num_workers:
+        raise ValueError(f"{what} has {found.num_workers} workers; got --workers {num_workers}")
+    return found
+
+
+@functools.cache  # a random graph stays the same
+def _called(function: Callable[[int], object], num_workers: int) -> object:
+    return function(num_workers)

@@ -1,0 +1,57 @@
+"""The source files of a user's module, and a digest by which a run notices that they have changed."""
+
+import ast
+import hashlib
+import sys
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Sources(NamedTuple):
+    """A file, and the modules that it imports from the folder `root`, directly or not."""
+
+    root: Path
+    files: tuple[Path, ...]
+    digest: str  # of their code, without comments and layout
+
+    @classmethod
+    def of(cls, file: Path, root: Path) -> "Sources":
+        """Reads the files without running them."""
+        files, digest = [file], hashlib.sha256()
+        for path in files:
+            try:
+                with warnings.catch_warnings(action="ignore"):
+                    tree = ast.parse(path.read_bytes())
+                digest.update(ast.unparse(tree).encode(errors="surrogatepass") + b"\0")
+            except (OSError, SyntaxError, ValueError, RecursionError):  # importing it says why
+                continue
+            found = (one for one in dict.fromkeys(_imported(tree, path, root)) if one not in files)
+            files += [one for one in found if not is_library(str(one)) and one.is_file()]
+        return cls(root, (*files,), digest.hexdigest()[:16])
+
+    @property
+    def have_changed(self) -> bool:
+        """Whether the files now hold other code."""
+        return self != Sources.of(self.files[0], self.root)
+
+
+def is_library(filename: str) -> bool:
+    """Returns whether a file belongs to Python, to an installed package or to this one."""
+    package = f"{Path(__file__).parents[2]}/"
+    python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
+    return filename.startswith(("<", package, *python)) or "-packages" in filename
+
+
+def _imported(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:
+    """Yields the files that the import statements may mean."""
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        level, module = getattr(node, "level", 0), getattr(node, "module", None) or ""
+        for alias in node.names:
+            path = file.parents[min(level, len(file.parents)) - 1] if level else root
+            for part in filter(None, f"{module}.{alias.name}".split(".")):
+                path /= part
+                yield from (path.with_suffix(".py"), path / "__init__.py")
