@@ -179,7 +179,7 @@ def train(
     setup, config, out = run.setup, run.setup.config, run.directory.path
     hint = resume.hint(out, config, flags)
     write_profile(setup, console)
-    is_estimate_due = setup.is_streamed or setup.group.spans_hosts or config.asynchrony.ray is not None
+    is_estimate_due = estimates.are_useful(setup)
 
     def say(text: str) -> None:
         console.print(text, soft_wrap=True)

@@ -10,7 +10,7 @@ from gossip_jax.runner import resume
 from gossip_jax.runner.asynchronous import driver
 from gossip_jax.runner.recovery import restore, snapshots
 from gossip_jax.runner.recovery.explanations import plain_hint
-from gossip_jax.runner.recovery.nonfinite import NanRecovery, Say
+from gossip_jax.runner.recovery.nonfinite import NanRecovery
 from gossip_jax.runner.storage import parts
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
@@ -21,8 +21,11 @@ from gossip_jax.runner.trainer import evaluation, stepper
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.stepper import Hooks
+from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.files import require_renames
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
 
 OnPhase = Callable[[str], object]
 """Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
@@ -56,7 +59,9 @@ class Run:
     def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints], say: Say) -> "Run":
         """Starts or resumes a table's runs that differ only in their seed. Raises like `open`."""
         journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
-        return cls(journals, restore.latest(journals, say), say)
+        progress = restore.latest(journals, say)
+        _require_usable_disk(journals[0])
+        return cls(journals, progress, say)
 
     @classmethod
     def open(cls, setup: Setup, directory: RunDirectory, say: Say, flags: str = "") -> "Run":
@@ -86,13 +91,13 @@ class Run:
             if not config.output.abandon:
                 directory.require_checkpoints()
             say("there is no checkpoint to resume from: the run begins again at epoch 0")
+        _require_usable_disk(journal)
         if left_behind and directory.writes:  # the next saves could replace or delete them
             say(f"warning: {directory.set_aside(left_behind)}")
             directory.rewrite(journal)
-        if group.snapshots:
-            group.snapshots.keep_only(progress.position if has_snapshot else None)
+        memory.trim()  # of what was read, to make room for the snapshot
         # Before any file exists, which a restarted trainer would take for another run's.
-        snapshots.take(journal, progress)
+        snapshots.take_first(journal, progress, has_snapshot)
         group.barrier("the first snapshot")
         if is_new:
             directory.rewrite(journal)
@@ -132,7 +137,7 @@ class Run:
                 self.save()
 
     def _can_rescue(self) -> bool:
-        """Returns whether to save after an error. A supervisor saves its snapshots instead."""
+        """Returns whether to save after an error. A supervisor saves its snapshot instead."""
         arrays = jax.tree.leaves([one.state for one in self.progress])
         is_donated = any(isinstance(one, jax.Array) and one.is_deleted() for one in arrays)
         is_new = self.progress[0].position > self.journals[0].confirmed
@@ -169,14 +174,21 @@ class Run:
                 on_phase("saving")
                 self.progress = [epoch.progress for epoch in after]
                 with writing:
-                    for journal, (progress, metrics) in zip(self.journals, after, strict=True):
-                        journal.add(progress, metrics)
-                        snapshots.take(journal, progress)  # first, since the disk may be full
-                        if metrics is not None and self.directory is not None:
-                            self.directory.append_metrics(metrics)
+                    self._saver.confirm_first()
+                    for index, journal in enumerate(self.journals):
+                        self._record(journal, after[index])
                     self._saver(self.progress)
                 if (not self.progress[0].offset and on_epoch(after)) or self.signal:
                     break
+                if self.epoch < self.setup.config.training.epochs:  # the steps need the mean's memory
+                    self.progress = [one._replace(mean=None) for one in self.progress]
+                    after.clear()
+
+    def _record(self, journal: Journal, after: Epoch) -> None:
+        journal.add(*after)
+        snapshots.take(journal, after.progress.resumable)  # first, since the disk may be full
+        if after.metrics is not None and self.directory is not None:
+            self.directory.append_metrics(after.metrics)
 
     def _epochs(self, hooks: Hooks, may_stop: bool) -> Generator[list[Epoch], None, None]:
         if self.setup.config.asynchrony.asynchronous:
@@ -206,6 +218,7 @@ class Run:
           OSError: a file cannot be written.
         """
         config = self.setup.config
+        self._saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
         if is_open := self.progress[0].exchange is not None:
             on_phase("scoring")
@@ -246,3 +259,8 @@ class Run:
     def _rewrite(self) -> None:
         if self.directory is not None:
             self.directory.rewrite(self.journals[0])
+
+
+def _require_usable_disk(journal: Journal) -> None:
+    if journal.setup.config.output.checkpoint_every != 0:
+        require_renames(journal.checkpoints.path, f"checkpoints in {journal.checkpoints.path}")

@@ -29,6 +29,7 @@ from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.util.streams import Say
 from gossip_jax.traffic import Traffic
 
 COUNTERS = "worker_counters"
@@ -37,7 +38,6 @@ COUNTERS = "worker_counters"
 _LEAD = 2  # epochs that may be trained but not yet collected; each holds a copy of all states
 _GRACE_SECONDS = 0.5  # for a missing report, once another worker has finished the next epoch too
 _MAX_FRUITLESS_STARTS = 3
-Say = Callable[[str], object]
 
 
 def epochs(

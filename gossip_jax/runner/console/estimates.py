@@ -6,10 +6,16 @@ import jax
 from rich.filesize import decimal
 
 from gossip_jax.runner.trainer import bill, plan
-from gossip_jax.runner.trainer.capacity import num_bytes
+from gossip_jax.runner.trainer.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.setup import Setup
 
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
+
+
+def are_useful(setup: Setup) -> bool:
+    """Returns whether a run is large enough, or spread out enough, for its estimates to be printed."""
+    is_remote = setup.group.spans_hosts or setup.config.asynchrony.ray is not None
+    return setup.is_large or is_remote or setup.is_streamed
 
 
 def describe(setup: Setup) -> str:
@@ -28,14 +34,19 @@ def _parameters(setup: Setup) -> str:
 
 
 def _memory(setup: Setup) -> str:
-    dispatchers = reversed(setup.program.dispatchers.values())
-    if (needed := next((one.memory for one in dispatchers), None)) is None:
+    if setup.program.memory is None:
         return "memory: this backend gives no estimate"
-    held, temporary = needed
-    return (
-        f"memory: {decimal(held + temporary)} a device, of which {decimal(held)} for weights, "
-        f"optimizer state and data, and {decimal(temporary)} for activations and gradients"
+    (held, temporary), host = setup.program.memory
+    sharing, _ = memory_of(setup.program.placement)
+    held, temporary, copied = sharing * held, sharing * temporary, decimal(host.needed)
+    parts = (
+        f"{decimal(held)} for weights, optimizer state and data, {decimal(temporary)} for activations, "
+        f"gradients and exchanges"
     )
+    if setup.program.placement.devices[0].platform != "cpu":
+        return f"memory: {decimal(held + temporary)} a device: {parts}; and {copied} on the host"
+    total = decimal(held + temporary + host.needed)
+    return f"memory: {total} in this process: {parts}, and {copied} for the copy that is saved"
 
 
 def _traffic(setup: Setup) -> str:

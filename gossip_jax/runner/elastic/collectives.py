@@ -3,13 +3,15 @@
 Those of `jax.experimental.multihost_utils` fail if the processes have different numbers of devices.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import jax
 import numpy as np
 from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from gossip_jax.runner.elastic import packing
 
 _AXIS = "processes"
 _MESSAGE_BYTES = 2**23  # bounds the memory of a transfer on the devices
@@ -21,9 +23,9 @@ def first_devices() -> list[Any]:
 
 
 def send(
-    content: np.ndarray | None, size: int, devices: Sequence[Any], source: int, target: int
+    arrays: Mapping[str, np.ndarray], size: int, devices: Sequence[Any], source: int, target: int
 ) -> np.ndarray | None:
-    """Sends `size` bytes from the process of one device to that of another, which returns them."""
+    """Sends arrays from one device's process to another's, which returns their `size` bytes."""
     is_target = devices[target].process_index == jax.process_index()
     received, spec = np.empty(size if is_target else 0, np.uint8), PartitionSpec(_AXIS)
 
@@ -31,9 +33,10 @@ def send(
         return jax.lax.ppermute(row, _AXIS, [(source, target)])
 
     move = jax.jit(jax.shard_map(permute, mesh=_mesh(devices), in_specs=spec, out_specs=spec))
+    pieces = packing.pieces(arrays, _MESSAGE_BYTES)
     for start in range(0, size, _MESSAGE_BYTES):
         stop = min(start + _MESSAGE_BYTES, size)
-        part = np.zeros(stop - start, np.uint8) if content is None else content[start:stop]
+        part = next(pieces) if arrays else np.zeros(stop - start, np.uint8)
         moved = np.asarray(move(_as_row(part, devices)).addressable_data(0))
         if is_target:
             received[start:stop] = moved[0]

@@ -351,9 +351,9 @@ class _Coordinator:
         """Returns the processes with snapshots from the last generation, and how far all have come."""
         latest = self._latest_generation()
         reached = {
-            process: max(member.ready.snapshots)
+            process: member.ready.snapshot
             for process, member in self._members.items()
-            if member.ready and member.ready.snapshots and member.generation == latest
+            if member.ready and member.ready.snapshot is not None and member.generation == latest
         }
         return set(reached), min(reached.values(), default=Position())
 

@@ -202,8 +202,7 @@ class DistributedGroup(ProcessGroup):
         self.barrier(name)
         layout = json.loads(self.broadcast(json.dumps(packing.layout(given)), name, source))
         size, devices = packing.size(layout), self.sort_devices(collectives.first_devices())
-        content = packing.join(given) if self.rank == source else None
-        received = collectives.send(content, size, devices, source, target)
+        received = collectives.send(given if self.rank == source else {}, size, devices, source, target)
         self.barrier(f"the end of {name}")
         return None if received is None else packing.split(received, layout), size
 

@@ -122,7 +122,7 @@ class Inventory(_Message, frozen=True):
 class Ready(_Message, frozen=True):
     """The supervisor has no trainer and can start one."""
 
-    snapshots: list[Position]  # that it holds in memory
+    snapshot: Position | None  # that it holds in memory
     port: _Port  # for the coordination service of `jax.distributed`
 
 
@@ -251,7 +251,7 @@ class Abort(_Message, frozen=True):
     """The run has failed, and all processes exit."""
 
     reason: str
-    saves: bool = True  # whether each first saves its snapshots
+    saves: bool = True  # whether each first saves its snapshot
 
 
 Message = (

@@ -1,13 +1,13 @@
 """Named arrays as raw bytes, and the layout that describes them."""
 
-import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import xxhash
 
 Layout = dict[str, tuple[str, list[int]]]
 """The dtype and the shape of each array, by name, as JSON values."""
@@ -23,13 +23,21 @@ def size(layout: Layout) -> int:
     return sum(math.prod(shape) * jnp.dtype(dtype).itemsize for dtype, shape in layout.values())
 
 
-def join(arrays: Mapping[str, np.ndarray]) -> np.ndarray:
-    """Returns the bytes of all arrays, in order."""
-    return np.concatenate([np.empty(0, np.uint8), *map(as_bytes, arrays.values())])
+def pieces(arrays: Mapping[str, np.ndarray], length: int) -> Iterator[np.ndarray]:
+    """Yields the bytes of all arrays, in order, in pieces of this length and a shorter last one."""
+    parts, room = list[np.ndarray](), length
+    for rest in map(as_bytes, arrays.values()):
+        while len(rest) >= room:
+            yield np.concatenate([*parts, rest[:room]])
+            rest, parts, room = rest[room:], [], length
+        parts.append(rest)
+        room -= len(rest)
+    if room < length:
+        yield np.concatenate(parts)
 
 
 def split(content: np.ndarray, layout: Layout) -> dict[str, np.ndarray]:
-    """Inverts `join`. The arrays are views."""
+    """Returns views of the arrays whose bytes follow each other in `content`."""
     arrays, start = {}, 0
     for name, (dtype, shape) in layout.items():
         arrays[name] = np.ndarray(shape, jnp.dtype(dtype), content.data, start)
@@ -44,7 +52,7 @@ def as_bytes(array: np.ndarray) -> np.ndarray:
 
 def digest(arrays: Any) -> str:
     """Returns a checksum of the values in a tree of NumPy arrays."""
-    found = hashlib.sha256()
+    found = xxhash.xxh128()
     for leaf in jax.tree.leaves(arrays):
         found.update(as_bytes(leaf).data)
-    return found.hexdigest()[:32]
+    return found.hexdigest()

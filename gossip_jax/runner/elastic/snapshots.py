@@ -1,77 +1,116 @@
-"""In-memory snapshots of a process's training state, which outlive its trainer."""
+"""The in-memory snapshot of a process's training state, which outlives its trainer.
 
+There is one, and it is overwritten after `BARRIER`, at which all trainers hold the new state. A
+supervisor lets its trainer finish that copy, so after a loss all survivors have the same position.
+"""
+
+import contextlib
+import ctypes
 import json
+import mmap
 import os
+import signal
 import struct
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import numpy as np
 
+from gossip_jax.runner.elastic import packing
 from gossip_jax.runner.util.position import Position
 
-# A slot starts with the epoch plus one, the offset, and the length of the metadata. All are 0 while
-# the slot is empty or being written.
-_HEADER = struct.Struct("<3Q")
+BARRIER = "the snapshot"
+
+# The description's start and length, and the position. All are 0 while there is no complete snapshot.
+_HEADER = struct.Struct("<4Q")
 
 
 class SnapshotStore:
-    """The last two snapshots, in memory files that the supervisor holds open.
-
-    While one is being written the other is complete, so the trainer may be killed at any moment.
-    """
+    """A memory file that the supervisor holds open: a header, the arrays, and their description."""
 
     def __init__(self) -> None:
-        self._slots = [_memory_file(), _memory_file()]
+        self._file = _memory_file()
+        self.clear()
 
-    def positions(self) -> list[Position]:
-        """Returns the positions that have a snapshot."""
-        return [position for slot in self._slots if (position := _position(slot)).epoch >= 0]
+    @property
+    def position(self) -> Position | None:
+        """That of the snapshot; None if there is none, or while it is being written."""
+        _, length, *position = self._header()
+        return Position(*position) if length else None
 
-    def close(self) -> None:
-        """Releases the memory, in a forked process that does not need it."""
-        for slot in self._slots:
-            os.close(slot)
+    def metadata(self) -> dict[str, Any]:
+        """Returns what was written with the snapshot."""
+        return self._description()["metadata"]
 
-    def keep_only(self, position: Position | None) -> None:
-        """Discards the snapshots of other positions; all of them if `position` is None."""
-        for slot in self._slots:
-            if _position(slot) != position:
-                _clear(slot)
+    def arrays(self) -> dict[str, np.ndarray]:
+        """Returns read-only views of the snapshot, which are valid until the next `write`."""
+        mapped = mmap.mmap(self._file, 0, access=mmap.ACCESS_READ)
+        content = np.frombuffer(mapped, np.uint8, offset=_HEADER.size)
+        return packing.split(content, self._description()["layout"])
 
-    def write(self, position: Position, metadata: dict[str, Any], arrays: Iterable[np.ndarray]) -> None:
-        """Replaces the older snapshot.
-
-        An earlier snapshot of the same position is discarded only afterwards, so that the process has
-        that position in common with the others at all times.
+    def write(
+        self, position: Position, metadata: dict[str, Any], arrays: Iterable[tuple[str, np.ndarray]]
+    ) -> None:
+        """Overwrites the snapshot.
 
         Args:
           position: how far the run has trained.
           metadata: anything that JSON can hold.
-          arrays: the state, in an order that the reader knows.
+          arrays: with their names. Only one is held at a time.
         """
-        superseded = {slot for slot in self._slots if _position(slot) == position}
-        slot, text = min(self._slots, key=_position), json.dumps(metadata).encode()
-        _clear(slot)
-        with open(slot, "r+b", closefd=False) as file:
-            file.seek(_HEADER.size)
-            file.write(text)
-            for array in arrays:
-                file.write(_as_bytes(np.ascontiguousarray(array)))
-        os.pwrite(slot, _HEADER.pack(position.epoch + 1, position.offset, len(text)), 0)
-        for old in superseded - {slot}:
-            _clear(old)
+        self.clear()
+        layout, end = packing.Layout(), _HEADER.size
+        for name, array in arrays:
+            layout |= packing.layout({name: array})
+            end = self._write_at(end, packing.as_bytes(array).data)
+        self._commit(end, position, {"layout": layout, "metadata": metadata})
 
-    def read(self, position: Position, into: Sequence[np.ndarray]) -> dict[str, Any]:
-        """Fills `into`, arrays of the written shapes and dtypes, and returns the metadata."""
-        slot = next(slot for slot in self._slots if _position(slot) == position)
-        with open(slot, "rb", closefd=False) as file:
-            file.seek(_HEADER.size)
-            metadata = json.loads(file.read(_header(slot)[2]))
-            for array in into:
-                file.readinto(_as_bytes(array))
-        return metadata
+    def replace_metadata(self, metadata: dict[str, Any]) -> None:
+        """Changes the metadata. The snapshot is complete at all times."""
+        start, length, *position = self._header()
+        self._commit(start + length, Position(*position), self._description() | {"metadata": metadata})
+
+    def clear(self) -> None:
+        """Discards the snapshot."""
+        os.pwrite(self._file, bytes(_HEADER.size), 0)
+
+    def close(self) -> None:
+        """Releases the memory, once no other process holds it."""
+        os.close(self._file)
+
+    def _commit(self, start: int, position: Position, description: dict[str, Any]) -> None:
+        end = self._write_at(start, memoryview(json.dumps(description).encode()))
+        os.pwrite(self._file, _HEADER.pack(start, end - start, *position), 0)
+
+    def _write_at(self, start: int, content: memoryview) -> int:
+        done = 0
+        while done < len(content):  # macOS refuses 2 GiB at once
+            done += os.pwrite(self._file, content[done : done + 2**30], start + done)
+        return start + done
+
+    def _header(self) -> tuple[int, ...]:
+        return _HEADER.unpack(os.pread(self._file, _HEADER.size, 0))
+
+    def _description(self) -> dict[str, Any]:
+        start, length, *_ = self._header()
+        return json.loads(os.pread(self._file, length, start))
+
+
+@contextlib.contextmanager
+def surviving_aborts() -> Iterator[None]:
+    """Makes a thread that aborts the process wait instead, until the supervisor ends the trainer.
+
+    JAX's runtime aborts all trainers as soon as the first one is lost, which would cost each of them a
+    snapshot that it is writing. A handler in Python would return, and so let the abort proceed.
+    """
+    libc = ctypes.CDLL(None)
+    libc.signal.restype = ctypes.c_void_p
+    handler = libc.signal(signal.SIGABRT, libc.pause)
+    try:
+        yield
+    finally:
+        libc.signal(signal.SIGABRT, ctypes.c_void_p(handler))
 
 
 def _memory_file() -> int:
@@ -80,21 +119,3 @@ def _memory_file() -> int:
         return os.memfd_create("gossip_jax")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
-
-
-def _header(slot: int) -> tuple[int, ...]:
-    return _HEADER.unpack(os.pread(slot, _HEADER.size, 0) or bytes(_HEADER.size))
-
-
-def _position(slot: int) -> Position:
-    """Returns the position of a slot's snapshot, with epoch -1 if there is none."""
-    epoch, offset, _ = _header(slot)
-    return Position(epoch - 1, offset)
-
-
-def _clear(slot: int) -> None:
-    os.pwrite(slot, bytes(_HEADER.size), 0)
-
-
-def _as_bytes(array: np.ndarray) -> memoryview:
-    return array.reshape(-1).view(np.uint8).data

@@ -1,4 +1,4 @@
-"""The supervisor: starts and kills a process's trainer, and holds its snapshots.
+"""The supervisor: starts and kills a process's trainer, and holds its snapshot.
 
 Native code cannot be trusted to return once a peer is lost. So training runs in a child process that
 may be killed at any moment, and the supervisor, which never creates a JAX backend, forks the next one.
@@ -48,7 +48,7 @@ from gossip_jax.runner.elastic.messages import (
 )
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.rendezvous import Rendezvous
-from gossip_jax.runner.elastic.snapshots import SnapshotStore
+from gossip_jax.runner.elastic.snapshots import BARRIER, SnapshotStore
 from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
 from gossip_jax.runner.util.position import Position
@@ -85,6 +85,7 @@ class _Trainer:
         self.is_interruptible = False
         self.is_starting = True  # until it reaches its first epoch
         self.awaits_heartbeat = False
+        self.snapshot_barrier: int | None = None  # the number of its latest
 
     @property
     def is_done(self) -> bool:
@@ -175,7 +176,7 @@ class Supervisor:
         self._reconnected_at: Position | None = None  # the last snapshot when the coordinator was lost
         self._resume_hint = ""
         self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
-        self._is_rescued = False  # no trainer has started since the snapshots were saved
+        self._is_rescued = False  # no trainer has started since the snapshot was saved
         self._stop_request = StopRequest()
         self._handlers = {number: signal.getsignal(number) for number in stop_signals()}
 
@@ -200,6 +201,7 @@ class Supervisor:
             return int(exit.code or 0)
         finally:
             self._restore_handlers()
+            self._snapshots.close()
 
     def _poll(self) -> None:
         trainer, timeout = self._trainer, self._options.peer_timeout
@@ -234,7 +236,8 @@ class Supervisor:
 
     def _reconnect(self, reason: str) -> None:
         """Kills the trainer and waits for the coordinator, but at most once between two epochs."""
-        position = max(self._snapshots.positions(), default=Position())
+        self._wait_for_snapshot()
+        position = self._snapshots.position or Position()
         if self._options.on_lost == "stop":
             self._abort(reason, PEER_LOST, saves=False)
         if position == self._reconnected_at or (self._trainer and self._trainer.is_done):
@@ -255,7 +258,7 @@ class Supervisor:
             self._abort(f"{reason}; {error}", LEFT_BEHIND)
 
     def _ready(self) -> Ready:
-        return Ready(self._snapshots.positions(), self._options.jax_port or free_port())
+        return Ready(self._snapshots.position, self._options.jax_port or free_port())
 
     def _handle(self, message: Message) -> None:
         match message:
@@ -263,8 +266,10 @@ class Supervisor:
                 pass
             case Start():
                 self._start(message)
-            case Released():
+            case Released(number):
                 if self._trainer:
+                    if number == self._trainer.snapshot_barrier:
+                        self._snapshots.clear()  # from now on, only the new one is worth waiting for
                     self._trainer.connection.try_send(message)
             case Halt():
                 self._halt()
@@ -351,6 +356,8 @@ class Supervisor:
             match message:
                 case AtBarrier():
                     trainer.is_starting &= not message.is_epoch_start
+                    if message.name == BARRIER:
+                        trainer.snapshot_barrier = message.number
                     self._coordinator.send(message)
                 case Transferring():
                     self._coordinator.send(message)
@@ -395,7 +402,24 @@ class Supervisor:
         self._kill_trainer()
         self._coordinator.send(self._ready())
 
+    def _wait_for_snapshot(self) -> None:
+        """Lets the trainer finish a snapshot that it is writing, unless it has died or hangs."""
+        if not (trainer := self._trainer) or trainer.snapshot_barrier is None:
+            return
+        timeout, deadline = self._options.peer_timeout, self._clock.now + self._options.join_timeout
+        with contextlib.suppress(OSError):  # it has died
+            while self._snapshots.position is None:
+                if (now := self._clock.update(timeout)) > min(deadline, trainer.last_heard + timeout):
+                    break
+                self._coordinator.try_send(Heartbeat())
+                if select.select([trainer.connection], [], [], 0)[0]:
+                    trainer.connection.receive()
+                    trainer.connection.send(Heartbeat())
+                    trainer.last_heard = now
+                time.sleep(_POLL_INTERVAL)
+
     def _kill_trainer(self) -> None:
+        self._wait_for_snapshot()
         trainer, self._trainer = self._trainer, None
         if trainer:
             trainer.kill()
@@ -418,7 +442,7 @@ class Supervisor:
         self._exit(code)
 
     def _exit_like_trainer(self, code: int) -> NoReturn:
-        """Saves the snapshots after an error. After a signal, the run is saved or must stop at once."""
+        """Saves the snapshot after an error. After a signal, the run is saved or must stop at once."""
         self._trainer = None
         if 0 < code < 128:
             self._save()
@@ -437,7 +461,7 @@ class Supervisor:
         """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it."""
         trainer, is_first = self._trainer, self._stop_request.signal is None
         is_urgent = self._stop_request.add(number)
-        is_unsaved = self._snapshots.positions() and not self._is_rescued
+        is_unsaved = self._snapshots.position is not None and not self._is_rescued
         if not is_urgent and is_unsaved and not (trainer and trainer.is_interruptible):
             if is_first:
                 with contextlib.suppress(OSError):  # `print` is not reentrant

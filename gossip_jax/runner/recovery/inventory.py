@@ -17,9 +17,11 @@ from gossip_jax.runner.util.position import Position
 
 
 def in_memory(snapshots: SnapshotStore, process: int, num_workers: int) -> list[Part]:
-    """Returns a process's snapshots."""
-    found = ((position, snapshots.read(position, [])) for position in snapshots.positions())
-    return [_part(process, None, at, one["notes"], one["workers"], num_workers) for at, one in found]
+    """Returns a process's snapshot, if it has one."""
+    if (position := snapshots.position) is None:
+        return []
+    metadata = snapshots.metadata()
+    return [_part(process, None, position, metadata["notes"], metadata["workers"], num_workers)]
 
 
 def on_disk(

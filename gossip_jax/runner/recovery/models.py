@@ -1,11 +1,11 @@
 """Checks that all processes have the same model. A task may read its weights from each one's disk."""
 
-import zlib
 from collections.abc import Mapping
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import xxhash
 from jax.typing import ArrayLike
 
 from gossip_jax.runner.elastic import packing
@@ -66,7 +66,7 @@ def _summary(leaf: Leaf) -> tuple[str, int]:
     if isinstance(leaf, jax.ShapeDtypeStruct):
         return f"{leaf.dtype}{[*leaf.shape]}", 0
     array = _on_host(leaf)
-    return f"{array.dtype}{[*array.shape]}", zlib.crc32(packing.as_bytes(array).data)
+    return f"{array.dtype}{[*array.shape]}", xxhash.xxh32_intdigest(packing.as_bytes(array).data)
 
 
 def _sketch(array: np.ndarray) -> tuple[float, list[float]]:

@@ -7,7 +7,7 @@ computation. A worker is excluded from its first non-finite step on, and keeps t
 before that step, so that it affects nobody.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple, NoReturn
 
 import jax
@@ -19,15 +19,14 @@ from gossip_jax.runner.storage import parts, states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import stepper
+from gossip_jax.runner.trainer import layout, stepper
 from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.shares import Shares
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.position import Position
-
-Say = Callable[[str], object]
+from gossip_jax.runner.util.streams import Say
 
 
 class Diverged(Stopped):
@@ -77,6 +76,7 @@ class NanRecovery:
         setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
         diverged = _nonfinite_workers(setup, after)
         if diverged and setup.config.faults.on_nan != "continue":
+            layout.release(after.state)  # the replay needs its memory
             return _Replay(journal, *self._before(journal, began, after.shares), step, self._say).run(
                 diverged
             )
@@ -99,8 +99,10 @@ class NanRecovery:
         """
         setup, epoch = journal.setup, began.epoch + 1
         if setup.group.snapshots:
-            own, notes = snapshots.read(journal, began)
-            state = states.to_devices(setup, own)
+            state, notes = (
+                states.to_devices(setup, snapshots.read(journal)),
+                snapshots.read_notes(journal),
+            )
             return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
         saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
         missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
@@ -150,8 +152,11 @@ class _Replay:
         self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
         self._nonfinite_before = _nonfinite_workers(self._setup, before)
-        # Copied, because NumPy arrays may alias buffers that will be donated.
-        self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
+        if self._setup.group.snapshots:
+            self._states = snapshots.read(journal)
+        else:  # copied, because NumPy arrays may alias the devices' buffers
+            self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
+        layout.release(before.state)
         self._before = before._replace(state=None)
         self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
 
@@ -164,6 +169,7 @@ class _Replay:
             after, steps = self._train()
             if not steps:
                 break
+            layout.release(after.state)
             self._exclude(self._origins(steps))
         if not self._excluded:
             self._report_transient(observed)

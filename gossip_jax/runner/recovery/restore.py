@@ -5,7 +5,7 @@ state nobody has copies that of another. All processes must call these functions
 """
 
 import json
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,9 +21,8 @@ from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
 from gossip_jax.training import WorkerState
-
-Say = Callable[[str], object]
 
 
 class Restored(NamedTuple):
@@ -155,7 +154,7 @@ class _Survey:
         """Returns the same notes in all processes; those of a checkpoint are checked."""
         group, journal, part, notes = self._group, self._journal, chosen.parts[0], None
         if part.process == self._process and part.name is None:
-            notes = snapshots.read_notes(journal, chosen.position)
+            notes = snapshots.read_notes(journal)
         elif part.process == self._process and part.name is not None:
             notes = journal.checkpoints.notes(chosen.position, part.name)
         source = group.processes.index(part.process)
@@ -170,10 +169,10 @@ class _Survey:
         for worker, part in sources.items():
             source, target = self._group.processes.index(part.process), setup.rank_of(worker)
             if part.process == self._process and worker not in read:
-                read = self._read(part, chosen.position, like)
+                read = self._read(part, like)
             state = read[worker] if part.process == self._process else None
             if source != target:
-                given = None if state is None else leaves.to_host(state)
+                given = None if state is None else leaves.views(state)
                 arrays = states.send(setup, given, source, target)
                 state = None if arrays is None else leaves.to_tree(arrays, like)
             if state is not None:
@@ -226,9 +225,9 @@ class _Survey:
         self.parts = [part for index, part in enumerate(self.parts) if index not in damaged]
         return not damaged
 
-    def _read(self, part: Part, position: Position, like: WorkerState) -> states.States:
+    def _read(self, part: Part, like: WorkerState) -> states.States:
         if part.name is None:
-            return snapshots.read(self._journal, position)[0]
+            return snapshots.read(self._journal)
         if part.name != WHOLE:
             return {part.workers[0]: self._opened[part].state(like)}
         total = len(part.workers)
@@ -240,9 +239,11 @@ class _Survey:
         setup = self._setup
         if self._group.size > 1:
             like = setup.worker_state
-            first = (
-                like if start is None else states.to_host(setup, start.state)[setup.local_workers[0]]
-            )
+            first = like
+            if start is not None:
+                first = states.to_host(setup, start.state._replace(opt_state=()))[
+                    setup.local_workers[0]
+                ]
             trees = {"the frozen parameter ": setup.program.local_frozen}
             trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
             models.require_same(self._group, trees)

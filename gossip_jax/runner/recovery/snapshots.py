@@ -1,91 +1,93 @@
 """A run's state in the memory of each supervisor, from which it continues after a process is lost.
 
-At every pause, each process takes a snapshot of its own workers. It is written to disk only if the run
-cannot save a checkpoint in the usual way.
+At every pause, each process takes a snapshot of its own workers. Checkpoints are written from it: by
+the trainer, or by the supervisor if the trainer cannot.
 """
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-import numpy as np
-
-from gossip_jax.runner.elastic import packing
-from gossip_jax.runner.elastic.snapshots import SnapshotStore
+from gossip_jax.runner.elastic.snapshots import BARRIER, SnapshotStore, surviving_aborts
 from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
 
 _PATIENCE = 5.0  # seconds; a preemption notice may give only 30
 
 
 def take(journal: Journal, progress: Progress) -> None:
-    """Saves this process's part of the run in memory, if it has a supervisor."""
+    """Replaces the snapshot of a supervised process at a pause. All processes must call it."""
     if not (snapshots := journal.setup.group.snapshots):
         return
-    own = states.to_host(journal.setup, progress.resumable.state)
-    arrays = [leaves.to_host(state) for state in own.values()]
+    metadata = _metadata(journal, progress, snapshots.position)
+    journal.checkpoints.wait_until_read()
+    with surviving_aborts():
+        journal.setup.group.barrier(BARRIER)
+        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+
+
+def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
+    """Like `take`, before a trainer's first step. A state that `is_held` only gets new notes."""
+    if not (snapshots := journal.setup.group.snapshots):
+        return
+    metadata = _metadata(journal, progress, None)
+    if is_held:
+        snapshots.replace_metadata(metadata)
+    else:
+        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+
+
+def _metadata(journal: Journal, progress: Progress, previous: Position | None) -> dict[str, Any]:
     notes = journal.notes(progress)
-    if journal.setup.config.spec.survives_process_loss:  # else a loss leads back to a checkpoint
-        notes["confirmed"] = max([journal.confirmed, *snapshots.positions()])
-    about = {"notes": notes, "workers": [*own], "layout": packing.layout(arrays[0])}
-    snapshots.write(progress.position, about, (leaf for one in arrays for leaf in one.values()))
+    if previous and journal.setup.config.spec.survives_process_loss:  # else a loss needs a checkpoint
+        notes["confirmed"] = max(journal.confirmed, previous)
+    return {"notes": notes, "workers": journal.setup.local_workers}
 
 
-def _read(
-    snapshots: SnapshotStore, position: Position
-) -> tuple[dict[int, leaves.Arrays], dict[str, Any]]:
-    """Returns the arrays of each worker, and the notes."""
-    about = snapshots.read(position, [])
-    found = {worker: np.empty(packing.size(about["layout"]), np.uint8) for worker in about["workers"]}
-    snapshots.read(position, [*found.values()])
-    return {worker: packing.split(found[worker], about["layout"]) for worker in found}, about["notes"]
-
-
-def read(journal: Journal, position: Position) -> tuple[states.States, dict[str, Any]]:
-    """Returns the states and the notes in this process's snapshot of a position."""
+def read(journal: Journal) -> states.States:
+    """Returns views of the states in this process's snapshot."""
     snapshots, like = journal.setup.group.snapshots, journal.setup.worker_state
     assert snapshots is not None
-    found, notes = _read(snapshots, position)
-    return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}, notes
+    found = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
+    return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}
 
 
-def read_notes(journal: Journal, position: Position) -> dict[str, Any]:
-    """Like `read`, without the states."""
+def read_notes(journal: Journal) -> dict[str, Any]:
+    """Returns the notes in this process's snapshot."""
     assert journal.setup.group.snapshots is not None
-    return journal.setup.group.snapshots.read(position, [])["notes"]
+    return journal.setup.group.snapshots.metadata()["notes"]
 
 
-def save(snapshots: SnapshotStore, checkpoints: Checkpoints, say: Callable[[str], object]) -> None:
-    """Saves both snapshots as parts of checkpoints: another process may lack the later one.
+def save(snapshots: SnapshotStore, checkpoints: Checkpoints, say: Say) -> None:
+    """Saves the snapshot as parts of a checkpoint, unless they exist.
 
     It needs no other process and no device, deletes nothing, and only warns if it fails.
     """
-    written = list[Position]()
+    if not (position := snapshots.position):
+        return
+    metadata = snapshots.metadata()
+    by_worker = states.split(snapshots.arrays(), metadata["workers"])
+    own = {parts.of_worker(worker): arrays for worker, arrays in by_worker.items()}
     try:
-        for position in sorted(filter(None, snapshots.positions()), reverse=True):
-            names = [*map(parts.of_worker, snapshots.read(position, [])["workers"])]
-            if WHOLE in (saved := checkpoints.parts(position)) or {*names} <= {*saved}:
-                break  # a checkpoint begins only when all processes have its snapshot
-            found, notes = _read(snapshots, position)
-            checkpoints.start_save_parts(position, dict(zip(names, found.values(), strict=True)), notes)
+        if WHOLE not in (saved := checkpoints.parts(position)) and not {*own} <= {*saved}:
+            checkpoints.start_save_parts(position, own, metadata["notes"])
             checkpoints.finish()
-            written.append(position)
+            say(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
     except OSError as error:
         say(f"warning: {error}")
-    if written:
-        say(f"saved this machine's workers at {written[0]} in {checkpoints.path.parent}")
 
 
 @contextlib.contextmanager
 def saved_if_stuck(
-    journal: Journal, interrupts: Interrupts | None, say: Callable[[str], object]
+    journal: Journal, interrupts: Interrupts | None, say: Say
 ) -> Iterator[contextlib.AbstractContextManager[bool]]:
-    """Saves the snapshots if training does not pause soon after a signal, as when its data stalls.
+    """Saves the snapshot if training does not pause soon after a signal, as when its data stalls.
 
     Yields:
       A lock to hold while snapshots or checkpoints are written.

@@ -19,23 +19,25 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
+import xxhash
 from rich.filesize import decimal
 
 from gossip_jax.runner.elastic import packing
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.files import checksum, files_below, sync
+from gossip_jax.runner.util.files import checksum, files_below
 
 FORMAT = 5
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"
-_CHECKSUMS_FILE = "sha256.json"
+_CHECKSUMS_FILE, _EARLIER_CHECKSUMS_FILE = "xxh128.json", "sha256.json"
 _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE = "notes.json", "arrays.json", "arrays.bin"
-_LAST_ORBAX_FORMAT = 3
+_LAST_ORBAX_FORMAT, _LAST_SHA256_FORMAT = 3, 4
+_CHUNK = 2**19  # bytes that are written while their checksum has left them in the cache
 
 
 def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
-    """Writes a checkpoint into a new directory and flushes it, or raises OSError."""
+    """Writes a checkpoint into a new directory, without flushing it, or raises OSError."""
     _require_space(path.parent, sum(leaf.nbytes for leaf in leaves.values()) + len(notes))
     path.mkdir()
     files = {
@@ -46,16 +48,16 @@ def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
     }
     checksums = {name: _write_file(path / name, chunks) for name, chunks in files.items()}
     (path / _CHECKSUMS_FILE).write_text(json.dumps(checksums), encoding="utf-8")
-    sync(path)  # some file systems report a full disk only now
 
 
-def _write_file(path: Path, chunks: Iterable[bytes | memoryview]) -> str:
-    """Writes a file, and returns its SHA-256."""
-    digest = hashlib.sha256()
+def _write_file(path: Path, contents: Iterable[bytes | memoryview]) -> str:
+    """Writes a file, and returns its checksum."""
+    digest = xxhash.xxh128()
     with path.open("wb") as file:
-        for chunk in chunks:
-            digest.update(chunk)
-            file.write(chunk)
+        for content in contents:
+            for start in range(0, len(content), _CHUNK):
+                digest.update(chunk := content[start : start + _CHUNK])
+                file.write(chunk)
     return digest.hexdigest()
 
 
@@ -70,9 +72,11 @@ def verify(path: Path, with_arrays: bool = True) -> int:
       OSError: a file cannot be read.
     """
     skipped = () if with_arrays else (_ARRAYS_FILE,)
-    found, number = _checksums(path, skipped), _declared_format(path)
+    number = _declared_format(path)
+    listing = _checksums_file(path, number)
+    found = _checksums(listing, skipped)
     try:
-        written = _written_checksums(path)
+        written = _written_checksums(listing)
     except ValueError:
         if number > FORMAT:
             return number
@@ -121,25 +125,32 @@ def _declared_format(path: Path) -> int:
         return 1
 
 
-def _written_checksums(path: Path) -> dict[str, str]:
-    if not os.path.lexists(path / _CHECKSUMS_FILE):
-        raise ValueError(f"its file {_CHECKSUMS_FILE} is missing")
+def _checksums_file(path: Path, number: int) -> Path:
+    """Returns the one that exists, since the format may be damaged, or else that of the format."""
+    files = [path / _CHECKSUMS_FILE, path / _EARLIER_CHECKSUMS_FILE]
+    return next(filter(os.path.lexists, files), files[number <= _LAST_SHA256_FORMAT])
+
+
+def _written_checksums(listing: Path) -> dict[str, str]:
+    if not os.path.lexists(listing):
+        raise ValueError(f"its file {listing.name} is missing")
     with contextlib.suppress(ValueError):
-        if isinstance(written := strict_json.read(path / _CHECKSUMS_FILE), dict):
+        if isinstance(written := strict_json.read(listing), dict):
             return written
-    raise ValueError(f"its file {_CHECKSUMS_FILE} is damaged")
+    raise ValueError(f"its file {listing.name} is damaged")
 
 
-def _checksums(path: Path, skipped: tuple[str, ...]) -> dict[str, str]:
+def _checksums(listing: Path, skipped: tuple[str, ...]) -> dict[str, str]:
+    kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
     return {
-        file.relative_to(path).as_posix(): checksum(file)
-        for file in files_below(path)
-        if file.name not in (_CHECKSUMS_FILE, *skipped) and stat.S_ISREG(file.stat().st_mode)
+        file.relative_to(listing.parent).as_posix(): checksum(file, kind)
+        for file in files_below(listing.parent)
+        if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
     }
 
 
 def _require_space(directory: Path, needed: int) -> None:
     """Raises OSError rather than fill the disk, which would make other files fail too."""
     free = shutil.disk_usage(directory).free
-    if free < needed:
+    if 0 < free < needed:  # some mounts report 0; a disk that is really full fails by itself
         raise OSError(f"it takes {decimal(needed)}, and {decimal(free)} are free")

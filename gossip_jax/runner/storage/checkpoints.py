@@ -12,8 +12,9 @@ import errno
 import os
 import re
 import shutil
+import threading
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -28,7 +29,7 @@ from gossip_jax.runner.util.position import Position
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
 _CONFIRMED = "confirmed"  # an empty file
-_BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
+BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
 _REPLACED = ".replaced"
 _NAME = re.compile(
     r"(0|[1-9][0-9]*)(?:\.plus-([1-9][0-9]*))?(?:\.(mean|worker-[0-9]+|replica-[0-9]+))?"
@@ -85,8 +86,8 @@ class Checkpoint:
                 return migrations.from_format_1(stored, self.notes.get("settings", {}), like)
             if self.format == 4:
                 stored = migrations.from_format_4(stored, self.notes.get("settings", {}))
-            for name in [name for name in stored if name.startswith(_BEFORE_END)]:
-                stored[name.removeprefix(_BEFORE_END)] = stored.pop(name)
+            for name in [name for name in stored if name.startswith(BEFORE_END)]:
+                stored[name.removeprefix(BEFORE_END)] = stored.pop(name)
             return leaves.to_tree(stored, like)
 
 
@@ -107,6 +108,7 @@ class Checkpoints:
         self._damaged: dict[str, int] = {}  # the inodes of folders that failed verification, by name
         self._thread = ThreadPoolExecutor(1)
         self._writing: Future[None] | None = None
+        self._has_read = threading.Event()  # the arrays of that save
 
     @property
     def is_writing(self) -> bool:
@@ -123,6 +125,22 @@ class Checkpoints:
         writing, self._writing = self._writing, None
         if writing is not None:
             writing.result()
+
+    def wait_until_read(self) -> None:
+        """Waits until a save in progress has written its arrays, though not flushed them."""
+        if self._writing is not None:
+            self._has_read.wait()
+
+    def when_saved(self, action: Callable[[], object]) -> None:
+        """Makes an action the last step of the save in progress. It is left out if that fails."""
+        writing = self._writing
+
+        def act() -> None:
+            if writing is not None:
+                writing.result()
+            action()
+
+        self._writing = self._thread.submit(act)
 
     def epochs(self) -> list[int]:
         """Returns the epochs whose end is among `positions`."""
@@ -158,15 +176,8 @@ class Checkpoints:
         Raises:
           OSError: it cannot be written; earlier checkpoints are intact.
         """
-        self.start_save(position, state, notes, spared)
+        self.start_save_parts(position, {WHOLE: leaves.views(state)}, notes, spared)
         self.finish()
-
-    def start_save(
-        self, position: At, state: Any, notes: dict[str, Any], spared: Collection[Position] = ()
-    ) -> None:
-        """Copies the state and saves it in the background; OSError if the previous save failed."""
-        self.finish()
-        self.start_save_parts(position, {WHOLE: leaves.to_host(state)}, notes, spared)
 
     def start_save_parts(
         self,
@@ -175,25 +186,29 @@ class Checkpoints:
         notes: dict[str, Any],
         spared: Collection[Position] | None = None,
     ) -> None:
-        """Like `start_save`, for the arrays of some parts. Without `spared`, nothing is deleted."""
+        """Like `save`, in the background, for some parts. Without `spared`, nothing is deleted.
+
+        The arrays must not change before `wait_until_read`. It raises if the previous save failed.
+        """
         self.finish()
         position = _position(position)
-        text, left = strict_json.dumps(notes).encode(), dict(parts)
+        text, is_whole = strict_json.dumps(notes).encode(), WHOLE in parts
+        left = {folder_name(position, part): arrays for part, arrays in parts.items()}
+        has_read = self._has_read = threading.Event()
 
         def write() -> None:
-            began, is_whole = time.monotonic(), WHOLE in left
+            began = time.monotonic()
             prunes = self.is_owner and spared is not None
             if prunes:  # other processes may be writing their parts of this position
                 self._remove_unfinished(but=None if is_whole else f"{folder_name(position)}.")
-            while left:
-                part, arrays = left.popitem()
-                self._write(folder_name(position, part), arrays, text)
+            self._write(left, text)
             self._set_damaged_aside()
             if prunes:
                 self._prune(position, is_whole, spared or ())
             self.seconds = time.monotonic() - began
 
         self._writing = self._thread.submit(write)
+        self._writing.add_done_callback(lambda _: has_read.set())
 
     def open(self, position: At, part: str = WHOLE) -> Checkpoint:
         """Verifies a checkpoint, or a part of it, and reads its notes.
@@ -296,24 +311,37 @@ class Checkpoints:
         if os.path.lexists(self.path / name) and f"{name}{_REPLACED}" not in self._damaged:
             self._delete(self.path / f"{name}{_REPLACED}")
 
-    def _write(self, name: str, arrays: leaves.Arrays, notes: bytes) -> None:
-        path, unfinished = self.path / name, self.path / f"{name}.unfinished"
+    def _write(self, folders: dict[str, leaves.Arrays], notes: bytes) -> None:
+        """Writes all folders, emptying the argument as it goes, and then commits them."""
+        names, name = [*reversed(folders)], ""  # whoever finds a worker's part then finds the mean
         try:
-            self._remove_unfinished(unfinished.name)
-            self.path.mkdir(parents=True, exist_ok=True)
-            checkpoint_files.write(unfinished, arrays, notes)
-            self._delete_replaced(name)
-            replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
-            try:
-                os.replace(unfinished, path)
-                sync(self.path, is_deep=False)
-            except OSError:
-                if replaced is not None and not path.exists():
-                    replaced.rename(path)
-                raise
+            for name in names:
+                self._remove_unfinished(f"{name}.unfinished")
+                self.path.mkdir(parents=True, exist_ok=True)
+                checkpoint_files.write(self.path / f"{name}.unfinished", folders.pop(name), notes)
+            self._has_read.set()
+            for name in names:
+                self._commit(name)
         except OSError as error:
-            self._remove_unfinished(unfinished.name)
+            for one in names:
+                self._remove_unfinished(f"{one}.unfinished")
+            path = self.path / name
             raise OSError(f"the checkpoint {path} cannot be written: {brief(error)}") from error
+
+    def _commit(self, name: str) -> None:
+        """Flushes a folder, and only then gives it its name, and flushes that."""
+        path, unfinished = self.path / name, self.path / f"{name}.unfinished"
+        sync(unfinished)  # some file systems report a full disk only now
+        self._delete_replaced(name)
+        replaced = self._set_aside(name, "damaged" if name in self._damaged else "replaced")
+        try:
+            os.replace(unfinished, path)
+            for directory in (self.path, self.path.parent):  # the first save has created the former
+                sync(directory, is_deep=False)
+        except OSError:
+            if replaced is not None and not path.exists():
+                replaced.rename(path)
+            raise
         self._delete_replaced(name)
         self._damaged.pop(name, None)
 

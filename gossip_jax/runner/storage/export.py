@@ -20,7 +20,15 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import Source, user_code
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords, strict_json
-from gossip_jax.runner.util.files import brief, exists, make_directory, reason, sync, utf8_path
+from gossip_jax.runner.util.files import (
+    brief,
+    exists,
+    make_directory,
+    reason,
+    require_renames,
+    sync,
+    utf8_path,
+)
 
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
@@ -36,7 +44,8 @@ def require_free(config: Config) -> None:
     data, path = config.data, config.output.export
     assert path is not None
     source = data.task and Source(data.task, data.task_args, data.task_dir, data.task_object)
-    _require_free(path, is_file(source.load() if source else None, path), "--export")
+    is_folder = not is_file(source.load() if source else None, path)
+    _require_free(path, not is_folder, "--export")
     if (run := config.output.resume or config.output.out) and run.resolve().is_relative_to(
         path.resolve()
     ):
@@ -46,6 +55,8 @@ def require_free(config: Config) -> None:
     nearest = next(place for place in path.absolute().parents if exists(place))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
         raise ValueError(f"--export {path} cannot be used: {nearest} is not a writable directory")
+    if is_folder:
+        require_renames(path.resolve().parent, f"--export {path}")
 
 
 def is_writer(path: Path | None, group: ProcessGroup) -> bool:
@@ -173,6 +184,8 @@ def _require_free(path: Path, is_file: bool, flag: str = "--out") -> None:
         raise ValueError(f"{flag} {path} exists and is not an exported model file; name a new file")
     if exists(path) and not is_file and (not path.is_dir() or any(path.iterdir())):
         raise ValueError(f"{flag} {path} exists; name a new or an empty folder")
+    if os.path.ismount(path.resolve()):
+        raise ValueError(f"{flag} {path} is a mount point, which cannot be replaced; name a path in it")
 
 
 def _is_replaceable(path: Path) -> bool:

@@ -33,17 +33,27 @@ def host_copy(leaf: Any) -> Any:
     return jnp.copy(leaf) if is_key(leaf) else np.array(leaf)
 
 
-def to_host(tree: Any) -> dict[str, np.ndarray]:
-    """Returns copies of the leaves as NumPy arrays, by name. Random keys become their raw data.
+def raw(tree: Any) -> dict[str, Any]:
+    """Returns the leaves that are stored, by name. Random keys become their raw data.
 
     Empty arrays are left out; `to_tree` puts them back.
     """
-    raw = {name: _without_key_type(leaf) for name, leaf in by_name(tree).items() if np.size(leaf)}
-    # On CPU, NumPy views the device's buffer, which training overwrites.
-    return {
-        name: leaf if isinstance(leaf, np.ndarray) and leaf.flags.owndata else np.array(leaf)
-        for name, leaf in jax.device_get(raw).items()
-    }
+    return {name: _without_key_type(leaf) for name, leaf in by_name(tree).items() if np.size(leaf)}
+
+
+def views(tree: Any) -> Arrays:
+    """Returns the `raw` leaves as NumPy arrays, which may share memory that training overwrites."""
+    return {name: np.asarray(leaf) for name, leaf in jax.device_get(raw(tree)).items()}
+
+
+def to_host(tree: Any) -> Arrays:
+    """Like `views`, but each array has its own memory."""
+    return {name: owned(leaf) for name, leaf in views(tree).items()}
+
+
+def owned(array: np.ndarray) -> np.ndarray:
+    """Returns a copy of a view, and any other array itself."""
+    return array if array.flags.owndata else np.array(array)
 
 
 def to_tree(leaves: Mapping[str, np.ndarray], like: Any) -> Any:

@@ -13,14 +13,14 @@ stacked states.
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
-from jaxtyping import PyTree
 
 from gossip_jax.runner.elastic.packing import digest
 from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.checkpoints import (
+    BEFORE_END,
     WHOLE,
     Checkpoint,
     Checkpoints,
@@ -37,15 +37,6 @@ START_ID = "start_id"
 """The key, in a provenance entry, of a random name that the processes of one start have in common."""
 RUN_ID = "run_id"
 """The key, in the first provenance entry of a run that began again, of the name that it had."""
-
-
-class _Stored(NamedTuple):
-    """A `WorkerState`, and those of its leaves that the run's end has changed, as they were before."""
-
-    params: PyTree
-    opt_state: PyTree
-    model_state: PyTree
-    before_end: WorkerState | None
 
 
 def run_of(first: Mapping[str, Any]) -> str:
@@ -86,24 +77,43 @@ def start_save(
     spared: Collection[Position],
 ) -> None:
     """Starts to save this process's share of a checkpoint. All processes must call it."""
-    before_end = progress.before_end and WorkerState(progress.before_end.state.params, (), ())
-    state: PyTree = _Stored(**progress.state._asdict(), before_end=before_end)
+    stacked = _local_arrays(setup, progress)
     if len(setup.local_workers) == setup.config.training.workers:
-        checkpoints.start_save(progress.position, setup.program.placement.gather(state), notes, spared)
+        checkpoints.start_save_parts(progress.position, {WHOLE: stacked}, notes, spared)
         return
-    own, parts = states.to_host(setup, state), dict[str, leaves.Arrays]()
+    own, parts = states.split(stacked, setup.local_workers), dict[str, leaves.Arrays]()
     is_gathered = setup.config.output.checkpoints == "gathered"
     for worker in setup.workers if is_gathered else setup.local_workers:
-        arrays = leaves.to_host(own[worker]) if worker in own else None
+        arrays = own.get(worker)
         if is_gathered:
             arrays = states.send(setup, arrays, setup.rank_of(worker), 0)
         if arrays is not None:
             parts[of_worker(worker)] = arrays
-    if progress.mean is not None and checkpoints.is_owner:
-        parts[MEAN] = leaves.to_host(WorkerState(progress.mean.params, (), progress.mean.model_state))
+    if (mean := progress.mean) is not None and checkpoints.is_owner:
+        if equal := next((own[worker] for worker in mean.equals if worker in own), None):
+            parts[MEAN] = {
+                name: equal[name] for name in equal if name.startswith((PARAMS, MODEL_STATE))
+            }
+        else:
+            parts[MEAN] = leaves.views(WorkerState(mean.params, (), mean.model_state))
     checkpoints.start_save_parts(
         progress.position, parts, notes | {"other_bytes": setup.bill.total}, spared
     )
+
+
+def _local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
+    """Returns the stacked state of this process's workers, in memory that no step overwrites."""
+    if snapshots := setup.group.snapshots:
+        assert snapshots.position == progress.position
+        arrays = snapshots.arrays()
+    else:
+        fetched = states.local_leaves(setup, progress.resumable.state)
+        is_last = progress.epoch == setup.config.training.epochs
+        arrays = {name: leaf if is_last else leaves.owned(leaf) for name, leaf in fetched}
+    if progress.before_end is not None:
+        for name, final in states.local_leaves(setup, WorkerState(progress.state.params, (), ())):
+            arrays[name], arrays[f"{BEFORE_END}{name}"] = final, arrays[name]
+    return arrays
 
 
 def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) -> None:

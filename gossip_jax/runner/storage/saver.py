@@ -19,7 +19,7 @@ class Saver:
     Args:
       journals: runs that train together. Their settings give the interval.
       keeps_last: whether to save the last epoch.
-      on_saved: called when the first checkpoint is confirmed, and after that of an interrupt.
+      on_saved: called once the first checkpoint is on this disk, in the thread that wrote it.
 
     Attributes:
       interrupts: if it has received a signal, the run is saved, unless it has ended.
@@ -41,6 +41,7 @@ class Saver:
         self._began = self._decided_at = time.monotonic()
         self._training_since: float | None = None  # without a pause
         self._saved = Position()
+        self._is_first_open = False  # the first save has started, and is not confirmed
         self._scored: list[int] = []  # the validated epochs that were saved
         self._saved_at: float | None = None  # the start of the last save
         self._blocked = 0.0  # seconds for which it held up training, to copy or fetch the states
@@ -77,10 +78,19 @@ class Saver:
         # A replay cannot cross an epoch in which a worker was isolated or restarted.
         if self.is_due(position) or any(fault["epoch"] == position.epoch for fault in faults):
             self._start_save(runs, self._decided_at)
-            if is_first_save or self.signal:
-                # `RunDirectory.require_checkpoints` relies on the first save preceding later metrics.
+            if is_first_save:
+                self._journals[0].checkpoints.when_saved(self._on_saved)
+                self._is_first_open = True
+            if self.signal:
                 self.confirm()
-                self._on_saved()
+
+    def confirm_first(self) -> None:
+        """Like `confirm`, for the first save only. Call it at a pause, before the journals change.
+
+        `RunDirectory.require_checkpoints` relies on the first save preceding later metrics.
+        """
+        if self._is_first_open:
+            self.confirm()
 
     def save_now(self, runs: Sequence[Progress], again: bool = False) -> None:
         """Saves the runs, if that has not been done or is wanted `again`, and confirms it."""
@@ -91,6 +101,7 @@ class Saver:
     def confirm(self) -> None:
         """Waits until all processes have finished their saves. Raises like `finish`."""
         self.finish()
+        self._is_first_open = False
         self._group.barrier(f"the end of the checkpoint of {self._saved}")
         for journal in self._journals:
             journal.confirm()

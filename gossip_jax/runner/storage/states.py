@@ -1,7 +1,7 @@
 """The states of single workers on the host: off and onto the devices, and from process to process."""
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
 
 import jax
 import numpy as np
@@ -9,6 +9,8 @@ import numpy as np
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.training import WorkerState
+
+Tree = TypeVar("Tree")
 
 States = dict[int, WorkerState]
 """The states of this process's workers on the host, by worker."""
@@ -20,13 +22,20 @@ def to_host(setup: Setup, stacked: WorkerState) -> States:
     return split(program.local.gather(program.to_local(stacked)), setup.local_workers)
 
 
+def local_leaves(setup: Setup, stacked: object) -> Iterator[tuple[str, np.ndarray]]:
+    """Yields this process's rows of each stored leaf, one at a time. On CPU, they are views."""
+    program = setup.program
+    for name, leaf in leaves.raw(program.to_local(stacked)).items():
+        yield name, program.local.gather(leaf)
+
+
 def to_devices(setup: Setup, states: Mapping[int, WorkerState]) -> WorkerState:
     """Inverts `to_host`, with a copy."""
     program, rows = setup.program, [states[worker] for worker in setup.local_workers]
     return program.from_local(jax.tree.map(lambda *leaf: program.local.scatter(stack(*leaf)), *rows))
 
 
-def split(stacked: WorkerState, workers: Sequence[int]) -> States:
+def split(stacked: Tree, workers: Sequence[int]) -> dict[int, Tree]:
     """Returns the rows of a stacked state on the host as the states of these workers."""
     return {
         worker: jax.tree.map(lambda leaf, row=row: leaf[row, ...], stacked)
@@ -73,14 +82,23 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
     if not workers:
         return states
     kept, like, found = setup.config.spec.kept_at_restart, setup.worker_state, dict(states)
-    own = to_host(setup, initial_progress(setup).state) | states
-
+    own = (to_host(setup, _kept_of(initial_progress(setup).state, kept)) if kept else {}) | states
     for worker in sorted(workers):
         donor = donor_of(worker, healthy)
-        given = leaves.to_host(states[donor]) if donor in states else None
+        given = leaves.views(states[donor]) if donor in states else None
         if (copy := send(setup, given, setup.rank_of(donor), setup.rank_of(worker))) is not None:
-            found[worker] = adopt(leaves.to_tree(copy, like), own[worker], kept)
+            state = leaves.to_tree(copy, like)
+            found[worker] = adopt(state, own[worker], kept) if kept else state
     return found
+
+
+def _kept_of(state: WorkerState, kept: tuple[type, ...]) -> WorkerState:
+    """Returns the parts of the `kept` types, and None in place of all other arrays."""
+    return jax.tree.map(
+        lambda node: node if isinstance(node, kept) else None,
+        state,
+        is_leaf=lambda node: isinstance(node, kept),
+    )
 
 
 def adopt(donor: Any, own: Any, kept: tuple[type, ...]) -> Any:

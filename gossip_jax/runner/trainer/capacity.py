@@ -2,6 +2,7 @@
 
 import math
 import os
+import zlib
 from typing import Any, NamedTuple
 
 import jax
@@ -10,7 +11,7 @@ from rich.filesize import decimal
 
 import gossip_jax as gj
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.tasks.pretrained import settings as finetuning
+from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.training import WorkerState
@@ -26,7 +27,62 @@ class Memory(NamedTuple):
     temporary: int  # activations and gradients
 
 
-def require_fit(state: WorkerState, placement: gj.Placement, frozen: Any = None) -> None:
+class Host(NamedTuple):
+    """A process's host memory."""
+
+    needed: int = 0  # beside what its devices hold, even if these are CPUs
+    share: float = math.inf  # of limits that it has in common with other processes
+
+    @property
+    def available(self) -> float:
+        """The bytes that the process may use."""
+        return min(memory.host_limit(), self.share)
+
+
+class Exchange(NamedTuple):
+    """The bytes that exchanges apart from the steps add to a device's `Memory`, and to the host's."""
+
+    held: int  # the protocol's state, and a correction
+    running: int = 0  # the temporary memory of an exchange
+    on_host: int = 0  # of an exchange on CPUs, beside an accelerator
+
+    def added_to(self, steps: Memory, overlaps: bool) -> Memory:
+        """Returns what a device needs for both."""
+        if not overlaps:
+            return Memory(steps.held + self.held, max(steps.temporary, self.running))
+        # The last exchange of a run works on a copy, after the steps.
+        return Memory(steps.held + self.held, max(steps.temporary, self.held) + self.running)
+
+
+UNSHARED = Host()
+
+
+def host_share(group: ProcessGroup, num_workers: int) -> float:
+    """Divides a machine's limits among its processes, by their workers. All processes must call it."""
+    if group.size == 1:
+        return math.inf
+    limits = {"": memory.physical()} | memory.cgroup_limits()
+    address, counts = group.hosts[group.processes[group.rank]], group.worker_counts(num_workers)
+    own = {zlib.crc32(ascii((address, name)).encode()): limit for name, limit in limits.items()}
+    every = [*zip(group.barrier("the limits of memory", [*own]), counts, strict=True)]
+    return min(
+        limit * counts[group.rank] / sum(count for keys, count in every if key in keys)
+        for key, limit in own.items()
+    )
+
+
+def states_on_host(config: Config, group: ProcessGroup) -> int:
+    """Returns how many workers' states this process copies, for its snapshot and its checkpoints."""
+    if group.snapshots is None and config.output.checkpoint_every == 0:
+        return 0
+    if group.is_first and config.output.checkpoints == "gathered":
+        return config.training.workers
+    return group.worker_counts(config.training.workers)[group.rank]
+
+
+def require_fit(
+    state: WorkerState, placement: gj.Placement, frozen: Any = None, host: Host = UNSHARED
+) -> None:
     """Raises ValueError if states, gradients and frozen parameters alone exceed the available memory.
 
     This needs no compilation, and comes before anything is allocated.
@@ -35,9 +91,10 @@ def require_fit(state: WorkerState, placement: gj.Placement, frozen: Any = None)
       state: shapes of the state of all workers.
       placement: where they run.
       frozen: the frozen parameters, of which each group of workers holds one copy.
+      host: this process's host memory.
     """
     size = num_bytes(state) + num_bytes(state.params) + len(placement.devices) * num_bytes(frozen)
-    _require_room("parameters, gradients and optimizer state", size, placement)
+    _require_room("parameters, gradients and optimizer state", size, placement, host)
 
 
 def require_frozen_fit(frozen: PyTree, placement: gj.Placement) -> None:
@@ -46,17 +103,48 @@ def require_frozen_fit(frozen: PyTree, placement: gj.Placement) -> None:
     _require_room("the frozen parameters", len(placement.devices) * size, placement)
 
 
-def _require_room(what: str, size: int, placement: gj.Placement) -> None:
-    sharing, available = memory_of(placement)
-    if (needed := size / _num_devices(placement) * sharing) > available:
+def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
+    sharing, copied, available = _room(placement, host)
+    if (needed := size // _num_devices(placement) * sharing + copied) > available:
+        copy = f", with {decimal(copied)} for the copy that is saved" * bool(copied)
         raise DoesNotFitError(
-            f"out of memory: {what} need {needed / 1e9:,.1f} GB, and {available / 1e9:,.1f} GB are "
-            f"available; use {_smaller_state(placement)}"
+            f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
+            f"available{_where(placement, host)}; use {_smaller_state(placement)}"
         )
 
 
+def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
+    """Returns how many devices share a memory, what else it holds, and its size.
+
+    Raises:
+      ValueError: the devices are accelerators, and the host's own memory is too small.
+    """
+    sharing, available = memory_of(placement)
+    if placement.devices[0].platform == "cpu":
+        return sharing, host.needed, host.available
+    if host.needed > host.available:
+        raise DoesNotFitError(
+            f"out of memory: copies of the workers' state need {decimal(host.needed)} on the host, and "
+            f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
+            f"fewer workers on this machine, such as with --devices-per-worker"
+        )
+    return sharing, 0, available
+
+
+def _where(placement: gj.Placement, host: Host) -> str:
+    return _on_host(host) if placement.devices[0].platform == "cpu" else " on a device"
+
+
+def _on_host(host: Host) -> str:
+    """Says why a process has less memory than its machine."""
+    text = " to this one of the machine's processes" * (host.share < memory.host_limit())
+    if memory.host_limit() < memory.physical():
+        text += " under the job's limit (raise SLURM's --mem, systemd's MemoryMax or the container's)"
+    return text
+
+
 def require_steps_fit(
-    needed: Memory | None, state: WorkerState, placement: gj.Placement, config: Config
+    needed: Memory, state: WorkerState, placement: gj.Placement, config: Config, host: Host = UNSHARED
 ) -> None:
     """Raises ValueError, naming the flag to change, if the compiler's figure exceeds the memory.
 
@@ -65,11 +153,10 @@ def require_steps_fit(
       state: the state of all workers that they take, or its shapes.
       placement: where they run.
       config: the settings that they were compiled with.
+      host: this process's host memory.
     """
-    if needed is None:
-        return
-    sharing, available = memory_of(placement)
-    held, temporary = sharing * needed.held, sharing * needed.temporary
+    sharing, copied, available = _room(placement, host)
+    held, temporary = sharing * needed.held + copied, sharing * needed.temporary
     if held + temporary <= available:
         return
     settings, is_gpu = config.training, placement.devices[0].platform == "gpu"
@@ -89,7 +176,12 @@ def require_steps_fit(
         remedy = f"set {_FRACTION_VARIABLES[-1]}={_LARGEST_FRACTION}, to use more of each GPU"
     else:
         remedy = _smaller_state(placement)
-        has_context = config.data.task == finetuning.TASK or "context" in config.task.options
+        if config.communication.overlap:
+            remedy = f"--overlap 0, {remedy}"
+        has_context = "context" in {
+            *config.task.options,
+            *(one.partition("=")[0] for one in config.data.task_args),
+        }
         if has_context and held + fixed < available:
             remedy = f"a shorter --context, {remedy}"
         remedy = f"use {remedy}"
@@ -98,13 +190,21 @@ def require_steps_fit(
     raise DoesNotFitError(
         f"out of memory: training needs {decimal(held + temporary)}, of which {decimal(temporary)} for "
         f"activations and gradients, and {decimal(int(available))} are available"
-        f"{'' if placement.devices[0].platform == 'cpu' else ' on a device'}; {remedy}"
+        f"{_where(placement, host)}; {remedy}"
     )
 
 
 def num_bytes(tree: Any) -> int:
     """Returns the size of a pytree of arrays or shapes."""
     return sum(math.prod(leaf.shape) * leaf.dtype.itemsize for leaf in jax.tree.leaves(tree))
+
+
+def on_device(tree: PyTree) -> int:
+    """Returns the bytes of placed arrays, or of their shapes, on each device."""
+    return sum(
+        math.prod(leaf.sharding.shard_shape(leaf.shape)) * leaf.dtype.itemsize
+        for leaf in jax.tree.leaves(tree)
+    )
 
 
 def _num_devices(placement: gj.Placement) -> int:

@@ -19,7 +19,7 @@ from jax.extend.core import Jaxpr, JaxprEqn
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.runner.trainer.capacity import Memory, num_bytes
+from gossip_jax.runner.trainer.capacity import Memory, on_device
 from gossip_jax.runner.trainer.step import FROZEN, Shared, Step, Tally
 from gossip_jax.runner.util import xla
 from gossip_jax.training import WorkerState
@@ -212,14 +212,6 @@ class Dispatcher:
         return leaf if leaf.size else self._placement.scatter(np.empty(leaf.shape, leaf.dtype))
 
     def _memory(self, state: WorkerState, block: Block) -> Memory | None:
-        def on_device(tree: PyTree) -> int:
-            return num_bytes(
-                [
-                    jax.ShapeDtypeStruct(leaf.sharding.shard_shape(leaf.shape), leaf.dtype)
-                    for leaf in jax.tree.leaves(tree)
-                ]
-            )
-
         most = 0
         for name, program in self.programs.items():
             if (sizes := program.memory_analysis()) is None:

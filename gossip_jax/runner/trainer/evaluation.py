@@ -5,12 +5,14 @@ processes with the same data divide that work. Forming the mean replica sends pa
 hosts it is left out of an evaluation if it costs too much.
 """
 
+import math
 from typing import Any
 
 import jax
 import numpy as np
 
 from gossip_jax import keys, metrics, traffic
+from gossip_jax._util import _groups
 from gossip_jax.keys import Purpose
 from gossip_jax.runner.elastic.packing import digest
 from gossip_jax.runner.trainer import bill, fsdp
@@ -18,6 +20,8 @@ from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.state import Epoch, MeanReplica, Progress, Scores
 from gossip_jax.training import WorkerState
+
+_PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 
 
 def is_due(setup: Setup, epoch: int) -> bool:
@@ -197,14 +201,26 @@ def _mean_replica(setup: Setup, progress: Progress, may_skip: bool) -> MeanRepli
     model_state = fsdp.on_local_worker(setup.program.local, model_state)
     if common is not None:
         equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
-        return MeanReplica(
-            fsdp.on_local_worker(setup.program.local, common), model_state, 0.0, (*equals,)
-        )
-    active = _select(state.params, rows)
-    params = metrics.mean_replica(active, weights)
+        return MeanReplica(common, model_state, 0.0, (*equals,))
+    params, distance = _averaged(setup, state.params, rows, weights)
+    return MeanReplica(params, model_state, distance)
+
+
+def _averaged(
+    setup: Setup, stacked: Any, rows: list[int], weights: np.ndarray | None
+) -> tuple[Any, float]:
+    """Returns the mean of some rows of parameters, and their consensus distance."""
+    leaves, structure = jax.tree.flatten(stacked)
     needs_mean = setup.group.spans_hosts or weights is not None
-    distance = metrics.consensus_distance(active, params if needs_mean else None)
-    return MeanReplica(fsdp.on_local_worker(placement, params), model_state, float(distance))
+    size = _groups.part_bytes(leaves, _PART_BYTES * len(setup.workers))
+    means, distances = dict[int, jax.Array](), list[float]()
+    for part in map(sorted, _groups.parts(leaves, size)):
+        active = _select([leaves[index] for index in part], rows)
+        mean = jax.block_until_ready(metrics.mean_replica(active, weights))
+        distances.append(float(metrics.consensus_distance(active, mean if needs_mean else None)))
+        means.update(zip(part, fsdp.on_local_worker(setup.program.placement, mean), strict=True))
+        setup.trim()
+    return structure.unflatten([means[index] for index in range(len(leaves))]), math.hypot(*distances)
 
 
 def _common_params(setup: Setup, progress: Progress) -> tuple[Any, bool]:
@@ -222,7 +238,10 @@ def _common_params(setup: Setup, progress: Progress) -> tuple[Any, bool]:
         )
     if params is None:
         return None, False
-    copies = map(np.array, params)  # training overwrites the device's buffers
+    copies = [  # training overwrites the devices' buffers
+        jax.block_until_ready(fsdp.on_local_worker(setup.program.local, np.array(leaf)))
+        for leaf in params
+    ]
     return jax.tree.structure(state.params).unflatten(copies), model_state is not None
 
 

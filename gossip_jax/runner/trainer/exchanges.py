@@ -10,7 +10,7 @@ import optax
 from jaxtyping import PyTree
 from optax import Params
 
-from gossip_jax.runner.trainer import exchange_state, layout, plan
+from gossip_jax.runner.trainer import capacity, exchange_state, layout, plan
 from gossip_jax.runner.trainer.exchange_state import Action
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
@@ -25,6 +25,7 @@ class Exchanges:
 
     Attributes:
       ran: the steps whose exchanges it has run.
+      memory: what they need.
     """
 
     def __init__(self, setup: Setup, plan: Plan, params: Params, apart: Apart, shares: Shares | None):
@@ -32,6 +33,7 @@ class Exchanges:
         self._setup, self._program, self._plan = setup, setup.program, plan
         self._delay, placement = setup.config["overlap"], setup.program.placement
         self._place = layout.beside(placement, setup.group) if self._delay else placement
+        held = capacity.on_device(apart)
         self._state = layout.move(apart.state, placement, self._place)
         self._correction = apart.correction
         self._flight: Future[Params] | None = None
@@ -42,6 +44,7 @@ class Exchanges:
         if (signature := jax.tree.structure(shared)) not in self._program.exchanges:
             self._program.exchanges[signature] = self._compile(params, shared)
         self._exchange = self._program.exchanges[signature]
+        self.memory = self._memory(held)
 
     def do(self, action: Action, params: Params, step: int, shares: Shares | None) -> Params:
         """Returns the stacked parameters after an action that follows a step. They are donated."""
@@ -63,6 +66,15 @@ class Exchanges:
         correction = self._arrived()
         return Apart(layout.move(self._state, self._place, self._program.placement), correction)
 
+    def _memory(self, held: int) -> capacity.Exchange:
+        if (sizes := self._exchange.memory_analysis()) is None:
+            return capacity.Exchange(held)
+        running = sizes.temp_size_in_bytes + sizes.output_size_in_bytes - sizes.alias_size_in_bytes
+        if self._place is self._program.placement:
+            return capacity.Exchange(held, running)
+        count = len(layout.placement_of_process(self._place).devices)
+        return capacity.Exchange(held, 0, count * (sizes.argument_size_in_bytes + running))
+
     def _arrived(self) -> Params:
         """Waits for the correction."""
         if self._flight is not None:
@@ -74,6 +86,7 @@ class Exchanges:
         arguments = (*self._place.scatter(own), *self._shared(step, shares, is_at_once))
         result, self._state = jax.block_until_ready(self._exchange(*jax.block_until_ready(arguments)))
         self.ran.append(step)
+        self._setup.trim()
         return layout.move(result, self._place, self._program.placement)
 
     def _shared(self, step: int, shares: Shares | None, is_at_once: bool) -> tuple[PyTree, ...]:
@@ -88,7 +101,9 @@ class Exchanges:
             _copy_into.lower(self._correction, params).compile()
             _add.lower(params, self._correction).compile()
         place = self._place
-        own = place.scatter((layout.move(params, self._program.placement, place), self._state))
+        own = place.scatter(
+            (layout.move(params, self._program.placement, place, keep=True), self._state)
+        )
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         options = xla.compiler_options(place.devices[0].platform)
         return mapped.lower(*own, *shared).compile(compiler_options=options)

@@ -123,10 +123,22 @@ def beside(placement: gj.Placement, group: ProcessGroup) -> gj.Placement:
     return placement if on_cpu.mesh == placement.mesh else on_cpu
 
 
-def move(tree: PyTree, source: gj.Placement, target: gj.Placement) -> PyTree:
-    """Copies this process's rows to other devices, through the host."""
+def move(tree: PyTree, source: gj.Placement, target: gj.Placement, keep: bool = False) -> PyTree:
+    """Moves this process's rows to other devices through the host, or with `keep`, copies them."""
     if source is target:
         return tree
     here, there = map(placement_of_process, (source, target))
-    rows = jax.tree.map(np.array, here.gather(view(tree, source, here)))
-    return view(there.scatter(rows), there, target)
+
+    def moved(leaf: jax.Array) -> jax.Array:
+        rows = np.array(here.gather(view(leaf, source, here)))
+        if not keep:
+            leaf.delete()
+        return view(there.scatter(rows), there, target)
+
+    return jax.tree.map(moved, tree)
+
+
+def release(tree: PyTree) -> None:
+    """Frees the memory of arrays, whoever still refers to them."""
+    for leaf in jax.tree.leaves(tree):
+        leaf.delete()

@@ -83,6 +83,7 @@ class Program:
         self._init = placement.map(self.step.init, in_axes=(0, 0, None))
         self.dispatchers: dict[Hashable, Dispatcher] = {}
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # those of `Exchanges`
+        self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest dispatcher
 
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
@@ -133,7 +134,13 @@ class Program:
         jax.eval_shape(trace, self.local_frozen, batch, [*by_shape.values()])
 
     def dispatcher(
-        self, state: WorkerState, tally: Tally, block: Block, on_compile: Callable[[], object]
+        self,
+        state: WorkerState,
+        tally: Tally,
+        block: Block,
+        on_compile: Callable[[], object],
+        host: capacity.Host = capacity.UNSHARED,
+        exchange: capacity.Exchange | None = None,
     ) -> Dispatcher:
         """Returns the steps, compiled for arguments like these. ValueError if they do not fit."""
         leaves, structure = jax.tree.flatten((tally, block))
@@ -143,7 +150,13 @@ class Program:
             made = Dispatcher(
                 self.step, self.stepping, self._workload(state, block), state, tally, block
             )
-            capacity.require_steps_fit(made.memory, state, self.stepping, self._config)
+            if made.memory is not None:
+                needed = made.memory
+                if exchange is not None:
+                    needed = exchange.added_to(needed, self._config.communication.overlap > 0)
+                    host = host._replace(needed=host.needed + exchange.on_host)
+                capacity.require_steps_fit(needed, state, self.stepping, self._config, host)
+                self.memory = needed, host
             self.dispatchers[signature] = made
             memory.trim()
         return self.dispatchers[signature]

@@ -59,7 +59,10 @@ class Segment:
         tally = Tally(*program.placement.scatter((sums, first_nonfinite)))
         self._state, self._tally = self._for_steps((state, tally))
         self._taken = np.zeros((len(setup.workers), len(runs)), int)
-        self.dispatch = program.dispatcher(self._state, self._tally, self._loaded.block, on_compile)
+        exchange = self._exchanges and self._exchanges.memory
+        self.dispatch = program.dispatcher(
+            self._state, self._tally, self._loaded.block, on_compile, setup.host, exchange
+        )
 
     def upcoming(self, limit: int) -> np.ndarray:
         """Loads the steps that one dispatch can take up to `limit`, and returns which communicate."""

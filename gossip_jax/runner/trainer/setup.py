@@ -24,8 +24,11 @@ from gossip_jax.runner.trainer.program import Program, Programs
 from gossip_jax.runner.trainer.shares import Shares
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
+from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 from gossip_jax.training import WorkerState
+
+_LARGE_STATE = 2**29  # bytes
 
 
 class Setup(NamedTuple):
@@ -52,6 +55,8 @@ class Setup(NamedTuple):
     stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
     group: ProcessGroup = SINGLE_PROCESS
+    host: capacity.Host = capacity.UNSHARED
+    is_large: bool = False  # whether the workers' state is much of this process's memory
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -91,6 +96,11 @@ class Setup(NamedTuple):
         """The shapes and dtypes of one worker's state."""
         stacked = jax.eval_shape(self.program.init, self.key, self.traced)
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), stacked)
+
+    def trim(self) -> None:
+        """Releases a large run's freed memory, before buffers of other sizes fail to reuse it."""
+        if self.is_large:
+            memory.trim()
 
     def rows(self, workers: Sequence[int]) -> list[int]:
         """Returns the rows of these workers in stacked values."""
@@ -166,9 +176,13 @@ def set_up(
         stream=parts.stream,
         group=group,
     )
-    capacity.require_fit(
-        jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen
+    state = jax.eval_shape(program.init, key, setup.traced)
+    size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))
+    setup = setup._replace(
+        host=capacity.Host(capacity.states_on_host(present, group) * size, share),
+        is_large=len(setup.local_workers) * size >= _LARGE_STATE,
     )
+    capacity.require_fit(state, program.placement, program.frozen, setup.host)
     if config.data.task is not None:
         _check_task(setup)
     return setup

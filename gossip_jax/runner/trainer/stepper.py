@@ -58,7 +58,7 @@ def epochs(
         else:
             hooks.on_phase("scoring")
             after = [*map(end if runs[0].epoch == last else _validate, setups, runs)]
-        runs = [epoch.progress for epoch in after]
+        runs = [epoch.progress._replace(mean=None) for epoch in after]
         yield after
 
 
@@ -124,6 +124,7 @@ class Stepper:
         assert len({progress.position for progress in runs}) == 1
         self._hooks.on_phase("training" if self._setup.program.dispatchers else "compiling")
         runs = [progress.resumable for progress in runs]
+        self._setup.trim()
         plans, step = plan.of_next_epoch(self._setups, runs, muted), self._setup.steps_done(runs[0])
         if shares := self._balancer.follow(runs[0].shares, step, plans[0].active, self._polls):
             runs = [progress._replace(shares=shares) for progress in runs]
@@ -153,6 +154,7 @@ class Stepper:
                 segment.local_losses()[0].astype(str).tolist(), f"the losses of {epoch}"
             )
         self._polls.read()
+        self._setup.trim()
         return segment.progress(state, [row for rows in losses() for row in rows], seconds)
 
     def _take_steps(self, segment: Segment, end: int, stopped: threading.Event) -> WorkerState:

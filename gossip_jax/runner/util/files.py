@@ -8,14 +8,15 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 LOCK = ".lock"
 """The name of the file that a process locks while it writes to a directory."""
 
 _RETRY_SECONDS = 0.1
+_FILES_IN_A_FOLDER = 6  # as in a checkpoint; a mount may rename only smaller ones
 _LOCKS_UNSUPPORTED = {errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK}
 _URL_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+._:-]*:")
 
@@ -129,6 +130,30 @@ def make_directory(path: Path, flag: str) -> None:
         raise OSError(f"{flag} {path} cannot be made: {error.strerror}") from error
 
 
+def require_renames(directory: Path, what: str) -> None:
+    """Raises OSError unless a folder can be written, flushed and renamed in a directory.
+
+    If the directory does not exist yet, its nearest parent is tried. The message begins with `what`.
+    """
+    directory, remedy = directory.absolute(), ""
+    try:
+        nearest = next(place for place in (directory, *directory.parents) if exists(place))
+        with tempfile.TemporaryDirectory(
+            prefix=f"{LOCK}.", dir=nearest, ignore_cleanup_errors=True
+        ) as trial:
+            (folder := Path(trial, "old")).mkdir()
+            for number in range(_FILES_IN_A_FOLDER):
+                (folder / str(number)).touch()
+            sync(folder / "0")
+            remedy = (
+                ", when a folder is renamed. Use a local disk, or a mount that renames folders, such "
+                "as gcsfuse with --rename-dir-limit 100"
+            )
+            os.replace(folder, folder.with_name("new"))
+    except OSError as error:
+        raise OSError(f"{what} cannot be written: {error.strerror}{remedy}") from error
+
+
 def exists(path: Path) -> bool:
     """Like `Path.exists`, but raises OSError if the answer is unknown, as for a dangling link."""
     try:
@@ -158,11 +183,11 @@ def files_below(directory: Path, follows_links: bool = False) -> list[Path]:
     return sorted(Path(folder, name) for folder, _, names in walked for name in names)
 
 
-def checksum(file: Path) -> str:
-    """Returns the SHA-256 of a file, or raises an OSError that names it."""
+def checksum(file: Path, kind: Callable[[], Any] = hashlib.sha256) -> str:
+    """Returns the checksum of a file, or raises an OSError that names it."""
     try:
         with file.open("rb") as opened:
-            return hashlib.file_digest(opened, "sha256").hexdigest()
+            return hashlib.file_digest(opened, kind).hexdigest()
     except OSError as error:
         error.filename = str(file)  # read errors carry no name
         raise

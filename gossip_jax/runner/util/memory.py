@@ -8,8 +8,13 @@ import os
 import resource
 from pathlib import Path
 
+import jax
+
+from gossip_jax.runner.util import plugins
+
 _M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_MAX, _M_ARENA_MAX = 1, -1, -4, -8  # from malloc.h
-_CGROUP_LIMITS = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+_CGROUPS, _OWN_CGROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
+_LIMIT_FILES = {"": "memory.max", "memory": "memory.limit_in_bytes"}  # by controller: versions 2 and 1
 
 
 def freeze_gc() -> None:
@@ -24,7 +29,10 @@ def reuse_freed_blocks() -> None:
     XLA allocates its temporary buffers anew in every step. By default glibc maps large ones from the
     system each time, and their page faults take a fifth of the step or more. Only the main arena can
     hold blocks of any size. Fast bins are off, since their small chunks keep free blocks from merging.
+    Beside an accelerator it does nothing: no step would gain, and all threads would share one lock.
     """
+    if not (jax.config.values["jax_platforms"] or "").startswith("cpu") and plugins.installed():
+        return
     settings = {_M_ARENA_MAX: 1, _M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1, _M_MXFAST: 0}
     with contextlib.suppress(AttributeError, OSError):
         for setting, value in settings.items():
@@ -37,12 +45,35 @@ def trim() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
+def physical() -> int:
+    """Returns the bytes of this machine's memory."""
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def cgroup_limits() -> dict[str, int]:
+    """Returns the limits of this process's cgroups and their parents, as SLURM and systemd set them.
+
+    The processes of a machine that have a key in common share that limit.
+    """
+    own, namespace, limits = dict[str, str](), "", dict[str, int]()
+    with contextlib.suppress(OSError):
+        for line in _OWN_CGROUPS.read_text(errors="surrogateescape").splitlines():
+            _, controllers, path = line.split(":", 2)
+            own |= dict.fromkeys(controllers.split(","), path.lstrip("/"))
+        namespace = os.readlink("/proc/self/ns/cgroup")  # each container has another root
+    for controller, name in _LIMIT_FILES.items():
+        innermost = Path(own.get(controller, ""))
+        for group in (innermost, *innermost.parents):
+            with contextlib.suppress(OSError, ValueError):  # absent, or "max"
+                limit = int((_CGROUPS / controller / group / name).read_text())
+                # Without a namespace, a container sees its own cgroup at the root.
+                limits[f"{namespace}{group if group.parts else innermost / name}"] = limit
+    return limits
+
+
 def host_limit() -> int:
     """Returns the bytes of memory that this process may use: physical, by cgroup and by rlimit."""
-    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for path in _CGROUP_LIMITS:
-        with contextlib.suppress(OSError, ValueError):  # absent, or "max"
-            limits.append(int(Path(path).read_text()))
+    limits = [physical(), *cgroup_limits().values()]
     for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA):
         if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
             limits.append(limit)

@@ -2,6 +2,10 @@
 
 import contextlib
 import sys
+from collections.abc import Callable
+
+Say = Callable[[str], object]
+"""Prints a line."""
 
 
 def flush_output() -> None:
