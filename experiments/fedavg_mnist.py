@@ -26,7 +26,7 @@ import tyro
 from gossip_jax import checks, runner
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import announce, reported
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
@@ -227,13 +227,14 @@ def run(options: Options) -> None:
         return new
 
     for seed, (shards, share) in itertools.product(range(options.seeds), PUBLISHED):
-        found = outcome_of(fedavg(shards, share, seed))
-        if share == _MATCHED:
-            outcome_of(gossip(found))
+        outcome_of(fedavg(shards, share, seed))
+    for shards, seed in itertools.product(_DATA, range(options.seeds)):
+        outcome_of(gossip(outcome_of(fedavg(shards, _MATCHED, seed))))
     write_atomically(path.with_suffix(".md"), page(outcomes))
 
 
 if __name__ == "__main__":
     memory.reuse_freed_blocks()
+    cache.use()
     with reported(ValueError, OSError, msgspec.DecodeError):
         run(tyro.cli(Options, prog="python -m experiments.fedavg_mnist"))

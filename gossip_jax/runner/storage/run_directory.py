@@ -316,6 +316,7 @@ class RunDirectory:
 def _parse_metrics(line: bytes) -> EpochMetrics | None:
     with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
         stored = strict_json.loads(line)
-        if all(value is None or isinstance(value, int | float) for value in stored.values()):
+        values = (one for name, one in stored.items() if not name.startswith("worker_"))
+        if all(value is None or isinstance(value, int | float) for value in values):
             return records.metrics_from(stored)
     return None

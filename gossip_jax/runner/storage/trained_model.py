@@ -290,6 +290,8 @@ class TrainedModel:
                 )
             replica, weights = {}, saved.notes.get("mean_weights")
             weights = None if weights is None else np.array(weights, np.float32)[self.workers]
+            if weights is not None and not weights.any():  # none of those here took part in the period
+                weights = None
             for name in list(stacked):
                 leaf = stacked.pop(name)  # frees the other replicas as it goes
                 replica[name] = _mean(leaf, weights) if name.startswith(averaged) else np.array(leaf[0])

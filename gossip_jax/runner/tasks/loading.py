@@ -94,17 +94,20 @@ def digest_of(reference: str, directory: Path | None) -> str | None:
 def forget_edited() -> None:
     """Has the files that were edited since their import be imported again. Call it between runs."""
     for key, (_, sources) in [*_imported.items()]:
-        if sources is None or not sources.have_changed:
-            continue
-        del _imported[key]
-        _load.cache_clear()
-        files = {*map(str, sources.files)}
-        for name, module in [*sys.modules.items()]:
-            if name != "__main__" and inspect.getattr_static(module, "__file__", None) in files:
-                del sys.modules[name]
-        for file in files:  # bytecode misses an edit that keeps the size, within the same second
-            with contextlib.suppress(OSError):
-                Path(importlib.util.cache_from_source(file)).unlink()
+        if sources is not None and sources.have_changed:
+            del _imported[key]
+            _load.cache_clear()
+            _forget(sources)
+
+
+def _forget(sources: Sources) -> None:
+    files = {*map(str, sources.files)}
+    for name, module in [*sys.modules.items()]:
+        if name != "__main__" and inspect.getattr_static(module, "__file__", None) in files:
+            del sys.modules[name]
+    for file in files:  # bytecode misses an edit that keeps the size, within the same second
+        with contextlib.suppress(OSError):
+            Path(importlib.util.cache_from_source(file)).unlink()
 
 
 def in_child(function: Callable[[], T], what: str) -> T:
@@ -186,7 +189,7 @@ def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sour
             with _importing(flag, location):  # from its source, since bytecode can be stale
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except ValueError:
-            del sys.modules[name]
+            _forget(sources)
             raise
     return sys.modules[name], sources
 

@@ -86,6 +86,7 @@ class Program:
         self._init = placement.map(self.step.init, in_axes=(0, 0, None))
         self.dispatchers: dict[Hashable, Dispatcher] = {}
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # those of `Exchanges`
+        self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest dispatcher
 
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
@@ -138,7 +139,13 @@ class Program:
         return names
 
     def dispatcher(
-        self, state: WorkerState, tally: Tally, block: Block, on_compile: Callable[[], object]
+        self,
+        state: WorkerState,
+        tally: Tally,
+        block: Block,
+        on_compile: Callable[[], object],
+        host: capacity.Host = capacity.UNSHARED,
+        exchange: capacity.Exchange | None = None,
     ) -> Dispatcher:
         """Returns the steps, compiled for arguments like these. ValueError if they do not fit."""
         leaves, structure = jax.tree.flatten((tally, block))
@@ -148,7 +155,16 @@ class Program:
             made = Dispatcher(
                 self.step, self.cohorts.placement, self._workload(state, block), state, tally, block
             )
-            capacity.require_steps_fit(made.memory, state, self.stepping, self._config)
+            if made.memory is not None:
+                needed = made.memory
+                if (cohort := self.cohorts.placement) is not self.stepping:  # a copy of some rows
+                    each = capacity.num_bytes(state) // cohort.num_workers
+                    needed = needed._replace(held=needed.held + each * self.stepping.workers_per_device)
+                if exchange is not None:
+                    needed = exchange.added_to(needed, self._config.communication.overlap > 0)
+                    host = host._replace(needed=host.needed + exchange.on_host)
+                capacity.require_steps_fit(needed, state, self.stepping, self._config, host)
+                self.memory = needed, host
             self.dispatchers[signature] = made
             memory.trim()
         return self.dispatchers[signature]

@@ -61,7 +61,8 @@ class Segment:
         self._taken = np.zeros((len(setup.workers), len(runs)), int)
         rows, block = self._loaded.cohorts[0]
         state, tally = program.cohorts.take((self._state, self._tally), rows)
-        self.dispatch = program.dispatcher(state, tally, block, on_compile)
+        exchange = self._exchanges and self._exchanges.memory
+        self.dispatch = program.dispatcher(state, tally, block, on_compile, setup.host, exchange)
 
     def upcoming(self, limit: int) -> np.ndarray:
         """Loads the steps that one dispatch can take up to `limit`, and returns which communicate."""

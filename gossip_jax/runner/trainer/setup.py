@@ -25,8 +25,11 @@ from gossip_jax.runner.trainer.program import Program, Programs
 from gossip_jax.runner.trainer.shares import Shares
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
+from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
 from gossip_jax.training import WorkerState
+
+_LARGE_STATE = 2**29  # bytes
 
 
 class Setup(NamedTuple):
@@ -56,6 +59,8 @@ class Setup(NamedTuple):
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
     warnings: tuple[str, ...] = ()  # about the data and the task
     scores_initial: bool = False  # see `Dataset`
+    host: capacity.Host = capacity.UNSHARED
+    is_large: bool = False  # whether the workers' state is much of this process's memory
 
     @property
     def traced(self) -> dict[str, Any]:
@@ -95,6 +100,11 @@ class Setup(NamedTuple):
         """The shapes and dtypes of one worker's state."""
         stacked = jax.eval_shape(self.program.init, self.key, self.traced)
         return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), stacked)
+
+    def trim(self) -> None:
+        """Releases a large run's freed memory, before buffers of other sizes fail to reuse it."""
+        if self.is_large:
+            memory.trim()
 
     def rows(self, workers: Sequence[int]) -> list[int]:
         """Returns the rows of these workers in stacked values."""
@@ -161,6 +171,7 @@ def set_up(
     if parts.shards is None:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
+    scores_initial = parts.shards is None if dataset.scores_initial is None else dataset.scores_initial
     setup = Setup(
         config=config,
         workers=workers,
@@ -180,18 +191,20 @@ def set_up(
         group=group,
         examples=_count_examples(parts, settings.workers, group) if is_weighted else None,
         warnings=parts.warnings,
-        scores_initial=parts.shards is None
-        if dataset.scores_initial is None
-        else dataset.scores_initial,
+        scores_initial=scores_initial,
     )
     if protocol_check.own_flags(config):
         params, _ = jax.eval_shape(
             lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
         )
         protocol_check.check_own(config, key, params)
-    capacity.require_fit(
-        jax.eval_shape(program.init, key, setup.traced), program.placement, program.frozen
+    state = jax.eval_shape(program.init, key, setup.traced)
+    size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))
+    setup = setup._replace(
+        host=capacity.Host(capacity.states_on_host(present, group) * size, share),
+        is_large=len(setup.local_workers) * size >= _LARGE_STATE,
     )
+    capacity.require_fit(state, program.placement, program.frozen, setup.host)
     return setup if config.data.task is None else _with_checked_task(setup)
 
 
