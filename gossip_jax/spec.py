@@ -119,7 +119,7 @@ class Spec:
     color: str = "crimson"
     line: str = "-"
     rounds: Literal["none", "peers", "pairs", "graph", "fixed graph"] = "graph"
-    traffic: Callable[..., Traffic] = unknown_traffic
+    traffic: Callable[..., Traffic] = dataclasses.field(default_factory=lambda: unknown_traffic)
     options: tuple[Option, ...] = ()
     check: Callable[..., None] = lambda round, **_: None
     make: Callable[..., optax.GradientTransformationExtraArgs] | None = None

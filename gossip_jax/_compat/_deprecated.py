@@ -123,6 +123,8 @@ OLD_NAMES: dict[str, dict[str, str]] = {
         "expected_collective": "expected_all_reduce",
         "expected_pairwise": "gossip_jax._compat._legacy:expected_pairwise",
         "expected_routes": "expected_point_to_point",
+        "in_contact": "gossip_jax.rounds:in_contact",
+        "routes_in_use": "gossip_jax.rounds:routes_in_use",
         "silence": "Traffic.zero",
     },
     "gossip_jax.wire": {

@@ -146,7 +146,7 @@ def periodic(
         return advance(params, None, state, round, extra_args)
 
     return Protocol(
-        init,
+        (lambda params: init(common_start(params, axis_name))) if has_outer and is_collective else init,
         update,
         "after",
         axis_name,
@@ -244,14 +244,14 @@ def float32_copy(params: Any) -> Any:
 
 
 def common_start(params: PyTree, axis_name: str) -> PyTree:
-    """Like `float32_copy`, but of worker 0 if the worker axis is bound.
+    """Returns worker 0's parameters if the worker axis is bound, and else these.
 
     Outer parameters move by the same amount on all workers, so a difference would stay for good.
     """
     try:
         workers = axis.bound(axis_name)
     except ValueError:
-        return float32_copy(params)
+        return params
 
     def of_first(leaf: Array) -> Array:
         if axis.varying_over(workers.worker()) - axis.varying_over(leaf):  # known to be equal
@@ -261,7 +261,7 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
             first = jax.lax.psum(jnp.where(workers.device() == 0, first, 0), workers.devices)
         return varying(first, axis_name)
 
-    return float32_copy(params) if _are_equal.get() else jax.tree.map(of_first, float32_copy(params))
+    return params if _are_equal.get() else jax.tree.map(of_first, float32_copy(params))
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from gossip_jax._compat import _deprecated
 from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer_mean
-from gossip_jax.protocols._outer import common_start, float32_shapes, outer_update, periodic
+from gossip_jax.protocols._outer import float32_copy, float32_shapes, outer_update, periodic
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
@@ -127,7 +127,7 @@ def outer_mean(
     average = OuterMean(owner, axis_name) if mean is None else mean
 
     def init(params: Any) -> OuterState | CompressedOuterState:
-        start = common_start(params, axis_name)
+        start = float32_copy(params)
         state, error = OuterState(start, outer.init(start)), average.init_error(start)
         return state if error is None else CompressedOuterState(*state, error)
 

@@ -90,7 +90,7 @@ def elastic_averaging(
         raise ValueError(f"elastic_averaging: phase must be 'together' or 'staggered'; got {phase!r}")
 
     def init(params: Any) -> ElasticAveragingState:
-        return ElasticAveragingState(_outer.common_start(params, axis_name))
+        return ElasticAveragingState(_outer.float32_copy(_outer.common_start(params, axis_name)))
 
     def whose_turn(round: Round) -> Array:
         return (round.step + _offsets(round.num_workers, period, phase)) % period == 0

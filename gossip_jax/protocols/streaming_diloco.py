@@ -169,7 +169,7 @@ class _Stream:
         return (rounds.step % self.interval == 0) | ((rounds.step - self.delay) % self.interval == 0)
 
     def init(self, params: Any) -> StreamingState:
-        start = _outer.common_start(params, self.axis_name)
+        start = _outer.float32_copy(_outer.common_start(params, self.axis_name))
         _note_fragments(start, not differs_from_contiguous(start, self.count, self.pattern))
         optimizers = _fragment_optimizer.init(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None

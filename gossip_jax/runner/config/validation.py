@@ -38,7 +38,7 @@ memory.
 """
 
 BUILT_IN = {
-    "protocol": (*SPECS,),
+    "protocol": SPECS.keys(),
     "graph": get_args(GraphName),
     "compressor": (*get_args(CompressorName), None),
 }
