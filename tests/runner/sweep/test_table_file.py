@@ -182,6 +182,7 @@ def test_a_row_accepts_the_settings_that_affect_a_synchronous_result():
         "seed",
         "validate_every",
         "task_info",
+        "protocol_info",
         "asynchronous",
         "ray",
         "straggler",
@@ -191,7 +192,7 @@ def test_a_row_accepts_the_settings_that_affect_a_synchronous_result():
         name = field.name
         if name in Config().settings().keys() - decided:
             with pytest.raises(ValueError, match=rf"row A: {name} must be"):
-                table_file.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
+                table_file.parse("t", table_of(f"A = {{ {name} = 2000-01-01 }}"))
         else:
             with pytest.raises(ValueError, match=rf"row A: there is no '{name}'"):
                 table_file.parse("t", table_of(f"A = {{ {name} = {{}} }}"))
