@@ -402,7 +402,7 @@ def test_a_dataset_is_downloaded_by_name_without_its_other_configurations(monkey
     assert content(folder) == TEXTS[:40]
     assert not (folder / "long").exists()
     assert content(hub.locate(Path(f"hf://datasets/owner/ferries@{Hub.commit}/long"))) == TEXTS
-    with pytest.raises(ValueError, match="owner/absent does not exist, here or"):
+    with pytest.raises(ValueError, match="dataset owner/absent is not a folder and was not found"):
         hub.locate(Path("owner/absent"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     assert hub.locate(Path("owner/ferries")) == folder

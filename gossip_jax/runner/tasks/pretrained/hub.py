@@ -1,17 +1,11 @@
 """Finds the files of a model: in a local folder, or by name on the Hugging Face Hub."""
 
-import contextlib
 import json
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import huggingface_hub
-from huggingface_hub import constants, errors
-from huggingface_hub.utils.tqdm import disable_progress_bars
-
-from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.tasks import downloads
 
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"
@@ -62,14 +56,7 @@ def fetch(model: str, revision: str | None, patterns: Sequence[str]) -> Path:
         return path
     if path.is_file():
         raise ValueError(f"model {model} is a file; give the folder that contains {CONFIG}")
-    try:
-        with _progress_on_terminal(CONFIG not in patterns):
-            found = huggingface_hub.snapshot_download(
-                model, revision=revision, allow_patterns=list(patterns)
-            )
-    except Exception as error:  # the client passes on the errors of its HTTP and Xet libraries
-        raise ValueError(_explain(error, model, revision)) from error
-    return Path(found)
+    return downloads.fetch("model", model, revision, patterns, shows_progress=CONFIG not in patterns)
 
 
 def read_json(path: Path) -> dict[str, Any]:
@@ -83,38 +70,3 @@ def read_json(path: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         raise ValueError(f"{path} is damaged: it is not a JSON object")
     return content
-
-
-@contextlib.contextmanager
-def _progress_on_terminal(is_wanted: bool) -> Iterator[None]:
-    if (is_wanted and sys.stderr.isatty()) or constants.HF_HUB_DISABLE_PROGRESS_BARS is not None:
-        yield
-    else:
-        with disable_progress_bars():
-            yield
-
-
-def _explain(error: BaseException, model: str, revision: str | None) -> str:
-    """One line for a failed download."""
-    if isinstance(error, errors.LocalEntryNotFoundError) and error.__cause__ is not None:
-        error = error.__cause__
-    status = getattr(getattr(error, "response", None), "status_code", None)
-    if isinstance(error, errors.HFValidationError):
-        return f"model {model!r} is neither a folder nor a Hugging Face name such as OWNER/NAME"
-    if isinstance(error, errors.GatedRepoError):
-        return f"model {model} is gated: accept its licence on Hugging Face, then run `hf auth login`"
-    if isinstance(error, errors.RevisionNotFoundError):
-        return f"model {model} has no revision {revision!r}"
-    if status in (401, 403, 404):
-        return (
-            f"model {model} is not a folder and was not found on Hugging Face (HTTP {status}); check "
-            f"the name, or run `hf auth login` if it is private"
-        )
-    if isinstance(error, OSError) and error.filename is not None:
-        return f"model {model} cannot be stored: {error.filename}: {error.strerror}"
-    is_offline = isinstance(error, errors.OfflineModeIsEnabled)
-    reason = "HF_HUB_OFFLINE is set" if is_offline else brief(error)
-    return (
-        f"model {model} is not in the cache and cannot be downloaded ({reason}); check the network "
-        f"connection, or give a local folder"
-    )

@@ -7,10 +7,9 @@ from pathlib import Path
 
 from rich.filesize import decimal
 
-from gossip_jax.runner.tasks import progress
+from gossip_jax.runner.tasks import downloads, progress
 from gossip_jax.runner.tasks.records import card, layout
 from gossip_jax.runner.util import extras
-from gossip_jax.runner.util.files import brief
 
 _NAME = re.compile(
     r"(?P<scheme>hf:/+datasets/)?(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[^/]+))?(/(?P<part>.+))?"
@@ -31,7 +30,7 @@ def pinned(path: Path) -> Path:
     found = _NAME.fullmatch(path.as_posix())
     if found is None or not is_name(path):
         return path
-    commit = _download(found["repo"], found["revision"], [card.NAME]).name
+    commit = downloads.fetch("dataset", found["repo"], found["revision"], [card.NAME]).name
     return Path(f"{found['scheme'] or ''}{found['repo']}@{commit}", found["part"] or "")
 
 
@@ -54,7 +53,7 @@ def locate(path: Path, train_split: str | None = None) -> Path:
         return path
     extras.require("huggingface_hub", "finetune", f"{path} does not exist, and a Hub dataset")
     repo, part = found["repo"], found["part"]
-    folder = _download(repo, found["revision"], [card.NAME])
+    folder = downloads.fetch("dataset", repo, found["revision"], [card.NAME])
     if part:
         patterns = [part, f"{part}/*"]
     else:
@@ -66,42 +65,11 @@ def locate(path: Path, train_split: str | None = None) -> Path:
         ]
         within = "" if train_split is None else within
         patterns = patterns or [f"{within}*.{suffix}" for suffix in _SUFFIXES]
-    _download(repo, folder.name, patterns, is_announced=True)
+    _announce_size(repo, folder.name, patterns)
+    downloads.fetch("dataset", repo, folder.name, patterns)
     if not (local := folder / (part or "")).exists():
         raise ValueError(f"the dataset {repo} has no {part or 'data files'}")
     return local
-
-
-def _download(repo: str, revision: str | None, patterns: list[str], is_announced: bool = False) -> Path:
-    import huggingface_hub
-    from huggingface_hub import errors
-    from huggingface_hub.utils.tqdm import disable_progress_bars
-
-    quiet = not os.isatty(2) and huggingface_hub.constants.HF_HUB_DISABLE_PROGRESS_BARS is None
-    if is_announced:
-        _announce_size(repo, revision, patterns)
-    try:
-        with disable_progress_bars() if quiet else contextlib.nullcontext():
-            found = huggingface_hub.snapshot_download(
-                repo, repo_type="dataset", revision=revision, allow_patterns=patterns
-            )
-    except errors.GatedRepoError as error:
-        raise ValueError(
-            f"the dataset {repo} is gated: accept its terms on Hugging Face, then run `hf auth login`"
-        ) from error
-    except errors.RevisionNotFoundError as error:
-        raise ValueError(f"the dataset {repo} has no revision {revision!r}") from error
-    except errors.RepositoryNotFoundError as error:
-        raise ValueError(
-            f"{repo} does not exist, here or as a dataset on Hugging Face; check the name, or run "
-            f"`hf auth login` if it is private"
-        ) from error
-    except Exception as error:  # the client passes on the errors of its HTTP and Xet libraries
-        raise ValueError(
-            f"{repo} does not exist here, and cannot be downloaded as a dataset from Hugging Face: "
-            f"{brief(error.__cause__ or error)}"
-        ) from error
-    return Path(found)
 
 
 def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None:
