@@ -1,10 +1,10 @@
 """The processes that the fine-tuning benchmarks time. Each imports only the library that it runs.
 
-Given a `Job` as JSON, it answers each line of its input with the `Cost` of one LoRA step. Given
-`TRL MODEL CHATS OUT`, it makes one pass with TRL's `SFTTrainer`, as a user's script would.
+Given a `Job` as JSON, it answers each request with the seconds and CPU seconds of one LoRA step, and
+its peak memory in bytes. Given `TRL MODEL CHATS OUT`, it makes one pass with TRL's `SFTTrainer`, as a
+user's script would.
 """
 
-import contextlib
 import importlib
 import json
 import resource
@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+
+from experiments.bench import processes
 
 OURS, PEFT, TRL = "gossip_jax", "PEFT", "TRL"
 LORA = {"r": 8, "lora_alpha": 16, "target_modules": "all-linear"}
@@ -32,24 +34,14 @@ class Job(NamedTuple):
     remat: bool | None
 
 
-class Cost(NamedTuple):
-    """Of one step."""
-
-    seconds: float
-    cpu_seconds: float
-    peak_bytes: int  # of the process
-
-
 def serve(job: Job) -> None:
     """Runs the job."""
     tokens = np.random.default_rng(0).integers(0, 256, (1, job.context + 1), np.int32)
-    with contextlib.redirect_stdout(sys.stderr):
-        step = (_ours if job.library == OURS else _peft)(job, tokens)
+    step = (_ours if job.library == OURS else _peft)(job, tokens)
     for _ in sys.stdin:
         wall, cpu = time.perf_counter(), time.process_time()
         step()
-        times = time.perf_counter() - wall, time.process_time() - cpu
-        print(json.dumps(Cost(*times, _peak_bytes())), flush=True)
+        processes.answer(time.perf_counter() - wall, time.process_time() - cpu, _peak_bytes())
 
 
 def _peak_bytes() -> int:

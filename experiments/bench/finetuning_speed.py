@@ -203,7 +203,7 @@ def _run_commands(model: str, train: Sequence[Chat], held_out: Sequence[Chat]) -
         run, adapter, outcomes = scratch / "run", scratch / "adapter", []
         for entrant, arguments in (
             ("gossip_jax with its defaults", (*ours, "--out", run, "--export")),
-            (TRL, ("experiments.bench.finetune_worker", TRL, model, data)),
+            (TRL, (finetuning.WORKER, TRL, model, data)),
             (f"gossip_jax {_LIKE_TRL}", (*ours, *_LIKE_TRL.split(), "--out", run, "--export")),
         ):
             print(f"fine-tuning: one pass with {entrant}", file=sys.stderr)

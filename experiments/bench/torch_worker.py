@@ -11,6 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from experiments.bench import processes
+
 DDP, DECENT_DP = "PyTorch DDP", "decent-dp"
 
 
@@ -41,7 +43,7 @@ def main() -> None:
     steps = {library: _step(torch, job, library) for library in job.libraries}
     for line in sys.stdin:
         losses = [steps[line.strip()]() for _ in range(job.steps)]
-        print(f"loss {losses[-1].item()}", flush=True)
+        processes.answer(losses[-1].item())
 
 
 def _step(torch: Any, job: Job, library: str) -> Callable[[], Any]:
