@@ -24,7 +24,7 @@ from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.util import xla
+from gossip_jax.runner.util import cache, xla
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
 
@@ -212,6 +212,8 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
 
 
 def _run(options: Options, rate: str, runs: dict[str, Config]) -> None:
+    cache.use()  # the dataset is decoded once here, and not by each worker
+    next(iter(runs.values())).replace(data_dir=options.data_dir).load()
     job = _job(options, rate, runs)
     worker = launcher.module_command("experiments.links.worker", json.dumps(dataclasses.asdict(job)))
     hosts.run([[*worker, str(i)] for i in range(job.workers)], rate, straggler=options.straggler)

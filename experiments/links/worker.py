@@ -1,6 +1,9 @@
 """One worker of `experiments.network`: trains behind its link and measures speed and traffic.
 
 Run as `python -m experiments.links.worker JOB PROCESS`, where JOB holds the fields of `Job` as JSON.
+
+It drives the trainer's loop itself, because `gossip-jax train` cannot end after a time or at an
+accuracy, and because the kernel's counters must be read between the steps and their validation.
 """
 
 import dataclasses
