@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from experiments.links import origins
 from experiments.links import records as link_records
 from experiments.links.namespaces import UNLIMITED, bits_per_second
 from experiments.links.records import LinkRecord
@@ -49,8 +50,8 @@ runs, so smaller differences between such runs do not rank protocols or links.""
 
 def add(document: Document, results: Results) -> None:
     """Adds the page, if the results folder has measurements over slow links."""
-    parts = []
-    for title, group in groups(link_records.read_all(results.directory)).items():
+    parts, records = [], link_records.read_all(results.directory)
+    for title, group in groups(records).items():
         name = f"links-{re.sub(r'[^a-zA-Z0-9.]+', '-', title)}"
         parts += [
             f"## {escaping.markdown(title)}",
@@ -62,7 +63,11 @@ def add(document: Document, results: Results) -> None:
             figure = Figure(time_to_accuracy(group), caption, f"{title}; n = 1")
             parts.append(document.add_figure(name, figure))
     if parts:
-        document.pages["links"] = Page("Slow links", [_METHOD, *parts])
+        ran = [(record.settings["rate"], record.provenance) for record in records]
+        parts += ["## Provenance", origins.table(ran).markdown()]
+        document.pages["links"] = Page(
+            "Slow links", [f"{_METHOD}\n{origins.caveat(ran)}".strip(), *parts]
+        )
 
 
 def measured(records: Sequence[LinkRecord], title: str) -> Grid:

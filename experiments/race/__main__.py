@@ -21,6 +21,7 @@ from experiments.race import data, heats, records, report, tuning
 from experiments.race.entrants import ALONE, DEFAULT_ENTRANTS, ENTRANTS, GRIDS, LINKS
 from experiments.race.records import Course, Race
 from gossip_jax import checks
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import lock_directory, make_directory
 
@@ -62,6 +63,10 @@ class Options:
     out: Path = Path("results")
     """Results directory. The record is its file race.json."""
 
+    again: bool = False
+    """Measure --entrants again on each link of --rate. Their stored runs there, of all seeds, are
+    discarded when that link's turn comes. To complete a link after an interrupt, leave this out."""
+
     def check(self) -> None:
         """Raises ValueError if an option is out of range, or an entrant is not installed."""
         for name, known in (("entrants", ENTRANTS), ("rate", LINKS)):
@@ -89,6 +94,7 @@ def main() -> None:
         options.check()
         if options.rate:
             require_tools()
+        cache.use()  # only for this process: each host has its own
         prepared = tuning.prepare(course, options.data_dir)
         make_directory(options.out, "--out")
     with (
@@ -102,7 +108,9 @@ def main() -> None:
         prepared.save(file := Path(folder, data.FILE))
         _tune(options, race, file, console)
         _race(options, race, file, console)
-        console.print(report.times(race).rich(console.width))
+        for grid in (report.times(race), report.speeds(race.heats)):
+            if grid.lines:
+                console.print(grid.rich(console.width))
     where = shlex.quote(str(options.out))
     console.print(f"next: python -m experiments.report --results {where}", soft_wrap=True)
 
@@ -126,6 +134,9 @@ def _tune(options: Options, race: Race, file: Path, console: Console) -> None:
 def _race(options: Options, race: Race, file: Path, console: Console) -> None:
     for rate in options.rate:
         done = race.heats.setdefault(rate, {})
+        if options.again:
+            for name in options.entrants:
+                done.pop(name, None)
         for seed, name in itertools.product(range(options.seeds), options.entrants):
             trial, heat = race.chosen(name, rate), done.get(name, {}).get(seed)
             if trial is None or trial.sending_seconds(rate) > options.longest:

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-FILE, MODEL = "data.npz", "model.safetensors"
-"""The names of the input and the output on a host's disk."""
+FILE, MODEL, RUN, LOOP = "data.npz", "model.safetensors", "run", "loop.json"
+"""On a host's disk: the input, the output, our run directory, and the times of PyTorch's loop."""
 
 WORKERS, BATCH, MOMENTUM, LAYERS = 4, 32, 0.9, 4
 

@@ -5,7 +5,7 @@ import sys
 from typing import Any, NamedTuple
 
 from experiments.links import hosts
-from experiments.race.data import BATCH, MODEL, WORKERS
+from experiments.race.data import BATCH, MODEL, RUN, WORKERS
 from gossip_jax.runner.elastic import launcher
 from gossip_jax.runner.util.cli import flag
 
@@ -77,7 +77,7 @@ class Entrant(NamedTuple):
             flags = _flags(own | {"steps": steps, "host": host})
             return [sys.executable, "-m", "experiments.race.pytorch", *flags, *self.flags]
         flags = _flags(
-            COMMON | settings | {"steps": steps, "out": "run"} | ({} if host else {"export": MODEL})
+            COMMON | settings | {"steps": steps, "out": RUN} | ({} if host else {"export": MODEL})
         )
         if period := settings.get("period"):  # after an exchange, equal replicas share one score
             flags += _flags({"eval_every": period * max(round(steps / 10 / period), 1)})

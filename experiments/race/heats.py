@@ -2,17 +2,21 @@
 
 import datetime
 import importlib.metadata
+import json
 import os
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
 import safetensors.numpy
 
 from experiments.links import hosts
-from experiments.race.data import FILE, MODEL, WORKERS, Data
+from experiments.race.data import FILE, LOOP, MODEL, RUN, WORKERS, Data
 from experiments.race.entrants import LINKS, Entrant, Settings
 from experiments.race.records import Heat
 from gossip_jax.runner.storage import provenance
+from gossip_jax.runner.storage.run_directory import RunDirectory
 
 
 def run(
@@ -44,5 +48,20 @@ def run(
         if outcome.is_cut_off:
             return Heat(steps, outcome.seconds, outcome.bytes_sent, None, about)
         saved, data = safetensors.numpy.load_file(disks[0] / MODEL), Data.load(file)
+        training = training_seconds(entrant, disks)
     params = {name.removeprefix("params."): array for name, array in saved.items()}
-    return Heat(steps, outcome.seconds, outcome.bytes_sent, data.accuracy(params, data.test), about)
+    accuracy = data.accuracy(params, data.test)
+    return Heat(steps, outcome.seconds, outcome.bytes_sent, accuracy, about, training)
+
+
+def training_seconds(entrant: Entrant, disks: Sequence[Path]) -> float:
+    """Returns the time from when all hosts are ready until all have finished, without validation."""
+    if entrant.needs:
+        # The hosts share a clock. One that starts early or validates faster waits within its steps.
+        loops = [json.loads((disk / LOOP).read_bytes()) for disk in disks]
+        began, ended, validating = np.max(loops, axis=0)
+        return float(ended - began - validating)
+    # Our hosts begin each interval between validations together, and the slowest ends it.
+    runs = [RunDirectory(disk / RUN).read_result() for disk in disks]
+    intervals = np.diff([[0, *(epoch.seconds for epoch in one.metrics)] for one in runs])
+    return float(intervals.max(axis=0).sum())

@@ -9,7 +9,9 @@ are told that the replicas start equal, which saves them a broadcast.
 import argparse
 import contextlib
 import datetime
+import json
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,7 +20,7 @@ import safetensors.torch
 import torch
 
 from experiments.links.namespaces import address
-from experiments.race.data import BATCH, FILE, LAYERS, MODEL, MOMENTUM, WORKERS, Data, Examples
+from experiments.race.data import BATCH, FILE, LAYERS, LOOP, MODEL, MOMENTUM, WORKERS, Data, Examples
 
 _GROUP_PORT, _LIGHTHOUSE_PORT = 29_400, 29_401
 _PATIENCE = datetime.timedelta(minutes=10)
@@ -45,12 +47,16 @@ def main() -> None:
         else _ddp(model, flags.host)
     ) as forward:
         batches = data.batches(flags.host, WORKERS, 1, flags.steps, BATCH, flags.seed)
+        began, validating = time.monotonic(), 0.0
         for step, (pixels, labels) in enumerate(zip(*map(torch.from_numpy, batches), strict=True), 1):
             optimizer.zero_grad()
             torch.nn.functional.cross_entropy(forward(pixels), labels.long()).backward()
             optimizer.step()
             if step % max(flags.steps // 10, 1) == 0:
+                paused = time.monotonic()
                 _show(f"step {step}/{flags.steps}, validation", model, data.validation, flags.host)
+                validating += time.monotonic() - paused
+        Path(LOOP).write_text(json.dumps([began, time.monotonic(), validating]), encoding="utf-8")
     _show("test", model, data.test, flags.host)
     if flags.host == 0:
         safetensors.torch.save_file(model.state_dict(), MODEL)

@@ -55,6 +55,7 @@ class Heat:
     bytes_sent: list[int]  # by each host's interface
     accuracy: float | None  # of the saved model on the test set; None if the run was cut off
     provenance: dict[str, Any]
+    training_seconds: float | None = None  # of the steps and exchanges; None if cut off or not recorded
 
 
 @dataclasses.dataclass

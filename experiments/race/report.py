@@ -1,12 +1,14 @@
 """The report's page on the race."""
 
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
+from experiments.links import origins
 from experiments.race import records
 from experiments.race.entrants import ENTRANTS, LINKS, Settings
-from experiments.race.records import Race
+from experiments.race.records import Heat, Race
 from experiments.race.tuning import DIRICHLET_ALPHA, MARGIN, MAX_STEPS
 from gossip_jax.runner.report.charts import Axis, Chart, Figure, Panel, Series, chart, distinct_colors
 from gossip_jax.runner.report.document import Document, Page
@@ -42,9 +44,13 @@ def add(document: Document, results: Results) -> None:
     if race is None or not any(race.heats.values()):
         return
     caption = "Time from the start of the commands to a saved model; open markers are lower bounds"
-    figure = Figure(plot(race), caption, f"{_task(race)}; open markers are lower bounds")
+    ran = _origins(race)
+    source = f"{_task(race)}; open markers are lower bounds. {origins.caveat(ran)}".strip()
+    figure = Figure(plot(race), caption, source)
     parts = [_method(race), document.add_figure(_NAME, figure), document.add_latex(_NAME, times(race))]
-    parts += ["## Runs", _runs(race).markdown(), "## Tuning", _tuning(race).markdown()]
+    for grid in (speeds(race.heats), origins.table(ran), _runs(race), _tuning(race)):
+        if grid.lines:
+            parts += [f"## {grid.title}", grid.markdown()]
     document.pages[_NAME] = Page("A race of whole commands", parts)
 
 
@@ -80,7 +86,36 @@ def times(race: Race) -> Grid:
         tuple(lines),
         "Median and range of the seeds. "
         "A lower bound (>) is the time of a run that was cut off or missed the target "
-        "or, for one that was not started, the time that its counted bytes need at the link's rate.",
+        "or, for one that was not started, the time that its counted bytes need at the link's rate. "
+        f"{origins.caveat(_origins(race))}".strip(),
+    )
+
+
+def speeds(heats: Mapping[str, Mapping[str, Mapping[int, Heat]]]) -> Grid:
+    """Returns the time of a step apart from the rest of a command. `heats` are as in `Race`."""
+
+    def cell(values: Sequence[float]) -> str:
+        spread = f"{min(values):,.1f} to {max(values):,.1f}" if len(values) > 1 else "one run"
+        return f"{np.median(values):,.1f} ({spread})"
+
+    lines = []
+    for rate, link in LINKS.items():
+        for name, entrant in ENTRANTS.items():
+            timed = [
+                (1000 * training / heat.steps, heat.seconds - training, heat.seconds)
+                for heat in heats.get(rate, {}).get(name, {}).values()
+                if (training := heat.training_seconds) is not None
+            ]
+            if timed:
+                lines.append((entrant.label, link.label, *map(cell, zip(*timed, strict=True))))
+    return Grid(
+        "A step apart from the start",
+        ("entrant", "link", "ms a step", "s outside the steps", "s in all"),
+        tuple(lines),
+        "Median and range of the runs whose steps were timed. The steps include their exchanges, and "
+        "last from when all hosts are ready until all have finished. Outside them are start-up, "
+        "compilation, validation, saving and the exit. Ours write checkpoints during their steps, and "
+        "an exchange of torchft can continue during a validation.",
     )
 
 
@@ -113,12 +148,16 @@ def _task(race: Race) -> str:
     return f"{race.course.dataset}, Dirichlet {DIRICHLET_ALPHA}, MLP of width {race.course.width:,}"
 
 
-def _method(race: Race) -> str:
-    ran = [
-        heat.provenance for link in race.heats.values() for of in link.values() for heat in of.values()
+def _origins(race: Race) -> origins.Runs:
+    return [
+        (link.label, heat.provenance)
+        for rate, link in LINKS.items()
+        for heats in race.heats.get(rate, {}).values()
+        for heat in heats.values()
     ]
-    versions = {name: version for about in ran for name, version in about["versions"].items()}
-    software = ", ".join(f"{name} {version}" for name, version in versions.items())
+
+
+def _method(race: Race) -> str:
     return f"""`python -m experiments.race`
 
 The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
@@ -126,7 +165,7 @@ worker. All entrants start from the same weights and see the same examples, in d
 saved model misses the target, the run is repeated with a tenth more steps, and only the last counts.
 
 The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
-share {ran[0]["cpus"]} cores ({ran[0]["processor"]}; {software}). Delays are those of a round trip.
+share the cores of one machine, which is listed below. Delays are those of a round trip.
 The slow host's whole command runs for a quarter of the time, also while it starts and compiles.
 
 Our entrants are `gossip-jax train`, up to the exported model on host 0. They validate about ten

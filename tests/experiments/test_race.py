@@ -1,12 +1,14 @@
 """The race chooses settings by the link, marks its lower bounds, and scores saved models."""
 
+import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 
-from experiments.links import hosts
+from experiments.links import hosts, origins
 from experiments.race import __main__ as command
-from experiments.race import heats, records, report, tuning
+from experiments.race import data, duel, heats, records, report, tuning
 from experiments.race.entrants import ENTRANTS, GRIDS
 from experiments.race.records import Course, Heat, Race, Trial
 from tests.experiments.test_namespaces import needs_namespaces
@@ -85,6 +87,71 @@ def test_a_race_resumes_with_what_is_missing_and_starts_no_hopeless_run(called, 
     assert records.FILE in error
 
 
+def test_again_replaces_only_the_named_entrants_on_the_named_link(called, monkeypatch, tmp_path):
+    old, new = Heat(116, 7.0, [1], 0.9, {}), Heat(116, 5.0, [1], 0.9, {}, 2.0)
+    before = {name: {0: old, 1: old} for name in ("diloco", "ddp")}
+    trials = {name: [arrived(100, 1e6)] * 4 for name in GRIDS}
+    Race(COURSE, trials, {"1gbit": before, "10mbit": before}).write(tmp_path)
+    monkeypatch.setattr(command, "require_tools", lambda: None)
+    monkeypatch.setattr(tuning, "prepare", lambda *_: SimpleNamespace(save=lambda file: None))
+    monkeypatch.setattr(heats, "run", lambda entrant, settings, steps, *_: {116: new}[steps])
+    again = "--again", "--rate", "1gbit", "--entrants", "diloco", "--seeds", 1
+    code, _, error = called(command.main, *FLAGS, *again, "--out", tmp_path)
+    assert code == 0, error
+    assert records.read(tmp_path).heats == {"1gbit": before | {"diloco": {0: new}}, "10mbit": before}
+
+
+def test_a_stored_run_without_training_seconds_has_no_time_for_a_step(tmp_path):
+    old = {"steps": 100, "seconds": 7.0, "bytes_sent": [1], "accuracy": 0.9, "provenance": {}}
+    new = old | {"seconds": 9.0, "training_seconds": 2.0}
+    Race(COURSE, {}, {"1gbit": {"diloco": {0: old, 1: new}, "ddp": {0: old}}}).write(tmp_path)
+    (line,) = report.speeds(records.read(tmp_path).heats).lines
+    assert line == ("DiLoCo", "1 Gbit/s", "20.0 (one run)", "7.0 (one run)", "9.0 (one run)")
+
+
+def test_both_kinds_of_entrant_are_timed_without_a_late_start_and_validation(monkeypatch, tmp_path):
+    """Each host is the slower in one of two intervals, of 3 and 4 s. One starts 5 s late."""
+    loops = {tmp_path / "early": [100, 113, 1], tmp_path / "late": [105, 114, 2]}
+    for disk, loop in loops.items():
+        disk.mkdir()
+        (disk / data.LOOP).write_text(json.dumps(loop))
+    runs = (
+        SimpleNamespace(metrics=[SimpleNamespace(seconds=total) for total in totals])
+        for totals in ([3, 6], [2, 6])
+    )
+    monkeypatch.setattr(heats.RunDirectory, "read_result", lambda _: next(runs))
+    assert [heats.training_seconds(ENTRANTS[name], [*loops]) for name in ("diloco", "ddp")] == [7, 7]
+
+
+def test_the_duel_takes_turns_and_shows_the_time_of_a_step(called, monkeypatch):
+    made = (Heat(100, 9.0, [1], 0.9, {}, training) for training in range(1, 7))
+    monkeypatch.setattr(command.Options, "check", lambda _: None)
+    monkeypatch.setattr(duel, "require_tools", lambda: None)
+    monkeypatch.setattr(tuning, "prepare", lambda *_: SimpleNamespace(save=lambda file: None))
+    monkeypatch.setattr(heats, "run", lambda *_: next(made))
+    _, out, _ = called(duel.main)
+    assert out.index("30.0 (10.0 to 50.0)") < out.index("40.0 (20.0 to 60.0)")
+
+
+@pytest.mark.parametrize(
+    ("change", "kind"),
+    [
+        ({"commit": "a" * 40 + "+changes"}, "commits"),
+        ({"cpus": 4}, "machines"),
+        ({"processor": "other"}, "machines"),
+        ({"began": "2026-01-02T00:00"}, "days"),
+    ],
+)
+def test_runs_of_different_origins_are_told_apart(change, kind):
+    about = {"commit": "a" * 40, "processor": "one", "cpus": 2, "began": "2026-01-01T00:00"}
+    alike = [("1gbit", about), ("1gbit", about | {"began": "2026-01-01T09:00"})]
+    assert not origins.caveat(alike)
+    assert [line[-1] for line in origins.table([*alike, ("1gbit", about | change)]).lines] == ["2", "1"]
+    links = {"1gbit": about, "10mbit": about | change}
+    ran = {rate: {"diloco": {0: Heat(100, 7.0, [1], 0.9, one)}} for rate, one in links.items()}
+    assert f"different {kind}," in report.times(Race(COURSE, {}, ran)).note
+
+
 @needs_namespaces
 def test_commands_that_do_not_end_are_cut_off():
     waiting = [sys.executable, "-c", "import signal; signal.pause()"]
@@ -103,3 +170,4 @@ def test_an_entrant_saves_a_model_that_has_learned(name, tmp_path):
     heat = heats.run(ENTRANTS[name], trial.settings, trial.steps, "100mbit", file, 0)
     assert heat.accuracy > COURSE.accuracy
     assert min(heat.bytes_sent) > trial.bytes_sent
+    assert heat.training_seconds is not None
