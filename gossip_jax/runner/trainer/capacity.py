@@ -48,10 +48,8 @@ class Exchange(NamedTuple):
 
     def added_to(self, steps: Memory, overlaps: bool) -> Memory:
         """Returns what a device needs for both."""
-        if not overlaps:
-            return Memory(steps.held + self.held, max(steps.temporary, self.running))
-        # The last exchange of a run works on a copy, after the steps.
-        return Memory(steps.held + self.held, max(steps.temporary, self.held) + self.running)
+        at_end = self.held if overlaps else 0  # the last exchange works on a copy, after the steps
+        return Memory(steps.held + self.held, max(steps.temporary, at_end) + self.running)
 
 
 UNSHARED = Host()

@@ -15,12 +15,13 @@ from typing import NamedTuple
 
 import jax
 import numpy as np
+import optax
 from jax.extend.core import Jaxpr, JaxprEqn
 from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.trainer.capacity import Memory, on_device
-from gossip_jax.runner.trainer.step import FROZEN, Shared, Step, Tally
+from gossip_jax.runner.trainer.step import FROZEN, Gradient, Shared, Step, Tally
 from gossip_jax.runner.util import xla
 from gossip_jax.training import WorkerState
 
@@ -77,6 +78,19 @@ class Block(NamedTuple):
     shared: Shared
 
 
+def _in_spare(function: Callable[..., Gradient]) -> Callable[..., Gradient]:
+    """Gives a function a first argument, whose buffers its gradient takes over if they are donated."""
+
+    def with_spare(spare: PyTree, *arguments: PyTree) -> Gradient:
+        found = function(*arguments)
+        if spare is None:
+            return found
+        # JAX would drop an unused argument, and XLA drops this select.
+        return found._replace(grads=optax.tree.where(True, found.grads, spare))
+
+    return with_spare
+
+
 class Dispatcher:
     """The compiled steps of a run.
 
@@ -101,6 +115,7 @@ class Dispatcher:
         self._is_delayed = step.config["delayed"]
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         self.programs: dict[str, jax.stages.Compiled] = {}
+        self._spare: PyTree = None
         batches, shared = block
         index = jax.ShapeDtypeStruct((), np.int32, sharding=shared.traced["learning_rate"].sharding)
         self._is_cpu = is_cpu = placement.devices[0].platform == "cpu"
@@ -121,10 +136,15 @@ class Dispatcher:
             self._compile("step", step.whole, (state, tally, batches), shared, index)
         else:
             total, row = None, None if len(rows) == 1 else index
+            # On CPU, a new gradient would be allocated before the last is freed, and fragment the heap.
+            spare = state.params if is_cpu else None
             if len(self._parts) > 1:
-                total = self._compile("zero", step.no_gradient, (state,), shared, donated=())
+                total = self._compile("zero", _in_spare(step.no_gradient), (spare, state), shared)
+                gradient = step.gradient
+            else:
+                total, gradient = spare, _in_spare(functools.partial(step.gradient, None))
             total = self._compile(
-                "gradient", step.gradient, (total, state, batches), shared, index, index, row
+                "gradient", gradient, (total, state, batches), shared, index, index, row
             )
             for name, counts in updates.items():
                 update = functools.partial(step.update, counts=counts)
@@ -156,16 +176,32 @@ class Dispatcher:
             return self._run("steps", state, tally, *block, index, self._number(indices.stop))
         if "step" in self.programs:
             return self._run("step", state, tally, *block, index)
-        total = self._run("zero", state, block.shared) if "zero" in self.programs else None
+        total, self._spare, last = self._spare, None, tally
+        if total is None and self._is_cpu:
+            total = jax.tree.map(self._buffer_like, state.params)
+        if "zero" in self.programs:
+            total = self._run("zero", total, state, block.shared)
         for part in self._parts:
             if self._is_cpu:  # where each queued program gets temporary memory of its own
-                jax.block_until_ready(tally if total is None else total.loss)
+                jax.block_until_ready(last)
             total = self._run(
                 "gradient", total, state, *block, index, *jax.tree.map(self._number, part)
             )
+            last = total.loss
+        self._spare = total.grads if self._is_cpu else None
         return self._run(
             "silent" if is_silent else "exchange", state, tally, total, block.shared, index
         )
+
+    def release(self) -> None:
+        """Frees the gradient's buffers, which are otherwise kept for the next step."""
+        self._spare = None
+
+    def _buffer_like(self, leaf: jax.Array) -> jax.Array:
+        zero = np.zeros(
+            (), leaf.dtype
+        )  # a broadcast, which JAX must copy into memory that it can donate
+        return self._placement.scatter(np.broadcast_to(zero, leaf.shape))
 
     def _updates(self, step: Step, counts: range) -> dict[str, range | None]:
         """Returns the kinds of update that can occur, with their possible numbers of routes."""
@@ -186,16 +222,13 @@ class Dispatcher:
         stacked: tuple[PyTree, ...],
         shared: Shared,
         *numbers: jax.ShapeDtypeStruct | None,
-        donated: tuple[int, ...] = (0,),
     ) -> PyTree:
         """Compiles `function(*stacked, shared, *numbers)`, and returns the shapes of its results."""
         placement, first, last = self._placement, [0] * len(stacked), [None] * len(numbers)
         if self._has_seeds:
             function = jax.vmap(function, (*first, Shared._make((0, 0, 0, None)), *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
-        lowered = over_workers(function, (*first, None, *last), donated).lower(
-            *stacked, shared, *numbers
-        )
+        lowered = over_workers(function, (*first, None, *last), 0).lower(*stacked, shared, *numbers)
         options = xla.compiler_options(placement.devices[0].platform)
         if self._is_delayed and name in ("steps", "exchange"):
             # With it, XLA can overwrite the parameters before they are sent, as nothing waits for that.

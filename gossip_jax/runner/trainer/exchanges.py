@@ -106,6 +106,7 @@ class Exchanges:
         )
         mapped = place.map(self._program.step.exchange, (0, 0, *[None] * len(shared)), (0, 1))
         options = xla.compiler_options(place.devices[0].platform)
+        options |= xla.LEAST_MEMORY if place.devices[0].platform == "cpu" else {}
         return mapped.lower(*own, *shared).compile(compiler_options=options)
 
 

@@ -115,6 +115,7 @@ class Segment:
     def close(self) -> WorkerState:
         """Waits for the steps and for any message, and returns the stacked state."""
         self.wait()
+        self.dispatch.release()
         state = self._of_all(self._state)
         if self._exchanges is None:
             return state
