@@ -59,7 +59,7 @@ jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 jax.config.update("jax_numpy_dtype_promotion", "strict")
 # Accidental rank promotion must raise, too.
 jax.config.update("jax_numpy_rank_promotion", "raise")
-# Syncing is slow, and no test depends on it.
+# Syncing is slow, so only test_file_systems.py looks at it.
 os.fsync = lambda fd: None
 # Tracing allocates many objects, and at the default threshold the collector takes 7% of the time.
 gc.set_threshold(50_000)

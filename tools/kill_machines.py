@@ -3,6 +3,7 @@
 Three processes in network namespaces train a run, and write checkpoints continuously. At a random
 moment, one machine loses power, or all do. The run is then continued as its messages say, and the
 machine joins again. It exits with 1 if the run stops, or goes back before a checkpoint that all had.
+Every second kill waits until the machine is writing its snapshot.
 Every few kills, the run is stopped and exported on each machine, and one with other settings begins.
 """
 
@@ -19,6 +20,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+
+import psutil
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network
 from gossip_jax.protocols import SPECS
@@ -74,6 +77,24 @@ class Machines:
                     os.kill(pid, signal.SIGKILL)
         for machine in machines:
             self._processes.pop(machine).wait()
+
+    def freeze_in_snapshot(self, machine: int) -> None:
+        """Suspends a machine's trainer while it overwrites its snapshot, whose header is then zero."""
+        supervisor, deadline = psutil.Process(self._processes[machine].pid), time.monotonic() + PATIENCE
+        trainer = max(supervisor.children(), key=psutil.Process.create_time)
+        files = Path(f"/proc/{supervisor.pid}/fd").iterdir()
+        with next(one for one in files if "memfd:gossip_jax" in os.readlink(one)).open(
+            "rb"
+        ) as snapshot:
+            while time.monotonic() < deadline:
+                if not any(os.pread(snapshot.fileno(), 16, 0)):
+                    trainer.suspend()
+                    self.until(lambda: trainer.status() == psutil.STATUS_STOPPED)
+                    if not any(os.pread(snapshot.fileno(), 16, 0)):
+                        return
+                    trainer.resume()
+                time.sleep(0.0005)
+        sys.exit(f"machine {machine} takes no snapshots")
 
     def stop(self, machine: int) -> None:
         """Ends a waiting process with a signal."""
@@ -173,6 +194,9 @@ def kill_run(flags: str, numbers: range, rng: random.Random) -> int:
             time.sleep(rng.uniform(0, 1))
             victims, confirmed = rng.choice([(0,), (1,), (2,), EVERYONE]), machines.saved(EVERYONE)
             what = f"machines {victims}{', with the coordinator' * (machines.coordinator in victims)}"
+            if number % 2 == 0:
+                machines.freeze_in_snapshot(victims[0])
+                what += ", during a snapshot"
             machines.kill(victims)
             what += ", during a save" * machines.is_saving(victims)
             resumed = continue_without(machines, victims)

@@ -170,7 +170,7 @@ def check_memory(config: Config, held: int, temporary: int, placement: gj.Placem
 def test_the_memory_check_names_the_flag_that_helps(
     platform, settings, held, temporary, says, monkeypatch, capsys
 ):
-    monkeypatch.setattr(memory, "host_limit", lambda: 10_000)
+    monkeypatch.setattr(memory, "physical", lambda: 10_000)
     for name in ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION"):
         monkeypatch.delenv(name, raising=False)
     device = SimpleNamespace(

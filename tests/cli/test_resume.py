@@ -89,8 +89,8 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     course = frontend.begin(setup, directory, console)
     if keep_all:
         checkpoints = course.journals[0].checkpoints
-        save = checkpoints.start_save
-        checkpoints.start_save = lambda epoch, state, notes, spared: save(  # pyright: ignore
+        save = checkpoints.start_save_parts
+        checkpoints.start_save_parts = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=checkpoints.positions()
         )
     frontend.train(course, console)

@@ -13,6 +13,7 @@ from jax import Array, lax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax.graphs.complete import matchings
+from gossip_jax.runner.util import xla
 
 
 def compile_warm_up(devices: Sequence[Any]) -> Callable[[], object]:
@@ -38,5 +39,5 @@ def compile_warm_up(devices: Sequence[Any]) -> Callable[[], object]:
         NamedSharding(mesh, spec),
         lambda index: np.zeros(len(devices), np.float32)[index],
     )
-    compiled = jax.jit(mapped).lower(zeros).compile()
+    compiled = jax.jit(mapped).lower(zeros).compile(xla.QUICK_TO_COMPILE)
     return lambda: jax.block_until_ready(compiled(zeros))

@@ -63,7 +63,7 @@ def hello(process: int, of: int = 2, snapshots: Any = (), **changes: Any) -> Hel
         "host": None,
         "route": None,
         "gpu_pool": None,
-        "ready": Ready([*map(Position, snapshots)], 1),
+        "ready": Ready(max(map(Position, snapshots), default=None), 1),
     }
     return Hello(**fields | changes)
 
@@ -167,7 +167,7 @@ def expect_all(peers: list[Peer], kind: type) -> Any:
 def halt(*peers: Peer, snapshots: Any = ()) -> None:
     for peer in peers:
         peer.expect(Halt)
-        peer.send(Ready([*map(Position, snapshots)], 1))
+        peer.send(Ready(max(map(Position, snapshots), default=None), 1))
 
 
 def test_all_learn_the_members_and_the_first_proposal(server):
@@ -439,8 +439,8 @@ def test_processes_that_see_the_same_gpus_keep_their_rank_among_them_after_a_los
 @pytest.mark.parametrize(
     "line",
     [
-        b'{"type": "Ready", "snapshots": ["1"], "port": 1}',
-        b'{"type": "Ready", "snapshots": [], "port": 0}',
+        b'{"type": "Ready", "snapshot": ["1"], "port": 1}',
+        b'{"type": "Ready", "snapshot": null, "port": 0}',
         b'{"type": "AtBarrier", "number": 1}',
         b'{"type": "Crashed", "cause": 9, "reason": ""}',
         b'{"type": "Heartbeat", "alive": true}',

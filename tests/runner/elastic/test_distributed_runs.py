@@ -24,6 +24,7 @@ from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.exit_codes import PEER_LOST
 from gossip_jax.runner.elastic.group import DistributedGroup
 from gossip_jax.runner.elastic.messages import Route
+from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.elastic.supervisor import Supervisor
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -47,6 +48,8 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
     Faults:
       "kill", "crash": an epoch in which the process, or only its first trainer, is killed.
       "kill_at_save": an epoch whose snapshot the process takes before it is killed.
+      "in_snapshot": an epoch, a file, and "kill" or "crash": that happens in the middle of the epoch's
+        snapshot, once the file exists. With None in their place, the trainer only waits there.
       "sleep": an epoch in which the trainer is 35 s late.
       "signal": an epoch, and a signal that the process gets in it.
       "pause": an epoch, and a file that the trainer waits for before it.
@@ -102,6 +105,22 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
             start_save(journal, progress)
 
         Journal.start_save = die_or_save
+    if "in_snapshot" in faults:
+        (when, file, fault), write = faults["in_snapshot"], SnapshotStore.write
+
+        def interrupted(arrays):
+            yield next(arrays)
+            print("within the snapshot")
+            wait_for(file.exists)
+            for pid in {"kill": [os.getppid(), os.getpid()], "crash": [os.getpid()], None: []}[fault]:
+                os.kill(pid, signal.SIGKILL)
+            yield from arrays
+
+        def faulty_write(store, position, metadata, arrays):
+            is_due = position.epoch == when and not file.exists()
+            write(store, position, metadata, interrupted(arrays) if is_due else arrays)
+
+        SnapshotStore.write = faulty_write
     if "route" in faults:
         Connection.route = Route(*faults["route"])
     for name, value in faults.get("jax", {}).items():
@@ -231,6 +250,23 @@ def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fo
     assert list(processes.record["provenance"][-1]["lost"]) == ["0"]
     assert processes.record["result"]["worker_accuracy"].index(None) == 0
     assert distance_from_isolated(processes.out) < 1e-6
+
+
+@pytest.mark.parametrize("fault", ["kill", "crash"])
+def test_a_loss_within_a_snapshot_does_not_cost_the_others_theirs(fault, fork, tmp_path):
+    """JAX aborts the other trainer in the middle of its copy, and the coordinator halts it."""
+    die, go_on = tmp_path / "die", tmp_path / "go on"
+    faults = {"in_snapshot": (3, die, fault)}, {"in_snapshot": (3, go_on, None)}
+    processes = Run(fork, f"{TWO} --checkpoint-every 4", tmp_path / "two", *faults)
+    for process in processes:
+        process.expect("within the snapshot")
+    die.touch()
+    processes[1].expect("Terminating process because the JAX distributed service")
+    go_on.touch()
+    processes.finish(KILLED if fault == "kill" else 0, 0)
+    assert [start["from_epoch"] for start in processes.record["provenance"]] == [0, 3]
+    if fault == "crash":
+        processes[0].expect("no process holds worker 0 at epoch 3: copying another worker's state")
 
 
 def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):

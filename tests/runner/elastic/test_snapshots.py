@@ -1,36 +1,55 @@
-"""In-memory snapshots."""
+"""The in-memory snapshot."""
 
 import numpy as np
 import pytest
 
-from gossip_jax.runner.elastic import snapshots
+from gossip_jax.runner.elastic import packing
 from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.util.position import Position
 
 
-def test_the_last_two_are_kept_and_one_is_complete_while_the_other_is_written(monkeypatch):
-    store = SnapshotStore()
-    assert store.positions() == []
-    for step in range(4):
-        arrays = [np.full((2, 3), step, np.float32), np.array([True, False]), np.zeros((2, 0))]
-        store.write(Position(0, step), {"step": step}, arrays)
-    assert sorted(store.positions()) == [(0, 2), (0, 3)]
-    into = [np.empty((2, 3), np.float32), np.empty(2, bool), np.empty((2, 0))]
-    assert store.read(Position(0, 2), into) == {"step": 2}
-    assert into[0].tolist() == [[2.0] * 3] * 2
-    assert into[1].tolist() == [True, False]
-    store.write(Position(0, 3), {"resumed from": 3}, into)
-    assert store.positions() == [(0, 3)]
-    assert store.read(Position(0, 3), into) == {"resumed from": 3}
-    store.write(Position(0, 4), {}, into)
-    store.keep_only(Position(0, 3))
-    assert store.positions() == [(0, 3)]
+@pytest.fixture
+def store():
+    made = SnapshotStore()
+    yield made
+    made.close()
 
-    def killed(array: np.ndarray) -> None:
+
+def test_a_snapshot_takes_the_place_of_the_last(store):
+    assert store.position is None
+    for step in range(3):
+        arrays = {"odd": np.array([True]), "x": np.full((2, 3), step, "f"), "none": np.zeros((2, 0))}
+        store.write(Position(0, step), {"step": step}, arrays.items())
+        assert (store.position, store.metadata()) == ((0, step), {"step": step})
+        np.testing.assert_equal(store.arrays(), arrays)
+    store.replace_metadata({"resumed": True})
+    assert (store.position, store.metadata()) == ((0, 2), {"resumed": True})
+    np.testing.assert_equal(store.arrays(), arrays)
+
+
+def test_a_kill_leaves_a_complete_snapshot_or_none(store, monkeypatch):
+    store.write(Position(1), {"old": 1}, [("x", np.ones(3))])
+    write = store._write_at
+
+    def killed(start, content):
+        write(start, content[:5])
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(snapshots, "_as_bytes", killed)
-    for step in (3, 4):  # also while the same step is written again
-        with pytest.raises(KeyboardInterrupt):
-            store.write(Position(0, step), {}, [np.zeros(3)])
-        assert store.positions() == [(0, 3)]
+    monkeypatch.setattr(store, "_write_at", killed)
+    with pytest.raises(KeyboardInterrupt):
+        store.replace_metadata({"new": 1})
+    assert (store.metadata(), store.arrays()["x"].tolist()) == ({"old": 1}, [1, 1, 1])
+    with pytest.raises(KeyboardInterrupt):
+        store.write(Position(2), {}, [("x", np.zeros(3))])
+    assert store.position is None
+
+
+@pytest.mark.parametrize("length", [1, 4, 7, 28, 100])
+def test_arrays_are_sent_in_equal_pieces(length):
+    arrays = {"a": np.arange(3.0), "none": np.zeros(0), "b": np.arange(4, dtype="u1")}
+    *whole, last = packing.pieces(arrays, length)
+    assert {*map(len, whole)} <= {length}
+    assert 0 < len(last) <= length
+    np.testing.assert_equal(
+        packing.split(np.concatenate([*whole, last]), packing.layout(arrays)), arrays
+    )

@@ -16,6 +16,7 @@ from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.elastic.messages import Failed, Finished
 from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.elastic.snapshots import BARRIER
 from gossip_jax.runner.elastic.supervisor import Assignment, Supervisor
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE, wait_for
@@ -40,12 +41,13 @@ def count(assignment: Assignment, process: int, script: str) -> int:
     if "deaf" in words:
         signal.signal(signal.SIGTERM, lambda *_: print(f"generation {start.generation} got SIGTERM"))
     client.set_interruptible("resume with: this command")
-    own = None if process in start.joining else max(assignment.snapshots.positions()).epoch
+    own = None if process in start.joining else assignment.snapshots.position.epoch
     reached = [epoch for epoch in client.all_gather("the snapshots", own) if epoch is not None]
     total, first = np.zeros(1), min(reached, default=0)
-    assignment.snapshots.keep_only(None if own is None else Position(first))
-    if process not in start.joining:
-        assignment.snapshots.read(Position(first), [total])
+    if own is None:
+        assignment.snapshots.clear()
+    else:
+        total += assignment.snapshots.arrays()["total"]
     print(f"generation {start.generation}: {start.processes} from {first}, {start.proposal}")
     is_endless = "until" in words and (start.generation == 1 or len(start.processes) != int(words[-1]))
     last = max(first, EPOCHS)
@@ -60,9 +62,9 @@ def count(assignment: Assignment, process: int, script: str) -> int:
             if "stop" in words:
                 os.kill(os.getpid(), signal.SIGSTOP)
         time.sleep(0.05 if is_endless else 0)
-        client.all_gather("its end")
+        client.all_gather(BARRIER)
         total += sum(present)
-        assignment.snapshots.write(Position(epoch + 1), {}, [total])
+        assignment.snapshots.write(Position(epoch + 1), {}, [("total", total)])
     print(f"sum {total[0]:g} after {last}")
     client.all_gather("the end")
     client.leave(Finished(0))

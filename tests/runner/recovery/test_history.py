@@ -8,7 +8,6 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gossip_jax.runner.elastic import packing
 from gossip_jax.runner.elastic.snapshots import SnapshotStore
 from gossip_jax.runner.recovery import history, inventory, snapshots
 from gossip_jax.runner.recovery.history import Mark, OtherRuns, Undecided
@@ -56,7 +55,7 @@ class Machine:
 
     def restore(self):
         """Puts the backup back; without one, the disk is wiped."""
-        self.memory.keep_only(None)
+        self.memory.clear()
         shutil.rmtree(self.directory.path, ignore_errors=True)
         if self.backup.exists():
             shutil.copytree(self.backup, self.directory.path)
@@ -78,11 +77,12 @@ class Team:
         return {"provenance": self.starts, "lost": lost, "confirmed": confirmed, "work": self.work}
 
     def snapshot(self, machines):
-        arrays = {".params": np.array(self.work, int)}
+        arrays = {".params": np.array([self.work], int)}
         for one in machines:
-            notes = self.notes(max([self.confirmed, *one.memory.positions() * self.world.can_copy]))
-            about = {"notes": notes, "workers": [one.number], "layout": packing.layout(arrays)}
-            one.memory.write(position_of(self.work), about, arrays.values())
+            previous = one.memory.position if self.world.can_copy else None
+            notes = self.notes(max(self.confirmed, previous or Position()))
+            about = {"notes": notes, "workers": [one.number]}
+            one.memory.write(position_of(self.work), about, arrays.items())
 
     def train(self, machines=None):
         """Takes a step. If only some `machines` get to its snapshot, the team must end."""
@@ -136,7 +136,7 @@ class World:
             notes = (
                 holder.checkpoints.notes(at, part.name)
                 if is_saved
-                else holder.memory.read(at, [])["notes"]
+                else holder.memory.metadata()["notes"]
             )
         work = tuple(notes["work"])
         assert self.can_copy or not chosen.missing
@@ -146,8 +146,7 @@ class World:
             if folders := inventory.left_behind(one.checkpoints, one.held(), chosen.history):
                 one.directory.set_aside(folders)
             assert all(contains(work, old) for old in one.exportable("checkpoints"))
-            is_held = any(part[:2] == (one.number, None) for part in chosen.parts)
-            one.memory.keep_only(chosen.position if is_held else None)
+            one.memory.clear()
             one.run = "run"
         self.teams.append(Team(self, machines, work, notes["provenance"]))
         return self.teams[-1]
@@ -158,7 +157,7 @@ class World:
 
         one, team = rng.choice(self.machines), rng.choice(self.teams or [None])
         actions = ["start", "start", "die", "cut off", "back up", "restore"]
-        match rng.choice(actions + ["train", "save", "save", "save", "break"] * bool(team)):
+        match rng.choice(actions + ["train", "save", "save", "save", "break", "tear"] * bool(team)):
             case "start":
                 self.start(some(self.machines) if self.can_copy else self.machines, rng.choice)
             case "train":
@@ -168,9 +167,14 @@ class World:
             case "break":
                 rng.choice([team.train, team.save])(some(team.machines))
                 self.stop(team.machines)
+            case "tear":  # some trainers are killed within a snapshot
+                team.train()
+                self.stop(team.machines)
+                for killed in some(team.machines):
+                    killed.memory.clear()
             case "die":
                 self.stop([one])
-                one.memory.keep_only(None)
+                one.memory.clear()
             case "cut off":
                 self.stop([one])
                 snapshots.save(one.memory, one.checkpoints, lambda text: None)
@@ -232,7 +236,7 @@ def test_an_interrupted_save_leads_back_to_the_one_before_without_a_question(
         team.save()
     team.save(world.machines[:2])
     for one in world.machines:
-        one.memory.keep_only(None)
+        one.memory.clear()
     assert world.start(world.machines).work == team.work[:-1]
 
 

@@ -272,7 +272,7 @@ def test_a_newer_format_is_refused_and_not_taken_for_damage(has_checksums, check
         checkpoints.save(1, other(), NOTES)
     (checkpoints.path / "1/arrays.bin").unlink()
     if not has_checksums:
-        (checkpoints.path / "1/sha256.json").unlink()
+        (checkpoints.path / "1/xxh128.json").unlink()
     with pytest.raises(ValueError, match=r"has format 99.*upgrade"):
         checkpoints.open(1)
 

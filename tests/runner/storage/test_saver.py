@@ -6,12 +6,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from gossip_jax import runner
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.trainer.stepper import Stepper
 from gossip_jax.runner.util.position import Position
+from tests.support.commands import PATIENCE
 
 
 class Clock:
@@ -46,6 +49,9 @@ class Clock:
         pass
 
     confirm = finish
+
+    def when_saved(self, action) -> None:
+        pass
 
 
 def test_checkpoints_take_five_percent_of_the_time(monkeypatch):
@@ -91,27 +97,46 @@ def test_a_checkpoint_within_an_epoch_does_not_displace_that_of_a_better_validat
     assert kept == [2, 4]
 
 
-def test_a_background_save_is_unaffected_by_later_training(tmp_path, monkeypatch):
-    checkpoints, begun = Checkpoints(tmp_path), threading.Event()
-    write = Checkpoints._write
+def test_training_continues_during_the_first_save_and_does_not_change_it(tmp_path, monkeypatch):
+    write, train, has_trained, waits = Checkpoints._write, Stepper.train, threading.Event(), []
 
-    def slowly(*arguments) -> None:
-        begun.wait(30)
+    def write_late(*arguments):
+        waits.append(has_trained.wait(PATIENCE))
         write(*arguments)
 
-    monkeypatch.setattr(Checkpoints, "_write", slowly)
-    state = np.zeros(1_000)
-    checkpoints.start_save(1, {"x": state[:]}, {})
+    def train_and_tell(stepper, runs):
+        after = train(stepper, runs)
+        if after[0].epoch == 2:
+            has_trained.set()
+        return after
+
+    def first_checkpoint(epochs):
+        out = tmp_path / str(epochs)
+        config = Config(dataset="quadratic", backend="vmap", epochs=epochs, cache=False, out=out)
+        runner.train(config=config, quiet=True)
+        return Checkpoints(out / "checkpoints").open(1).arrays("")
+
+    expected = first_checkpoint(1)
+    monkeypatch.setattr(Checkpoints, "_write", write_late)
+    monkeypatch.setattr(Stepper, "train", train_and_tell)
+    np.testing.assert_equal(first_checkpoint(2), expected)
+    assert waits == [True, True]
+
+
+def test_the_arrays_may_change_while_a_save_is_flushed(tmp_path, monkeypatch):
+    checkpoints, flushed, state = Checkpoints(tmp_path), threading.Event(), np.zeros(1_000)
+    monkeypatch.setattr("os.fsync", lambda file: flushed.wait(PATIENCE))
+    checkpoints.start_save_parts(1, {"worker-0": {"x": state}, "mean": {"x": state}}, {})
+    checkpoints.wait_until_read()
     assert checkpoints.is_writing
     state += 1
-    begun.set()
-    assert checkpoints.epochs() == [1]  # waits
-    np.testing.assert_array_equal(checkpoints.open(1).state({"x": state})["x"], np.zeros(1_000))
+    flushed.set()
+    assert [checkpoints.open(1, part).arrays("")["x"].max() for part in ("worker-0", "mean")] == [0, 0]
 
 
 def test_a_failed_background_save_raises_at_the_next_save(tmp_path):
     (tmp_path / "file").write_text("in the way")
     checkpoints = Checkpoints(tmp_path / "file" / "below")
-    checkpoints.start_save(1, {"x": np.zeros(3)}, {})
+    checkpoints.start_save_parts(1, {"": {"x": np.zeros(3)}}, {})
     with pytest.raises(OSError, match="below/1 cannot be written"):
-        checkpoints.start_save(2, {"x": np.zeros(3)}, {})
+        checkpoints.start_save_parts(2, {"": {"x": np.zeros(3)}}, {})

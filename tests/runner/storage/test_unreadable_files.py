@@ -83,7 +83,7 @@ def first_file(out: Path) -> Path:
     [
         lambda out: out / "checkpoints",
         pytest.param(lambda out: out / "checkpoints" / "3", marks=pytest.mark.slow),
-        pytest.param(lambda out: out / "checkpoints" / "3" / "sha256.json", marks=pytest.mark.slow),
+        pytest.param(lambda out: out / "checkpoints" / "3" / "xxh128.json", marks=pytest.mark.slow),
         first_file,
         pytest.param(lambda out: out / "config.json", marks=pytest.mark.slow),
     ],
@@ -122,12 +122,12 @@ def test_an_unreadable_checkpoint_is_not_skipped(stopped, train_cli):
     """A damaged checkpoint also stays in place if the previous one is unreadable."""
     first_file(stopped).write_bytes(b"")
     before = contents(stopped)
-    allow = forbid(stopped / "checkpoints" / "2" / "sha256.json")
+    allow = forbid(stopped / "checkpoints" / "2" / "xxh128.json")
     with unprivileged():
         code, _, message = train_cli("--resume", str(stopped))
     allow()
     assert code == 2
-    assert f"2/sha256.json: {DENIED}" in message
+    assert f"2/xxh128.json: {DENIED}" in message
     assert contents(stopped) == before
 
 

@@ -413,7 +413,7 @@ def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
     finish(wanted, whole, together=2)
 
     results, calls = tmp_path / "killed", itertools.count(1)
-    save = Checkpoints.start_save
+    save = Checkpoints.start_save_parts
 
     def killed(*arguments: Any, **options: Any) -> None:
         if next(calls) == 4:  # of epoch 2, the second seed's
@@ -421,7 +421,7 @@ def test_seeds_killed_between_their_checkpoints_resume_from_the_last_common_one(
         save(*arguments, **options)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Checkpoints, "start_save", killed)
+        patched.setattr(Checkpoints, "start_save_parts", killed)
         with pytest.raises(KeyboardInterrupt):
             finish(wanted, results, together=2)
     assert [job.checkpoints(results).epochs() for job in wanted] == [[1, 2], [1]]

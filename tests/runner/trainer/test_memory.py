@@ -1,0 +1,81 @@
+"""What the check of memory counts, and which limits it sees."""
+
+from types import SimpleNamespace
+
+import jax
+import numpy as np
+import pytest
+
+import gossip_jax as gj
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.trainer import capacity, evaluation
+from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.stepper import Stepper
+from gossip_jax.runner.util import memory
+from gossip_jax.training import WorkerState
+
+
+def small_run(**settings):
+    config = Config(workers=2, backend="vmap", width=8, **settings).checked()
+    return set_up(config, config.load())
+
+
+@pytest.mark.parametrize(
+    ("own", "files"),
+    [
+        ("0::/slurm/job_7/step_0", {"slurm/job_7/memory.max": 999, "slurm/memory.max": "max"}),
+        ("0::/a.slice/b.service", {"a.slice/b.service/memory.max": 2000, "a.slice/memory.max": 999}),
+        ("5:cpu:/\n4:memory:/slurm/job_7", {"memory/slurm/job_7/memory.limit_in_bytes": 999}),
+        ("4:memory:/docker/1f", {"memory/memory.limit_in_bytes": 999}),
+        ("0::/", {"memory.max": 999}),
+    ],
+)
+def test_the_limit_of_a_job_a_service_or_a_container_is_seen(own, files, tmp_path, monkeypatch):
+    for name, content in (files | {"own": own}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{content}\n")
+    monkeypatch.setattr(memory, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(memory, "_OWN_CGROUPS", tmp_path / "own")
+    assert memory.host_limit() == 999
+
+
+@pytest.mark.parametrize(("in_common", "share"), [(0, 600), (1, 250), (2, 150)])
+def test_processes_divide_the_limits_that_they_have_in_common(in_common, share, monkeypatch):
+    """The other process is on another machine, in another job, or in the same."""
+    monkeypatch.setattr(memory, "physical", lambda: 1000)
+    monkeypatch.setattr(memory, "cgroup_limits", lambda: {"job": 600})
+    group = SimpleNamespace(size=2, rank=0, processes=[0, 1], hosts={0: "here"})
+    group.worker_counts, group.barrier = lambda _: [1, 3], lambda _, own: [own, own[:in_common]]
+    assert capacity.host_share(group, 4) == share
+
+
+@pytest.mark.parametrize(
+    ("platform", "says"), [("cpu", "for the copy that is saved"), ("gpu", "on the host")]
+)
+def test_the_copy_that_is_saved_must_fit_the_host(platform, says, monkeypatch):
+    monkeypatch.setattr(memory, "host_limit", lambda: 1000)
+    device = SimpleNamespace(platform=platform, process_index=0, memory_stats=dict)
+    arguments = WorkerState(np.zeros((2, 10)), (), {}), gj.Placement(2, "vmap", "workers", (device,))
+    capacity.require_fit(*arguments, host=capacity.Host(500))
+    with pytest.raises(ValueError, match=f"{says}.*SLURM's --mem"):
+        capacity.require_fit(*arguments, host=capacity.Host(1001))
+
+
+@pytest.mark.usefixtures("shallow_mlp")
+def test_the_state_of_an_overlapped_exchange_is_counted():
+    setup = small_run(protocol="diloco", period=2, overlap=1)
+    segment = Stepper([setup]).prepare([initial_progress(setup)])
+    (needed, host), replicas = setup.program.memory, 2 * capacity.num_bytes(setup.worker_state.params)
+    assert (needed.held - segment.dispatch.memory.held) / replicas == pytest.approx(3, abs=0.1)
+    assert host.needed == 2 * capacity.num_bytes(setup.worker_state)
+
+
+@pytest.mark.usefixtures("shallow_mlp")
+def test_a_large_replica_is_averaged_in_parts_with_the_same_result(monkeypatch):
+    setup, rng = small_run(), np.random.default_rng(0)
+    params = [rng.normal(size=(2, size)).astype("f") for size in (5, 3, 5)]
+    monkeypatch.setattr(evaluation, "_PART_BYTES", 1)
+    progress = initial_progress(setup)._replace(state=WorkerState(jax.device_put(params), (), {}))
+    mean, rows = evaluation.mean_replica(setup, progress), np.concatenate(params, axis=1)
+    np.testing.assert_allclose(np.concatenate(mean.params), rows.mean(axis=0), rtol=1e-6)
+    assert mean.distance == pytest.approx(np.linalg.norm(rows[0] - rows[1]) / 2, rel=1e-6)
