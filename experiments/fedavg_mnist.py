@@ -4,6 +4,8 @@ McMahan et al., *Communication-Efficient Learning of Deep Networks from Decentra
 (https://arxiv.org/abs/1602.05629), table 1.
 """
 
+from jaxtyping import PyTree
+
 from gossip_jax import cli
 
 if __name__ == "__main__":
@@ -48,7 +50,10 @@ class Options:
     """Holds MNIST, as in gossip-jax train."""
 
     seeds: int = 3
-    """Number of runs of each row."""
+    """Number of runs of each row of FedAvg."""
+
+    gossip_seeds: int = 1
+    """Number of runs of Elastic Gossip on each partition."""
 
     out: Path = Path("results")
     """The results folder."""
@@ -78,7 +83,7 @@ def task(data_dir: Path | None) -> runner.Task:
     )
     model = nn.Sequential([first, nn.relu, second, nn.relu, last])
 
-    def logits(params: dict[str, optax.Params], batch: Examples) -> jax.Array:
+    def logits(params: PyTree, batch: Examples) -> jax.Array:
         return jax.numpy.asarray(model.apply(params, batch.image.reshape(-1, 784) / 255))
 
     return runner.Task(
@@ -152,7 +157,8 @@ def page(outcomes: list[Outcome]) -> str:
     """Returns the study's page."""
 
     def of(*key: object) -> list[Outcome]:
-        return [one for one in outcomes if (one.protocol, one.shards, one.participation) == key]
+        found = (one for one in outcomes if (one.protocol, one.shards, one.participation) == key)
+        return sorted(found, key=lambda one: one.seed)
 
     def spread(shares: list[float]) -> str:
         deviation = f" ± {100 * np.std(shares, ddof=1):.2f}" if len(shares) > 1 else ""
@@ -169,7 +175,8 @@ def page(outcomes: list[Outcome]) -> str:
         rounds.append((_DATA[shards], f"{share}", f"{published}", *ours))
     methods = ("FedAvg", "local_sgd", _MATCHED), ("Elastic Gossip", "elastic_gossip", 1)
     for shards, (label, protocol, share) in itertools.product(_DATA, methods):
-        runs = of(protocol, shards, share)
+        seeds = {one.seed for one in of("elastic_gossip", shards, 1)}
+        runs = [one for one in of(protocol, shards, share) if one.seed in seeds]
         scores = [one.accuracies[-1] for one in runs], [one.worker_accuracy for one in runs]
         needed, steps = np.mean([(one.bytes_needed, one.steps) for one in runs], axis=0)
         costs = f"{needed / 1e6:.1f}", f"{steps:,.0f}"
@@ -214,6 +221,7 @@ def read(path: Path) -> list[Outcome]:
 def run(options: Options) -> None:
     """Trains what is missing, and writes the page."""
     checks.at_least_one("fedavg_mnist", "--seeds", options.seeds)
+    checks.at_least_one("fedavg_mnist", "--gossip-seeds", options.gossip_seeds)
     outcomes, mnist = read(path := options.out / "fedavg_mnist.jsonl"), functools.cache(task)
 
     def outcome_of(config: runner.Config) -> Outcome:
@@ -228,7 +236,7 @@ def run(options: Options) -> None:
 
     for seed, (shards, share) in itertools.product(range(options.seeds), PUBLISHED):
         outcome_of(fedavg(shards, share, seed))
-    for shards, seed in itertools.product(_DATA, range(options.seeds)):
+    for shards, seed in itertools.product(_DATA, range(options.gossip_seeds)):
         outcome_of(gossip(outcome_of(fedavg(shards, _MATCHED, seed))))
     write_atomically(path.with_suffix(".md"), page(outcomes))
 

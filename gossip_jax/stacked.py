@@ -56,7 +56,7 @@ def stacked(
 
     def init(params: Any) -> Any:
         with _mesh_context(params):
-            return jax.vmap(transformation.init)(params)
+            return jax.vmap(transformation.init, axis_name=axis_name)(params)
 
     def update_one(updates: Any, state: Any, params: Any, shared: Any) -> Any:
         return transformation.update(updates, state, params, **shared)

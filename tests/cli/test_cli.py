@@ -343,5 +343,5 @@ def test_the_help_has_one_flag_a_line_on_a_wide_terminal(train_cli, monkeypatch)
     code, shown, _ = train_cli("--help")
     listed = set(re.findall(r"^. --([a-z-]+)", shown, re.MULTILINE))
     assert code == 0
-    hidden = {"task-info", "task-object", "legacy-reader"}
+    hidden = {"task-info", "protocol-info", "task-object", "legacy-reader"}
     assert {name.replace("_", "-") for name in DEFAULTS} - listed == hidden

@@ -171,7 +171,8 @@ def test_a_task_from_python_is_passed_again_for_its_frozen_parameters(run, tasks
     edit_config(run, task="task")
     with pytest.raises(ValueError, match="passed from Python"):
         runner.load_model(run)
-    assert runner.load_model(run, frozen=False)["params"]["heads"][0]["weight"].shape == (5,)
+    with pytest.warns(UserWarning, match="dicts and lists"):
+        assert runner.load_model(run, frozen=False)["params"]["heads"][0]["weight"].shape == (5,)
     task = Source(f"{tasks}:task").load()
     assert runner.load_model(run, task=task)["frozen"]["body"].shape == (3, 5)
     other = dataclasses.replace(task, init=lambda key: ({"w": np.zeros(2)}, {}))

@@ -59,7 +59,8 @@ ROWS = (
         "masked",
         "decentralise(sgd, lambda local: optax.chain(local, optax.masked(gossip, True)), draw)",
         "agree",
-        "only what the mask selects is exchanged, such as adapters or a backbone",
+        "only what the mask selects is exchanged, such as adapters or a backbone; a masked "
+        "`all_reduce` goes before `local`",
     ),
     Row(
         "partition",

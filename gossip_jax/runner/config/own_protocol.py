@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple, cast
 
 import msgspec
 import numpy as np
@@ -33,12 +33,12 @@ class Source(NamedTuple):
         """Imports the protocol, and returns it with its options. Raises ValueError."""
         spec = found = own.find("protocol", self.reference, self.directory, Spec)
         if not isinstance(spec, Spec):
-            factory: Any = (lambda: found) if isinstance(found, Protocol) else found
-            if not callable(factory):
+            if not (callable(found) or isinstance(found, Protocol)):
                 raise ValueError(
                     f"--protocol {self.reference} must be a function that returns a "
                     f"gossip_jax.Protocol, or a gossip_jax.spec.Spec; got {type(found).__name__}"
                 )
+            factory = cast(Callable[..., Protocol], found if callable(found) else lambda: found)
             spec = _Plain(factory=factory, needs_all=True)
         parameters = inspect.signature(spec.make or spec.factory).parameters
         return spec, parse_arguments("--protocol-args", parameters, self.arguments, self.reference)
@@ -106,7 +106,7 @@ class OwnSpec(Spec):
     def of(cls, source: Source, num_workers: int, info: ProtocolInfo | None) -> "OwnSpec":
         """Without `info`, this imports the protocol."""
         info = info or ProtocolInfo.of(source, num_workers)
-        fields = vars(info) | {"defaults": dict(info.defaults)}
+        fields: dict[str, Any] = vars(info) | {"defaults": dict(info.defaults)}
         return cls(source=source, num_workers=num_workers, **fields)
 
     def __post_init__(self) -> None:

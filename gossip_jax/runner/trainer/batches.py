@@ -225,7 +225,7 @@ class Blocks:
         if self._is_sampled:
             setup = self._setup
             steps = np.array(setup.steps_of(step // setup.updates_per_epoch + 1))
-            takes_part = sampled(setup.config, setup.workers, np.append(steps, step + 1)).any(axis=0)
+            takes_part = sampled(setup.config, setup.workers, np.append(steps, step + 1)).max(axis=0)
             takes_part[min(needed)] = True  # for the shapes of a batch
             needed = {worker: own for worker, own in needed.items() if takes_part[worker]}
         for batches in self._batches:
@@ -265,7 +265,7 @@ class Blocks:
         if is_local:  # then there is one seed, and the program has this process's workers
             is_active &= is_taken
             is_taken = is_active[0] if self._is_sampled else is_taken
-        for rows, trains in setup.program.cohorts.divide(is_taken[:, local].any(axis=0)):
+        for rows, trains in setup.program.cohorts.divide(is_taken[:, local].max(axis=0)):
             chosen = local[rows]
             if is_local:
                 absent = ~(is_active[0][:, chosen] & trains)
@@ -292,7 +292,8 @@ class Blocks:
             traced = traced | {WORKERS: program.stepping.share(workers)}
         else:
             own = layout.view(program.local.scatter(own), program.local, program.stepping)
-        return Block(own, Shared(*program.stepping.share((rounds, absent)), key, traced))
+        shared = program.stepping.share((rounds, absent))
+        return Block(own, Shared(shared[0], shared[1], key, traced))
 
     def _own_steps(self, steps: np.ndarray, shares: Shares | None) -> np.ndarray:
         """Returns int [n, W]: how many of the run's first `steps` each present worker has read."""

@@ -15,6 +15,7 @@ import gossip_jax as gj
 from gossip_jax import axis, health, keys, training
 from gossip_jax._core._protocol import Turns
 from gossip_jax.absence import skip_inactive
+from gossip_jax.exchange import varying
 from gossip_jax.keys import Purpose
 from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.rounds import silent_round
@@ -257,7 +258,7 @@ def _tallied(
 def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
     """Returns the result of a function, or zeros without computing it."""
     zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(function, *arguments))
-    typed = functools.partial(gj.exchange.varying, axis_name="workers")
+    typed = functools.partial(varying, axis_name="workers")
     return lax.cond(is_skipped, lambda: typed(zeros), lambda: typed(function(*arguments)))
 
 

@@ -110,7 +110,8 @@ def test_csv_has_every_run_and_validation(found, tmp_path):
     assert len(curves) == sum(len(record.metrics) for record in used)
     mean = np.mean(used[0].result.flat()["worker_accuracy"])
     assert float(runs[0]["mean_worker_accuracy"]) == pytest.approx(mean)
-    assert float(runs[0]["alpha"]) == used[0].settings["alpha"]
+    assert float(runs[0]["learning_rate"]) == used[0].settings["learning_rate"]
+    assert all(bool(run["alpha"]) == (run["protocol"] == "elastic_gossip") for run in runs)
     assert float(curves[0]["training_loss"]) == used[0].metrics[0].training_loss
 
 
