@@ -177,6 +177,9 @@ def page(outcomes: list[Outcome]) -> str:
     for shards, (label, protocol, share) in itertools.product(_DATA, methods):
         seeds = {one.seed for one in of("elastic_gossip", shards, 1)}
         runs = [one for one in of(protocol, shards, share) if one.seed in seeds]
+        if not runs:
+            equal += [(f"{_DATA[shards]}, {label}", "not run", "", "", "", "")] * (share == 1)
+            continue
         scores = [one.accuracies[-1] for one in runs], [one.worker_accuracy for one in runs]
         needed, steps = np.mean([(one.bytes_needed, one.steps) for one in runs], axis=0)
         costs = f"{needed / 1e6:.1f}", f"{steps:,.0f}"

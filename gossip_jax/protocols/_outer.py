@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array
 
@@ -256,7 +257,9 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
     def of_first(leaf: Array) -> Array:
         if axis.varying_over(workers.worker()) - axis.varying_over(leaf):  # known to be equal
             return leaf
-        first = axis.stack_replicas(leaf, workers)[0]
+        # A sum, since an Explicit axis cannot be indexed.
+        is_first = (np.arange(workers.num_replicas) == 0).reshape(-1, *[1] * leaf.ndim)
+        first = jnp.where(is_first, axis.stack_replicas(leaf, workers), 0).sum(axis=0)
         if workers.num_devices > 1:
             first = jax.lax.psum(jnp.where(workers.device() == 0, first, 0), workers.devices)
         return varying(first, axis_name)

@@ -15,7 +15,7 @@ def test_the_page_is_that_of_the_records():
 
 def test_gossip_gets_the_bytes_of_fedavg_to_the_nearest_exchange():
     runs = {(one.shards, one.seed, one.participation): one for one in fedavg_mnist.read(RECORDS)}
-    for shards in ("iid", "two_pieces"):
-        fedavg, gossip = runs[shards, 0, 0.1], runs[shards, 0, 1]
+    for gossip in (one for one in runs.values() if one.protocol == "elastic_gossip"):
+        fedavg = runs[gossip.shards, gossip.seed, 0.1]
         assert fedavg_mnist.gossip(fedavg).checked()["steps"] == gossip.steps
         assert gossip.bytes_needed == pytest.approx(fedavg.bytes_needed, abs=4 * 199_210)

@@ -14,6 +14,7 @@ import gossip_jax as gj
 from gossip_jax import axis, exchange, wire
 from gossip_jax._util import _groups
 from gossip_jax.compression import Compressor, quantise, quantise_std, top_k
+from gossip_jax.protocols._outer import equal_starts
 
 W = 2
 KEY = jax.random.key(0)
@@ -30,7 +31,9 @@ PROTOCOLS = {
 
 def first_step(protocol):
     def step(updates, params):
-        return protocol.update(updates, protocol.init(params), params, round=RING(KEY, 1))
+        with equal_starts():  # so that only the exchange communicates
+            state = protocol.init(params)
+        return protocol.update(updates, state, params, round=RING(KEY, 1))
 
     return step
 

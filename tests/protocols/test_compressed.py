@@ -15,6 +15,7 @@ from jax.sharding import PartitionSpec as P
 import gossip_jax as gj
 from gossip_jax.compression import quantise, quantise_std, sign, top_k
 from gossip_jax.protocols import SPECS
+from gossip_jax.protocols._outer import equal_starts
 from tests.support import hlo
 from tests.support.loopback import last_line_of
 
@@ -43,7 +44,8 @@ def test_sparse_loco_replays_the_trace_of_the_authors_code(trace, options, share
 
 
 def first_updates(optimizer):
-    return lambda grads, params: optimizer.update(grads, optimizer.init(params), params)[0]
+    init = equal_starts()(optimizer.init)  # which then sends nothing
+    return lambda grads, params: optimizer.update(grads, init(params), params)[0]
 
 
 def size_in_bytes(instruction):
