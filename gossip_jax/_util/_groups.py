@@ -6,6 +6,7 @@ entries or blocks, and stacked for work on whole arrays, such as a compressor's.
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import TypeVar
@@ -139,21 +140,25 @@ class Groups:
 
     def split(self, arrays: Sequence[Array]) -> list[Array]:
         """Inverts `join`."""
+
+        @functools.cache
+        def hidden(offset: int) -> Array:
+            # XLA compiles equal kernels once. The offset is hidden in a vector behind a barrier: as a
+            # scalar constant it would be fused, and give each leaf a kernel of its own.
+            pair = lax.optimization_barrier(np.array([offset, offset + 1], np.uint32))
+            return lax.index_in_dim(pair, 0, keepdims=False)
+
         leaves: dict[int, Array] = {}
         for group, array in zip(self.indices, arrays, strict=True):
             if len(group) == 1:
                 leaves[group[0]] = array
                 continue
-            sizes = [math.prod(self.shapes[index]) if self.lengths else 1 for index in group]
-            lengths = [self.lengths[index] for index in group] if self.lengths else sizes
-            # XLA compiles equal kernels once. Each offset is hidden in a vector behind a barrier: as a
-            # scalar constant it would be fused, and give each leaf a kernel of its own.
-            ends = np.cumsum([0, *lengths], dtype=np.uint32)
-            for number, (index, size) in enumerate(zip(group, sizes, strict=True)):
-                start = lax.index_in_dim(
-                    lax.optimization_barrier(ends[number : number + 2]), 0, 0, False
-                )
-                leaves[index] = lax.dynamic_slice_in_dim(array, start, size).reshape(self.shapes[index])
+            start = 0
+            for index in group:
+                size = math.prod(self.shapes[index]) if self.lengths else 1
+                piece = lax.dynamic_slice_in_dim(array, hidden(start), size)
+                leaves[index] = piece.reshape(self.shapes[index])
+                start += self.lengths[index] if self.lengths else 1
         return [leaves[index] for index in range(len(leaves))]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
+from jax import Array, lax
 from jax.typing import DTypeLike
 
 from gossip_jax import checks, limits
@@ -23,6 +23,7 @@ Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""
 
 _MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
+_MAX_COMPARED_BINS = 4  # comparing with so few compiles and runs faster than indexing
 
 
 @dataclasses.dataclass(frozen=True)
@@ -146,7 +147,7 @@ class _TopK:
 
         def select(rows: Array) -> tuple[Array, Array]:
             indices = _select.largest(rows, _count(self.fraction, blocks.size), self.is_packed)
-            return jnp.take_along_axis(rows, indices, axis=1), indices
+            return jnp.take_along_axis(rows, indices.view(jnp.uint32), 1, mode="clip"), indices
 
         values, indices = blockwise(select, blocks.split(array))
         if self.is_packed:
@@ -316,14 +317,20 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
         codes = levels.astype(jnp.int32) + bins // 2
         # Summing offsets from the bins' centres keeps the sums small, and so accurate in long arrays.
         offsets = jax.ops.segment_sum(flat - mean - levels * width, codes, bins)
-        counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins).astype(flat.dtype)
+        if bins > _MAX_COMPARED_BINS:
+            counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins).astype(flat.dtype)
+        else:
+            counts = (codes[None] == np.arange(bins, dtype=np.int32)[:, None]).sum(1).astype(flat.dtype)
         centres = jnp.arange(-bins // 2, bins // 2, dtype=flat.dtype) * width
         table = (mean + (centres + offsets / jnp.maximum(counts, 1))).astype(array.dtype)
         return jnp.concatenate([table.view(jnp.uint8), _bitpack.pack(codes, bits)])
 
     def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
         table, codes = _header(message, bins, dtype)
-        return table[_bitpack.unpack(codes, math.prod(shape), bits)].reshape(shape)
+        codes = _bitpack.unpack(codes, math.prod(shape), bits).reshape(shape)
+        if bins > _MAX_COMPARED_BINS:
+            return table[codes]
+        return lax.select_n(codes, *(jnp.broadcast_to(mean, shape) for mean in table))
 
     return Compressor(f"quantise_std({bits}{'' if sigmas == 6 else f', {sigmas:g}'})", encode, decode)
 

@@ -1,5 +1,6 @@
 """Packing small integers, and sorted indices, into bytes."""
 
+import functools
 from collections.abc import Callable
 
 import jax.numpy as jnp
@@ -8,6 +9,8 @@ from jax import Array, lax
 from jaxtyping import Int32
 
 from gossip_jax import axis
+
+_MAX_COMPARED = 16  # up to so many candidates, comparing with each is faster than a search
 
 
 def packed_size(count: int, width: int) -> int:
@@ -23,8 +26,7 @@ def pack(codes: Array, width: int) -> Array:
     if 8 % width:  # codes straddle bytes, so go through single bits
         bits = codes.astype(jnp.uint32)[:, None] >> np.arange(width, dtype=np.uint32)[None]
         return pack(bits & np.uint32(1), 1)
-    per_byte = 8 // width
-    groups = jnp.pad(codes.astype(jnp.uint8), (0, -codes.size % per_byte)).reshape(-1, per_byte)
+    groups = _runs(codes.astype(jnp.uint8), 8 // width)
     return (groups << _shifts(width)).sum(axis=1, dtype=jnp.uint8)
 
 
@@ -37,6 +39,14 @@ def unpack(message: Array, count: int, width: int) -> Array:
         return (bits << np.arange(width, dtype=np.int32)[None]).sum(axis=1, dtype=jnp.int32)
     codes = (message[:, None] >> _shifts(width)) & np.uint8(2**width - 1)
     return codes.ravel()[:count].astype(jnp.int32)
+
+
+def _runs(array: Array, length: int) -> Array:
+    """Cuts the last axis into runs, of which the last is padded with zeros."""
+    *leading, size = array.shape
+    if size % length:
+        array = jnp.pad(array, [(0, 0)] * len(leading) + [(0, -size % length)])
+    return array.reshape(*leading, -(-size // length), length)
 
 
 def _shifts(width: int) -> np.ndarray:
@@ -54,12 +64,12 @@ def pack_indices(indices: Array, size: int) -> Array:
     if count == size:
         return jnp.zeros(0, jnp.uint8)
     width, length = _elias_fano(count, size)
-    ones = (
-        _row_starts(rows, length)
-        + np.arange(count, dtype=np.uint32)[None]
-        + (indices >> width).astype(jnp.uint32)
-    ).ravel()
-    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
+    ones = np.arange(count, dtype=np.uint32)[None] + (indices >> width).astype(jnp.uint32)
+    if length <= _MAX_COMPARED:
+        bitmap = pack((ones[:, None] == np.arange(length, dtype=np.uint32)[None, :, None]).any(2), 1)
+    else:
+        ones = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + ones).ravel()
+        bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
     return jnp.concatenate([pack(indices & (2**width - 1), width), bitmap.astype(jnp.uint8)])
 
 
@@ -71,27 +81,41 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     width, length = _elias_fano(count, size)
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    if length <= 16:  # comparing every rank with every bit compiles faster than a search
-        seen = lax.cumsum(unpack(message[end:], rows * length, 1).reshape(rows, 1, length), 2)
-        return (((seen <= ranks[..., None]).sum(2, jnp.int32) - ranks) << width) | low
-    # A row's last word also holds bits of the next row, which come after all of its own ones.
-    stream = jnp.pad(message[end:], (0, 8 - (message.size - end) % 4)).view(jnp.uint32)
-    starts = _row_starts(rows, length) + np.arange(0, length, 32, dtype=np.uint32)[None]
-    words = stream[starts >> 5] >> (starts & 31) | stream[(starts >> 5) + 1] << (32 - (starts & 31))
-    return ((first_ones(words.view(jnp.int32), count) - ranks) << width) | low
+    bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
+    if length <= _MAX_COMPARED:
+        ones = (lax.cumsum(bits[:, None], 2) <= ranks[..., None]).sum(2, jnp.int32)
+    else:
+        ones = first_ones(as_words(bits), count)
+    return ((ones - ranks) << width) | low
+
+
+def as_words(bits: Array) -> Int32[Array, "rows n"]:
+    """Packs each row of zeros and ones into 32-bit words."""
+    return (_runs(bits.astype(jnp.int32), 32) << np.arange(32, dtype=np.int32)[None, None]).sum(
+        2, jnp.int32
+    )
 
 
 def first_ones(words: Int32[Array, "rows n"], count: int) -> Int32[Array, "rows count"]:
     """The positions of the first ones in each row of a bitmap, which must have that many."""
-    before, ranks = ones_before(words), np.arange(count, dtype=np.int32)[None]
-    last = words.shape[1] - 1
+    before, last, shape = ones_before(words), words.shape[1] - 1, (len(words), count)
+    ranks, zeros = lax.broadcasted_iota(jnp.int32, shape, 1), jnp.zeros_like(words, shape=shape)
 
-    def at(table: Array, index: Array) -> Array:
+    def at(table: Array, index: Array | int) -> Array:
+        if isinstance(index, int):
+            return lax.broadcast_in_dim(lax.index_in_dim(table, index, 1), shape, (0, 1))
         return jnp.take_along_axis(table, index.view(jnp.uint32), 1, mode="clip")
 
-    zeros = jnp.zeros_like(words, shape=(len(words), count))
-    index = highest(lambda i: (i <= last) & (at(before, i) <= ranks), last.bit_length(), zeros)
-    return 32 * index + position_in_word(at(words, index), jnp.subtract(ranks, at(before, index)))
+    if last < _MAX_COMPARED:
+        index, word, skipped = zeros, at(words, 0), zeros
+        for i in range(1, last + 1):
+            ones = at(before, i)
+            keep = functools.partial(lax.select, ones > ranks)
+            index, word, skipped = keep(index, zeros + i), keep(word, at(words, i)), keep(skipped, ones)
+    else:
+        index = highest(lambda i: (i <= last) & (at(before, i) <= ranks), last.bit_length(), zeros)
+        word, skipped = at(words, index), at(before, index)
+    return position_in_word(word, ranks - skipped, 32 * index)
 
 
 def ones_before(words: Int32[Array, "rows n"]) -> Int32[Array, "rows n"]:
@@ -100,22 +124,23 @@ def ones_before(words: Int32[Array, "rows n"]) -> Int32[Array, "rows n"]:
     return lax.cumsum(ones, 1) - ones
 
 
-def position_in_word(words: Array, ranks: Array) -> Array:
-    """The highest position in each word, from 0 to 31, that has at most `ranks` ones below it."""
-    return highest(
-        lambda bit: lax.population_count(words << (32 - bit)) <= ranks, 5, jnp.zeros_like(words)
-    )
+def position_in_word(words: Array, ranks: Array, starts: Array) -> Array:
+    """The highest position in each word that has at most `ranks` ones below it.
+
+    Positions count from `starts`, which are multiples of 32.
+    """
+    return highest(lambda bit: lax.population_count(words << (-bit & 31)) <= ranks, 5, starts)
 
 
-def highest(holds: Callable[[Array], Array], bits: int, zeros: Array) -> Array:
-    """A binary search in each entry: the highest integer of so many bits for which `holds`, or 0."""
+def highest(holds: Callable[[Array], Array], bits: int, start: Array) -> Array:
+    """A binary search in each entry: the last of 2^bits integers from `start` for which `holds`."""
 
     def refine(found: Array, bit: Array) -> tuple[Array, None]:
         return lax.select(holds(found + bit), found + bit, found), None
 
     # On CPU, the loop keeps arithmetic from being fused with look-ups, which do not vectorise.
     steps = jnp.asarray(2 ** np.arange(bits)[::-1], jnp.int32)
-    return lax.scan(refine, zeros, steps, unroll=not axis.is_on_cpu())[0] if bits else zeros
+    return lax.scan(refine, start, steps, unroll=not axis.is_on_cpu())[0]
 
 
 def packed_indices_size(rows: int, count: int, size: int) -> int:
@@ -130,7 +155,3 @@ def _elias_fano(count: int, size: int) -> tuple[int, int]:
     """The low bits of an index, and the length of a row's bitmap."""
     width = (size // count).bit_length() - 1
     return width, count + ((size - 1) >> width)
-
-
-def _row_starts(rows: int, length: int) -> Array:
-    return jnp.arange(rows, dtype=jnp.uint32)[:, None] * length

@@ -67,13 +67,9 @@ def _by_threshold(rows: Int32[Array, "B size"], count: int) -> Int32[Array, "B c
         number = jnp.matmul(sums, np.ones(sums.shape[1], np.float32), precision="highest")
         return number[:, None] >= count
 
-    def words(flags: Array) -> Array:
-        bits = flags.reshape(len(rows), -1, 32).astype(jnp.int32)
-        return (bits << np.arange(32, dtype=np.int32)[None, None]).sum(2, jnp.int32)
-
     threshold = _bitpack.highest(leaves_enough, 31, jnp.zeros_like(rows[:, :1]))
-    above, equal = words(rows > threshold), words(rows == threshold)
+    above, equal = _bitpack.as_words(rows > threshold), _bitpack.as_words(rows == threshold)
     missing = count - lax.population_count(above).sum(1, jnp.int32, keepdims=True)
     wanted = missing - _bitpack.ones_before(equal)  # of the equal entries in each word
-    last = _bitpack.position_in_word(equal, wanted - 1)
+    last = _bitpack.position_in_word(equal, wanted - 1, jnp.zeros_like(equal))
     return _bitpack.first_ones(above | jnp.where(wanted > 0, equal & ~(-2 << last), 0), count)

@@ -83,15 +83,8 @@ def shared_key(key: Array | None, round: Round) -> Array:
 
 
 def for_each_leaf(function: Callable[..., PyTree], is_stack: bool, *arrays: Array) -> PyTree:
-    """Applies a function of one leaf's arrays to those of a group of `Groups.stacks`.
-
-    An accelerator takes a batch. A CPU takes one leaf after the other, which then stays in its cache.
-    """
-    if not is_stack:
-        return function(*arrays)
-    if not axis.is_on_cpu():
-        return for_each_row(function, *arrays)
-    return lax.map(lambda rows: function(*rows), arrays)
+    """Applies a function of one leaf's arrays to those of a group of `Groups.stacks`."""
+    return for_each_row(function, *arrays) if is_stack else function(*arrays)
 
 
 def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
@@ -165,7 +158,7 @@ def compressed_mean(
         groups = Groups.stacks(leaves)
         stacks, encode = groups.join(leaves), functools.partial(encoded, compressor, key=key)
         sent = [
-            for_each_row(encode, stack) if len(group) > 1 else encode(stack)
+            for_each_leaf(encode, len(group) > 1, stack)
             for group, stack in zip(groups.indices, stacks, strict=True)
         ]
         results = [

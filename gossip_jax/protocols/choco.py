@@ -11,7 +11,7 @@ from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import Key
 
-from gossip_jax import axis, checks, exchange, traffic
+from gossip_jax import checks, exchange, traffic
 from gossip_jax._core import _arguments
 from gossip_jax._core._protocol import Protocol
 from gossip_jax._util import _groups
@@ -101,9 +101,7 @@ def choco(
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         public, structure = jax.tree.flatten(state.public)
-        # On CPU, copying large arrays into stacks and back takes as long as the rest of the step.
-        largest = _groups.MIN_BYTES if axis.is_on_cpu() else _groups.part_bytes(public)
-        groups = _groups.Groups.stacks(public, largest)
+        groups = _groups.Groups.stacks(public, _groups.part_bytes(public))
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
         @jitted()  # traced once for each shape
