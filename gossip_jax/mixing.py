@@ -7,7 +7,15 @@ from jaxtyping import Float, Num
 
 from gossip_jax._compat import _deprecated
 from gossip_jax.graphs import measures
-from gossip_jax.rounds import Round, in_contact, over_stacked_rounds, received
+from gossip_jax.rounds import (
+    EVERY_ROUTE,
+    Round,
+    RouteIndex,
+    contacts_on,
+    over_stacked_rounds,
+    peer_or_self,
+    received,
+)
 
 __getattr__ = _deprecated.module_getattr(__name__)
 
@@ -47,23 +55,27 @@ def preserves_sum(round: Round, may_miss: bool) -> bool:
     return round.peer is not None or measures.keeps_sum(round.graph, is_whole, may_miss)
 
 
-def graph_weights(round: Round) -> Float[Array, "E W"]:
+def graph_weights(round: Round, route: RouteIndex = EVERY_ROUTE) -> Float[Array, "... W"]:
     """Returns the weight that each worker gives to the replica it receives on each route: float [E, W].
 
     In a round of routes these are the graph's `turn_weights` if all routes in use belong to one turn,
     and its `weights` otherwise. In a round of peers they are the Metropolis-Hastings weights of the
-    contacts.
+    contacts. Given a `route`, it returns only that row, which for a round of peers costs O(W).
     """
     graph = round.graph
     if round.peer is not None:
-        contact = in_contact(round)
-        degree = contact.sum(axis=1)
-        more = jnp.maximum(degree[:, None], degree[None, :])
-        return gather_by_route(round, jnp.where(contact, 1 / (1 + more).astype(float), 0))
+        peers = peer_or_self(round)
+        workers = jnp.arange(len(peers), dtype=peers.dtype)
+        # Two workers that picked each other have one contact.
+        is_one_sided = (peers[peers] != workers).astype(int)
+        degree = (peers != workers).astype(int).at[peers].add(is_one_sided)
+        theirs = degree[jnp.asarray(graph.sources)[route]]
+        more = jnp.maximum(jnp.broadcast_to(degree, theirs.shape), theirs)
+        return jnp.where(contacts_on(round, route), 1 / (1 + more).astype(float), 0)
     is_turn = np.arange(graph.num_turns)[:, None] == graph.turns[None, :]
     turns = (is_turn & jnp.broadcast_to(round.routes, is_turn.shape)).any(axis=1).sum()
     alone, together = jnp.asarray(graph.turn_weights, float), jnp.asarray(graph.weights, float)
-    return jnp.where(received(round), jnp.where(turns == 1, alone, together), 0)
+    return jnp.where(received(round), jnp.where(turns == 1, alone, together), 0)[route]
 
 
 def gather_by_route(round: Round, matrix: Num[Array, "W W"]) -> Num[Array, "E W"]:

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array
 from jax.core import Tracer
+from jax.typing import ArrayLike
 from jaxtyping import Bool, Int32
 
 from gossip_jax._compat import _deprecated
@@ -18,6 +19,12 @@ from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import complete
 
 __getattr__ = _deprecated.module_getattr(__name__)
+
+RouteIndex = ArrayLike | slice
+"""The number of one route, or `EVERY_ROUTE`."""
+EVERY_ROUTE = slice(None)
+
+_MAX_SEARCHED_ROUTES = 64  # with more, the route of each contact is looked up in a table
 
 
 @_deprecated.with_old_members
@@ -224,11 +231,38 @@ def routes_in_use(round: Round) -> Bool[Array, "... E"]:
     """
     if round.peer is None:
         return round.routes
-    sources, is_first = round.graph.sources, round.graph.first_route_mask
-    workers = np.broadcast_to(np.arange(round.num_workers, dtype=np.int32), sources.shape)
-    picked = jnp.broadcast_to(round.peer, sources.shape) == sources
-    was_picked = round.peer[sources] == workers
-    return ((picked | was_picked) & is_first).any(axis=1)
+    graph = round.graph
+    if graph.num_routes <= _MAX_SEARCHED_ROUTES:
+        return contacts_on(round).any(axis=1)
+    workers, peers = np.arange(graph.num_workers, dtype=np.int32), peer_or_self(round)
+    table = jnp.asarray(_first_routes(graph))
+    routes = jnp.stack([table[workers, peers], table[peers, workers]])
+    return jnp.zeros(graph.num_routes, bool).at[routes].set(True, mode="drop")
+
+
+@functools.lru_cache(maxsize=4)
+def _first_routes(graph: Graph) -> Int32[np.ndarray, "W W"]:
+    """The first route on which worker i receives from worker k, or E if there is none."""
+    table = np.full((graph.num_workers,) * 2, graph.num_routes, np.int32)
+    route, worker = np.nonzero(graph.first_route_mask)
+    table[worker, graph.sources[route, worker]] = route
+    return table
+
+
+def peer_or_self(round: Round) -> Int32[Array, " W"]:
+    """For a peer round, the worker that each one contacts; itself if it contacts none."""
+    exists = (round.peer >= 0) & (round.peer < round.num_workers)
+    return jnp.where(exists, round.peer, np.arange(round.num_workers, dtype=np.int32))
+
+
+def contacts_on(round: Round, route: RouteIndex = EVERY_ROUTE) -> Bool[Array, "... W"]:
+    """Whether each worker is in contact with its source on one route, [W], or on each, [E, W]."""
+    if round.peer is None:
+        return received(round)[route]
+    peer, sources = jnp.asarray(round.peer), jnp.asarray(round.graph.sources)[route]
+    workers = jax.lax.broadcasted_iota(jnp.int32, sources.shape, sources.ndim - 1)
+    is_contact = (jnp.broadcast_to(peer, sources.shape) == sources) | (peer[sources] == workers)
+    return is_contact & jnp.asarray(round.graph.first_route_mask)[route]
 
 
 @over_stacked_rounds

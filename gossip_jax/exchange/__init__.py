@@ -46,6 +46,7 @@ Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
 
 _MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
+_MAX_TRANSFERS = 1024  # routes times leaves; more take so long to compile that a copy is worth it
 
 
 def receive(
@@ -86,20 +87,23 @@ def receive(
     Returns:
       The accumulator after all routes.
     """
-    return _receive(tree, round, axis_name, combine, into, wire_dtype, wire_bits, is_elementwise=False)
+    return _receive(tree, round, axis_name, combine, into, wire_dtype, wire_bits)
 
 
 def _receive(
     tree: PyTree,
     round: Round,
     axis_name: AxisName,
-    combine: Combine,
+    combine: Callable[..., Array],
     into: PyTree,
     wire_dtype: np.dtype | None,
     wire_bits: int | None = None,
-    is_elementwise: bool = True,
+    weight_on: Callable[[ArrayLike], Array] | None = None,
 ) -> PyTree:
-    """`receive`. An elementwise `combine` may be called for a group of leaves at once."""
+    """`receive`. With `weight_on`, `combine` gets this worker's weight in place of the route.
+
+    It must then be elementwise, as it may get a group of leaves, and change nothing if the weight is 0.
+    """
     if round.num_workers == 1 or round.is_silent:
         return into
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
@@ -113,12 +117,17 @@ def _receive(
     is_coded = [wire_bits is not None and _lattice.is_coded(leaf) for leaf in leaves]
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     is_copy = axis.is_on_cpu() and not uses_gloo()
-    # There only small or coded leaves are joined, and their totals too. Elsewhere those stay in place.
-    joins_totals = is_elementwise and is_copy
+    # There a group's totals are joined too. Elsewhere they stay in place.
+    joins_totals = weight_on is not None and is_copy
+    # A worker skips the routes that leave it out, unless a message would first have to be converted.
+    is_plain = is_copy and wire_dtype is None and all(leaf.dtype.itemsize >= 4 for leaf in leaves)
+    skips = weight_on is not None and transport.may_idle
+    skips &= any(is_coded) or (is_plain and not _uses_all(round))
+    joins_large = not is_copy or (skips and round.graph.num_routes * len(leaves) > _MAX_TRANSFERS)
 
     def kind(i: int, total: Array) -> Hashable | None:
         own = _groups.kind_of(
-            leaves[i], part_bytes if is_coded[i] or not is_copy else _groups.MIN_BYTES
+            leaves[i], part_bytes if is_coded[i] or joins_large else _groups.MIN_BYTES
         )
         if own is None or not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
             return None
@@ -141,8 +150,14 @@ def _receive(
             swap = functools.partial(transport.swap, groups.join(sent))
 
         def fold(own: list[Array], route: ArrayLike) -> list[Array]:
-            mine, theirs = swap(route) if joins_totals else map(groups.split, swap(route))
-            return [combine(*values, route) for values in zip(own, mine, theirs, strict=True)]
+            read = swap(route)
+            weight_or_route = route if weight_on is None else weight_on(route)
+
+            def combined(own: list[Array]) -> list[Array]:
+                mine, theirs = read() if joins_totals else map(groups.split, read())
+                return [combine(*one, weight_or_route) for one in zip(own, mine, theirs, strict=True)]
+
+            return cond(jnp.not_equal(weight_or_route, 0), combined, own) if skips else combined(own)
 
         own = groups.join(own) if joins_totals else own
         own = for_routes(fold, own) if route is None else fold(own, route)
@@ -190,7 +205,8 @@ def _for_routes(
     # A look-up within a device stays in a loop: fused with the update, it would copy parameters.
     if most == 1 and crosses_devices:
         return fold(totals, in_use.argmax())
-    return for_first(in_use.sum(), jnp.argsort(~in_use, stable=True)[:most], fold, totals)
+    routes = in_use.argmax()[None] if most == 1 else jnp.argsort(~in_use, stable=True)[:most]
+    return for_first(in_use.sum(), routes, fold, totals)
 
 
 def _keeps_conditionals_in_order() -> bool:
@@ -206,7 +222,7 @@ def mix(
     updates: Any,
     params: Any,
     round: Round,
-    weights: ArrayLike,
+    weights: ArrayLike | Callable[[ArrayLike], Float[Array, " W"]],
     axis_name: AxisName,
     wire_dtype: np.dtype | None = None,
     wire_bits: int | None = None,
@@ -222,7 +238,8 @@ def mix(
       round: says which routes are in use.
       weights: float [E, W], or this worker's column, [E]. A value received with weight zero is ignored,
         even NaN. A route may also connect workers that are not in contact in this round, or inactive;
-        their weight must be zero, as it is in `mixing.graph_weights`.
+        their weight must be zero, as it is in `mixing.graph_weights`. With many workers, a function
+        from a route to its row [W] is faster: it is called only for the routes in use.
       axis_name: the worker axis.
       wire_dtype: the floating-point dtype in which replicas are sent. Default: their own. Both sides
         use the rounded values, so the two workers of a swap still move by opposite amounts.
@@ -234,17 +251,20 @@ def mix(
     """
     if round.num_workers == 1 or round.is_silent:
         return updates
-    own = select_worker(weights, axis_name)
+    own = weights if callable(weights) else select_worker(weights, axis_name)
+    worker = axis.worker_index(axis_name)
+
+    def weight_on(route: ArrayLike) -> Array:
+        return own(route)[worker] if callable(own) else own[route]
 
     @jitted()  # traced once for each shape
-    def move(total: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
-        weight = lax.dynamic_index_in_dim(own, route, keepdims=False, allow_negative_indices=False)
+    def move(total: Array, mine: Array, theirs: Array, weight: Array) -> Array:
         wide, mine, theirs = map(wire.at_least_float32, (total, mine, theirs))
         step = _finite.scaled_difference(weight, theirs, mine).astype(wide.dtype)
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
         return jnp.where(weight != 0, _finite.cast(wide + step, total.dtype), total)
 
-    return _receive(params, round, axis_name, move, updates, wire_dtype, wire_bits)
+    return _receive(params, round, axis_name, move, updates, wire_dtype, wire_bits, weight_on)
 
 
 def select_worker(values: ArrayLike, axis_name: AxisName) -> Num[Array, " E"]:
@@ -273,12 +293,12 @@ def weighted_neighbour_sum(
       wire_dtype: the floating-point dtype in which leaves are sent. Default: their own.
     """
 
-    def add(total: Array, mine: Array, theirs: Array, route: ArrayLike) -> Array:
-        term = weights[route].astype(total.dtype) * _finite.without_masks(theirs.astype(total.dtype))
-        return jnp.where(weights[route] != 0, total + term, total)
+    def add(total: Array, mine: Array, theirs: Array, weight: Array) -> Array:
+        term = weight.astype(total.dtype) * _finite.without_masks(theirs.astype(total.dtype))
+        return jnp.where(weight != 0, total + term, total)
 
     zeros = jax.tree.map(lambda leaf: jnp.zeros_like(wire.at_least_float32(leaf)), tree)
-    return _receive(tree, round, axis_name, add, zeros, wire_dtype)
+    return _receive(tree, round, axis_name, add, zeros, wire_dtype, None, lambda route: weights[route])
 
 
 def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> Num[Array, " E"]:

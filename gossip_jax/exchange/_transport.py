@@ -18,8 +18,8 @@ from gossip_jax.exchange import _lattice
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph
 
-Swap = Callable[[ArrayLike], tuple[list[Array], list[Array]]]
-"""route -> (this worker's arrays as sent, those of its source)"""
+Read = Callable[[], tuple[list[Array], list[Array]]]
+"""() -> (this worker's arrays as sent, those of its source). It decodes, but does not communicate."""
 
 _CACHED_BLOCKS = 8
 
@@ -39,15 +39,17 @@ class Transport:
         # Under `jax.shard_map` with check_vma=True, JAX cannot sum over groups of devices.
         self._swaps_by_sum = self.crosses_devices and uses_gloo() and not checks_vma
 
-    def swap(self, messages: list[Array], route: ArrayLike) -> tuple[list[Array], list[Array]]:
-        """Returns this worker's messages, rounded as sent, and those of its source on a route."""
+    def swap(self, messages: list[Array], route: ArrayLike) -> Read:
+        """Sends messages along a route, rounded to the wire dtype."""
         dtype = self.wire_dtype
         theirs = self._receive([wire.round_to(message, dtype) for message in messages], route)
         # Round again in the pass that combines: keeping the sent copy would take more memory.
         own = messages if dtype is None else lax.optimization_barrier(messages)
-        return [wire.round_to(message, dtype) for message in own], theirs
+        return lambda: ([wire.round_to(message, dtype) for message in own], theirs())
 
-    def coded(self, arrays: list[Array], coded: list[int], round_step: Array, bits: int) -> Swap:
+    def coded(
+        self, arrays: list[Array], coded: list[int], round_step: Array, bits: int
+    ) -> Callable[[ArrayLike], Read]:
         """Returns a `swap` for matchings, in which the `coded` arrays give 0 and `theirs - mine`."""
         with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
             key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
@@ -57,10 +59,10 @@ class Transport:
             rows = [_lattice.cut(_no_derivative(arrays[i])) for i in coded]
             return [_by_rows(_in_cache(lambda some: _lattice.rotate(some, noise), one)) for one in rows]
 
-        def estimate(
-            arrays: list[Array], blocks: list[Array] | None, noise: _lattice.Noise, route: ArrayLike
-        ) -> list[Array]:
-            blocks, messages = blocks or rotate(arrays, noise), [*arrays]
+        def swap(
+            arrays: list[Array], blocks: list[Array], noise: _lattice.Noise, route: ArrayLike
+        ) -> Read:
+            messages = [*arrays]
             for i, own in zip(coded, blocks, strict=True):
                 messages[i] = _by_rows(_lattice.probe(own, noise))
             theirs = self._receive_joined(messages, route)  # the other arrays travel with the probes
@@ -73,32 +75,43 @@ class Transport:
             codes = self._if_paired(route, encode)
             received = self._receive_joined(codes, route)
 
-            def difference(own: Array, other: Array, step: Array) -> Array:
+            def difference(_: Array, own: Array, other: Array, step: Array) -> Array:
                 rotated = _by_rows(_lattice.decode(own, _by_rows(other), step, bits))
                 return _lattice.unrotate(rotated, noise, rotated.shape)
 
-            def decode() -> list[Array]:
-                return [_in_cache(difference, *one) for one in zip(codes, received, steps, strict=True)]
+            def read() -> tuple[list[Array], list[Array]]:
+                mine, estimates = [*arrays], [*theirs]
+                for i, like, *parts in zip(coded, blocks, codes, received, steps, strict=True):
+                    rows = _in_cache(difference, jnp.zeros_like(like), *parts)
+                    estimates[i] = rows.ravel()[: arrays[i].size].reshape(arrays[i].shape)
+                    mine[i] = jnp.zeros_like(estimates[i])
+                return mine, estimates
 
-            for i, rows in zip(coded, self._if_paired(route, decode), strict=True):
-                theirs[i] = rows.ravel()[: arrays[i].size].reshape(arrays[i].shape)
-            return theirs
+            return read
+
+        def swap_at_once(route: ArrayLike) -> Read:
+            both = with_auto_axes(
+                lambda arrays, noise, route: swap(arrays, rotate(arrays, noise), noise, route)(),
+                (arrays, noise, route),
+                like=(arrays, arrays),
+            )
+            return lambda: both
 
         # One rotation serves all routes, unless its result would need an Explicit sharding.
-        blocks = None if jax.sharding.get_abstract_mesh().explicit_axes else rotate(arrays, noise)
+        if jax.sharding.get_abstract_mesh().explicit_axes:
+            return swap_at_once
+        return functools.partial(swap, arrays, rotate(arrays, noise), noise)
 
-        def swap(route: ArrayLike) -> tuple[list[Array], list[Array]]:
-            theirs = with_auto_axes(estimate, (arrays, blocks, noise, route), like=arrays)
-            return [
-                jnp.zeros_like(theirs[i]) if i in coded else own for i, own in enumerate(arrays)
-            ], theirs
-
-        return swap
+    @property
+    def may_idle(self) -> bool:
+        """Whether routes leave some devices out, and a conditional that skips their work would pay."""
+        # Under FSDP the work has collectives, and on a GPU a conditional waits for the host.
+        is_busy = self._graph.receives.all() or self._workers.replicas
+        return not is_busy and not inner_axes() and axis.is_on_cpu()
 
     def _if_paired(self, route: ArrayLike, work: Callable[[], list[Array]]) -> list[Array]:
         """Returns `work()`. A CPU device whose worker has no peer on the route returns zeros."""
-        # Under FSDP the work has collectives, and on a GPU a conditional waits for the host.
-        if self._graph.receives.all() or self._workers.replicas or inner_axes() or not axis.is_on_cpu():
+        if not self.may_idle:
             return work()
         is_paired = jnp.asarray(self._graph.receives)[route, self._workers.worker()]
         work = jax.jit(work)  # traced once
@@ -108,31 +121,31 @@ class Transport:
         """Like `_receive`, for small messages: those of one dtype travel together."""
         kinds = [_groups.kind_of(one) if self.crosses_devices else None for one in messages]
         groups = _groups.Groups.vectors(messages, kinds)
-        return groups.split(self._receive(groups.join(messages), route))
+        return groups.split(self._receive(groups.join(messages), route)())
 
-    def _receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
-        """Sends `messages` along a route, and returns those of this worker's source."""
+    def _receive(self, messages: list[Array], route: ArrayLike) -> Callable[[], list[Array]]:
+        """Sends `messages` along a route. The result selects those of this worker's source."""
         worker = self._workers.worker()
         # Transfers are between devices, so they work on all replicas of a device, [R, ...].
         stacks = [stack_replicas(message, self._workers) for message in messages]
         if not self.crosses_devices:
             source = jnp.asarray(self._graph.sources)[route, worker]
-            return [stack[source] for stack in stacks]
+            return lambda: [stack[source] for stack in stacks]
         hop, row = (
             jnp.asarray(table)[route, worker] for table in (self._plan.hop_of, self._plan.local)
         )
         possible_hops = self._plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
-            return [stack[row] for stack in stacks]
+            return lambda: [stack[row] for stack in stacks]
         send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
             received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
         else:
             received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
-            return [stack[hop] for stack in received]
-        pairs = zip(stacks, received, strict=True)
-        return [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
+            return lambda: [stack[hop] for stack in received]
+        pairs = [*zip(stacks, received, strict=True)]
+        return lambda: [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
 
     @property
     def _plan(self) -> routing.HopPlan:
@@ -178,13 +191,20 @@ class Transport:
             return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
 
 
-def _in_cache(function: Callable[..., Array], *arrays: Array) -> Array:
-    """Applies a function of blocks. On CPU it takes a few at a time, which needs no large temporary."""
-    if not axis.is_on_cpu() or inner_axes() or len(arrays[0]) < 8 * _CACHED_BLOCKS:
-        return function(*arrays)
-    return lax.map(
-        lambda rows: function(*(row[None] for row in rows))[0], arrays, batch_size=_CACHED_BLOCKS
-    )
+def _in_cache(function: Callable[..., Array], blocks: Array, *others: Array) -> Array:
+    """Returns `function(blocks, *others)`. A CPU takes a few rows at a time, in place."""
+    count = len(blocks)
+    if not axis.is_on_cpu() or inner_axes() or count < 8 * _CACHED_BLOCKS:
+        return function(blocks, *others)
+    size = max(size for size in range(1, _CACHED_BLOCKS + 1) if count % size == 0)
+
+    def replace(batches: Array, given: tuple[Array, ...]) -> tuple[Array, None]:
+        index, *rest = given
+        return lax.dynamic_update_index_in_dim(batches, function(batches[index], *rest), index, 0), None
+
+    batches, *rest = (one.reshape(count // size, size, -1) for one in (blocks, *others))
+    indices = jnp.arange(len(batches), dtype=jnp.uint32)
+    return lax.scan(replace, batches, (indices, *rest))[0].reshape(blocks.shape)
 
 
 def _by_rows(array: Array) -> Array:

@@ -13,9 +13,11 @@ from gossip_jax import checks, exchange, wire
 from gossip_jax._core import _arguments
 from gossip_jax._core._protocol import Protocol, SendReceive
 from gossip_jax._util import _finite
-from gossip_jax.rounds import Round
+from gossip_jax.rounds import EVERY_ROUTE, Round, RouteIndex
 
-Weights = Callable[[Round], tuple[Round, Array]]
+Rows = Callable[[RouteIndex], Array]
+"""Computes rows of the weights, so that the routes that are not in use cost nothing."""
+Weights = Callable[[Round], tuple[Round, Array | Rows]]
 """round -> (the round with all routes needed, float [E, W]: each worker's weight on each route)"""
 
 
@@ -45,7 +47,7 @@ def mixing(
 
     def send(params: Any, state: Any, round: Round) -> tuple[Any, Array]:
         needed, all_weights = weights(round)
-        own = exchange.select_worker(all_weights, axis_name)
+        own = exchange.select_worker(_table(all_weights), axis_name)
         return exchange.weighted_neighbour_sum(params, needed, own, axis_name, wire_dtype), own.sum()
 
     def take(updates: Any, state: Any, params: Any, round: Round, total: Any, weight: Array):
@@ -60,7 +62,10 @@ def mixing(
         if round.is_silent:
             return updates, state
         needed, all_weights = weights(round)
+        if needed.peer is None:  # there a row costs as much as the table
+            all_weights = _table(all_weights)
         if (masses := extra_args.get("worker_weights")) is not None:
+            all_weights = _table(all_weights)
             all_weights *= _by_mass(all_weights, masses, needed.graph.sources).astype(all_weights.dtype)
         if order == "atc":
             params = jax.tree.map(lambda p, u: p + u.astype(p.dtype), params, updates)
@@ -69,6 +74,10 @@ def mixing(
 
     halves = SendReceive(send, take) if order == "awc" and wire_bits is None else None
     return Protocol(optax.init_empty_state, update, "after", axis_name, halves)
+
+
+def _table(weights: Array | Rows) -> Array:
+    return weights(EVERY_ROUTE) if callable(weights) else weights
 
 
 def _by_mass(weights: Array, masses: Array, sources: np.ndarray) -> Array:

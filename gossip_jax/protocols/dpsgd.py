@@ -6,12 +6,10 @@ atc:  θ_i ← Σ_k w_ik (θ_k + u_k)
 
 from typing import Any, Literal, get_args
 
-from jax import Array
-
 from gossip_jax import traffic
 from gossip_jax._core._protocol import Protocol
 from gossip_jax.mixing import graph_weights
-from gossip_jax.protocols._pairwise import mixing
+from gossip_jax.protocols._pairwise import Rows, mixing
 from gossip_jax.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 
@@ -70,8 +68,8 @@ def dpsgd(order: Order = "awc", axis_name: str = "workers", wire_dtype: Any = No
     if order not in get_args(Order):
         raise ValueError(f"dpsgd: order must be 'awc' or 'atc'; got {order!r}")
 
-    def weights(round: Round) -> tuple[Round, Array]:
-        return round, graph_weights(round)
+    def weights(round: Round) -> tuple[Round, Rows]:
+        return round, lambda route: graph_weights(round, route)
 
     return mixing("dpsgd", weights, axis_name, wire_dtype, order)
 

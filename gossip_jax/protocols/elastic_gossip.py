@@ -10,16 +10,15 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax import Array
 
 from gossip_jax import checks, traffic
 from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
-from gossip_jax.mixing import gather_by_route, received, symmetrise
-from gossip_jax.protocols._pairwise import mixing
-from gossip_jax.rounds import Round, in_contact
+from gossip_jax.mixing import symmetrise
+from gossip_jax.protocols._pairwise import Rows, mixing
+from gossip_jax.rounds import Round, contacts_on
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
 from gossip_jax.traffic import Traffic
 
@@ -82,7 +81,7 @@ def elastic_gossip(
     """
     alpha = checks.in_range("elastic_gossip", "alpha", alpha, "(0, 1]")
 
-    def weights(round: Round) -> tuple[Round, Array]:
+    def weights(round: Round) -> tuple[Round, Rows]:
         drawn, round = round, symmetrise("elastic_gossip", round)
         graph = drawn.graph
         _check_matchings(graph, wire_bits)
@@ -91,8 +90,7 @@ def elastic_gossip(
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
         if isinstance(alpha, int | float) and not is_ambiguous:
             check_rate(alpha, drawn)
-        is_peer = received(round) if round.peer is None else gather_by_route(round, in_contact(round))
-        return round, jnp.where(is_peer, jnp.asarray(alpha, float), 0)
+        return round, lambda route: jnp.where(contacts_on(round, route), jnp.asarray(alpha, float), 0)
 
     return allowing_weights(
         mixing("elastic_gossip", weights, axis_name, wire_dtype, wire_bits=wire_bits)

@@ -73,6 +73,20 @@ def test_grouped_arrays_give_the_results_of_separate_ones(name, platform, monkey
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), found, expected)
 
 
+def test_many_large_arrays_share_a_message_and_idle_workers_keep_theirs(monkeypatch, rng):
+    monkeypatch.setattr(_groups, "MIN_BYTES", 1)
+    monkeypatch.setattr(exchange, "_MAX_TRANSFERS", 8)
+
+    def step(params, round):
+        return gj.elastic_gossip(0.5).update(params, (), params, round=round)[0]
+
+    params, round = rng.standard_normal((8, 3, 5), np.float32), gj.Round([2, -1, -1])
+    lowered = gj.place(3, "pmap").map(step, (0, None)).lower([*params], round)
+    assert lowered.as_text().count("stablehlo.collective_permute") == round.graph.num_routes
+    expected = params + (params[:, ::-1] - params) / 2
+    np.testing.assert_allclose(lowered.compile()([*params], round), expected, atol=1e-6)
+
+
 def on_the_host():
     """A user's compressor that `jax.vmap` cannot batch."""
 
