@@ -91,9 +91,8 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
 
 def as_words(bits: Array) -> Int32[Array, "rows n"]:
     """Packs each row of zeros and ones into 32-bit words."""
-    return (_runs(bits.astype(jnp.int32), 32) << np.arange(32, dtype=np.int32)[None, None]).sum(
-        2, jnp.int32
-    )
+    runs = _runs(bits.astype(jnp.int32), 32)
+    return (runs << np.arange(32, dtype=np.int32)[None, None]).sum(2, jnp.int32)
 
 
 def first_ones(words: Int32[Array, "rows n"], count: int) -> Int32[Array, "rows count"]:

@@ -32,8 +32,11 @@ def largest(rows: Float[Array, "B size"], count: int, ascending: bool) -> Int32[
         and rows.dtype == jnp.float32
         and not inner_axes()
     ):
-        bits = lax.bitcast_convert_type(lax.stop_gradient(rows), jnp.int32)
-        return _in_cache(bits & (2**31 - 1), count)  # these integers have the order of the magnitudes
+        return _in_cache(lax.stop_gradient(rows), count)
+    return _by_top_k(rows, count, ascending)
+
+
+def _by_top_k(rows: Array, count: int, ascending: bool) -> Array:
     _, indices = lax.top_k(jnp.abs(rows), count)
     return jnp.sort(indices, axis=1) if ascending else indices
 
@@ -43,9 +46,12 @@ def _in_cache(rows: Array, count: int) -> Array:
 
     @jax.custom_batching.custom_vmap
     def select(rows: Array) -> Array:
+        if rows.size < _CACHED:  # not worth compiling the search
+            return _by_top_k(rows, count, ascending=True)
+        bits = lax.bitcast_convert_type(rows, jnp.int32) & (2**31 - 1)  # ordered like the magnitudes
         size = rows.shape[1] + -rows.shape[1] % 32
-        batch = min(_CACHED // size, len(rows))
-        padded = jnp.pad(rows, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
+        batch = _CACHED // size
+        padded = jnp.pad(bits, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
         found = lax.map(lambda some: _by_threshold(some, count), padded.reshape(-1, batch, size))
         return found.reshape(-1, count)[: len(rows)]
 

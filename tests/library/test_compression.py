@@ -153,7 +153,8 @@ def test_bad_compression_options_are_named(options, message):
 
 @pytest.mark.parametrize(("count", "size"), [(40, 100), (128, 4096), (64, 64)])
 @pytest.mark.slow_but_one
-def test_searching_for_a_threshold_selects_what_top_k_does(count, size, rng):
+def test_searching_for_a_threshold_selects_what_top_k_does(count, size, rng, monkeypatch):
+    monkeypatch.setattr(_select, "_CACHED", 8 * size)
     rows = rng.standard_normal((2, 9, size), np.float32)
     rows[0], rows[1, 0], rows[1, 1, -3:] = rows[0].round(), 0, [np.nan, -np.inf, np.inf]
     found = jax.jit(jax.vmap(lambda rows: _select.largest(rows, count, ascending=True)))(rows)
