@@ -46,7 +46,6 @@ Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
 
 _MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
-_MAX_TRANSFERS = 1024  # routes times leaves; more take so long to compile that a copy is worth it
 
 
 def receive(
@@ -117,17 +116,12 @@ def _receive(
     is_coded = [wire_bits is not None and _lattice.is_coded(leaf) for leaf in leaves]
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     is_copy = axis.is_on_cpu() and not uses_gloo()
-    # There a group's totals are joined too. Elsewhere they stay in place.
+    # There only small or coded leaves are joined, and their totals too. Elsewhere those stay in place.
     joins_totals = weight_on is not None and is_copy
-    # A worker skips the routes that leave it out, unless a message would first have to be converted.
-    is_plain = is_copy and wire_dtype is None and all(leaf.dtype.itemsize >= 4 for leaf in leaves)
-    skips = weight_on is not None and transport.may_idle
-    skips &= any(is_coded) or (is_plain and not _uses_all(round))
-    joins_large = not is_copy or (skips and round.graph.num_routes * len(leaves) > _MAX_TRANSFERS)
 
     def kind(i: int, total: Array) -> Hashable | None:
         own = _groups.kind_of(
-            leaves[i], part_bytes if is_coded[i] or joins_large else _groups.MIN_BYTES
+            leaves[i], part_bytes if is_coded[i] or not is_copy else _groups.MIN_BYTES
         )
         if own is None or not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
             return None
@@ -157,7 +151,9 @@ def _receive(
                 mine, theirs = read() if joins_totals else map(groups.split, read())
                 return [combine(*one, weight_or_route) for one in zip(own, mine, theirs, strict=True)]
 
-            return cond(jnp.not_equal(weight_or_route, 0), combined, own) if skips else combined(own)
+            if coded and weight_on is not None and transport.may_idle:  # decode only what counts
+                return cond(jnp.not_equal(weight_or_route, 0), combined, own)
+            return combined(own)
 
         own = groups.join(own) if joins_totals else own
         own = for_routes(fold, own) if route is None else fold(own, route)

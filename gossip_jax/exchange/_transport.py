@@ -45,7 +45,7 @@ class Transport:
         theirs = self._receive([wire.round_to(message, dtype) for message in messages], route)
         # Round again in the pass that combines: keeping the sent copy would take more memory.
         own = messages if dtype is None else lax.optimization_barrier(messages)
-        return lambda: ([wire.round_to(message, dtype) for message in own], theirs())
+        return lambda: ([wire.round_to(message, dtype) for message in own], theirs)
 
     def coded(
         self, arrays: list[Array], coded: list[int], round_step: Array, bits: int
@@ -121,31 +121,31 @@ class Transport:
         """Like `_receive`, for small messages: those of one dtype travel together."""
         kinds = [_groups.kind_of(one) if self.crosses_devices else None for one in messages]
         groups = _groups.Groups.vectors(messages, kinds)
-        return groups.split(self._receive(groups.join(messages), route)())
+        return groups.split(self._receive(groups.join(messages), route))
 
-    def _receive(self, messages: list[Array], route: ArrayLike) -> Callable[[], list[Array]]:
-        """Sends `messages` along a route. The result selects those of this worker's source."""
+    def _receive(self, messages: list[Array], route: ArrayLike) -> list[Array]:
+        """Sends `messages` along a route, and returns those of this worker's source."""
         worker = self._workers.worker()
         # Transfers are between devices, so they work on all replicas of a device, [R, ...].
         stacks = [stack_replicas(message, self._workers) for message in messages]
         if not self.crosses_devices:
             source = jnp.asarray(self._graph.sources)[route, worker]
-            return lambda: [stack[source] for stack in stacks]
+            return [stack[source] for stack in stacks]
         hop, row = (
             jnp.asarray(table)[route, worker] for table in (self._plan.hop_of, self._plan.local)
         )
         possible_hops = self._plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
-            return lambda: [stack[row] for stack in stacks]
+            return [stack[row] for stack in stacks]
         send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
             received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
         else:
             received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
-            return lambda: [stack[hop] for stack in received]
-        pairs = [*zip(stacks, received, strict=True)]
-        return lambda: [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
+            return [stack[hop] for stack in received]
+        pairs = zip(stacks, received, strict=True)
+        return [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
 
     @property
     def _plan(self) -> routing.HopPlan:

@@ -73,18 +73,22 @@ def test_grouped_arrays_give_the_results_of_separate_ones(name, platform, monkey
     jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), found, expected)
 
 
-def test_many_large_arrays_share_a_message_and_idle_workers_keep_theirs(monkeypatch, rng):
-    monkeypatch.setattr(_groups, "MIN_BYTES", 1)
-    monkeypatch.setattr(exchange, "_MAX_TRANSFERS", 8)
+@pytest.mark.slow
+def test_coding_a_few_blocks_at_a_time_gives_the_result_of_all_at_once(monkeypatch, rng):
+    params, mesh = rng.standard_normal((3, 66, 4096), np.float32), gj.place(3, "pmap").mesh
 
-    def step(params, round):
-        return gj.elastic_gossip(0.5).update(params, (), params, round=round)[0]
+    def moves():
+        def step(own):
+            return PROTOCOLS["4-bit"].update(0 * own, (), own, round=gj.Round([2, -1, -1]))[0]
 
-    params, round = rng.standard_normal((8, 3, 5), np.float32), gj.Round([2, -1, -1])
-    lowered = gj.place(3, "pmap").map(step, (0, None)).lower([*params], round)
-    assert lowered.as_text().count("stablehlo.collective_permute") == round.graph.num_routes
-    expected = params + (params[:, ::-1] - params) / 2
-    np.testing.assert_allclose(lowered.compile()([*params], round), expected, atol=1e-6)
+        specs = {"in_specs": jax.P("workers"), "out_specs": jax.P("workers")}  # with check_vma
+        return np.asarray(jax.jit(jax.shard_map(step, mesh=mesh, **specs))(params))
+
+    found = moves()
+    monkeypatch.setattr(axis, "_platform", lambda: "gpu")
+    assert np.isclose(found, moves(), atol=1e-4).mean() > 0.9  # rounding may tip a code in some block
+    assert found[0].any()
+    assert not found[1].any()
 
 
 def on_the_host():
