@@ -12,6 +12,7 @@ from gossip_jax.rounds import (
     Round,
     RouteIndex,
     contacts_on,
+    in_contact,  # noqa: F401  (released under this module too)
     over_stacked_rounds,
     peer_or_self,
     received,
