@@ -235,13 +235,13 @@ def routes_in_use(round: Round) -> Bool[Array, "... E"]:
     if graph.num_routes <= _MAX_SEARCHED_ROUTES:
         return contacts_on(round).any(axis=1)
     workers, peers = np.arange(graph.num_workers, dtype=np.int32), peer_or_self(round)
-    table = jnp.asarray(_first_routes(graph))
+    table = jnp.asarray(first_routes(graph))
     routes = jnp.stack([table[workers, peers], table[peers, workers]])
     return jnp.zeros(graph.num_routes, bool).at[routes].set(True, mode="drop")
 
 
 @functools.lru_cache(maxsize=4)
-def _first_routes(graph: Graph) -> Int32[np.ndarray, "W W"]:
+def first_routes(graph: Graph) -> Int32[np.ndarray, "W W"]:
     """The first route on which worker i receives from worker k, or E if there is none."""
     table = np.full((graph.num_workers,) * 2, graph.num_routes, np.int32)
     route, worker = np.nonzero(graph.first_route_mask)

@@ -17,7 +17,6 @@ between workers that are not in contact, and for inactive ones. They compare pro
 
 import collections
 import dataclasses
-import functools
 from typing import Any, Literal
 
 import jax
@@ -28,7 +27,7 @@ from jaxtyping import Bool, Float64
 from gossip_jax._compat import _deprecated
 from gossip_jax._util._typing import PyTree
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.rounds import Round
+from gossip_jax.rounds import Round, first_routes
 from gossip_jax.schedules import CommunicationSchedule
 
 __getattr__ = _deprecated.module_getattr(__name__)
@@ -112,21 +111,12 @@ def _count_peers(
     step, worker = np.nonzero((peers >= 0) & (peers != np.arange(rounds.num_workers)))
     peer = peers[step, worker]
     is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
-    in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), _route_between(graph)
+    in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), first_routes(graph)
     in_use[step, route[worker, peer]] = in_use[step, route[peer, worker]] = True
     is_needed = (device[worker] != device[peer]) & (is_first | (direction != "both"))
     senders = {"both": [worker, peer], "pull": [peer], "push": [worker]}[direction]
     needed = np.bincount(np.stack(senders)[:, is_needed].ravel(), minlength=rounds.num_workers)
     return in_use[:, :-1].sum(axis=0), int(is_first.sum()), needed
-
-
-@functools.lru_cache(maxsize=4)
-def _route_between(graph: Graph) -> np.ndarray:
-    """Returns int [W, W]: the first route on which worker i receives from worker k, or -1."""
-    found = np.full((graph.num_workers,) * 2, -1, np.int32)
-    route, receiver = np.nonzero(graph.first_route_mask)
-    found[receiver, graph.sources[route, receiver]] = route
-    return found
 
 
 def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:

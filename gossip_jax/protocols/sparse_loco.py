@@ -99,6 +99,8 @@ def sparse_loco(
         return SparseState(start, jax.tree.map(jnp.zeros_like, start))
 
     def synchronise(delta: Any, state: SparseState, round: Round) -> tuple[Any, SparseState]:
+        if mean_over_senders and round.inactive is not None:
+            raise ValueError(f"{owner}: mean_over_senders would count the round's inactive workers")
         error = jax.tree.map(lambda e, d: beta * e - d, state.error, delta)
         step, error = compressed_mean(
             chosen,

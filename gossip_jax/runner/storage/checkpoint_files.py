@@ -72,9 +72,9 @@ def verify(path: Path, with_arrays: bool = True) -> int:
       OSError: a file cannot be read.
     """
     skipped = () if with_arrays else (_ARRAYS_FILE,)
-    number = _declared_format(path)
+    files, number = files_below(path), _declared_format(path)
     listing = _checksums_file(path, number)
-    found = _checksums(listing, skipped)
+    found = _checksums(files, listing, skipped)
     try:
         written = _written_checksums(listing)
     except ValueError:
@@ -140,11 +140,11 @@ def _written_checksums(listing: Path) -> dict[str, str]:
     raise ValueError(f"its file {listing.name} is damaged")
 
 
-def _checksums(listing: Path, skipped: tuple[str, ...]) -> dict[str, str]:
+def _checksums(files: list[Path], listing: Path, skipped: tuple[str, ...]) -> dict[str, str]:
     kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
     return {
         file.relative_to(listing.parent).as_posix(): checksum(file, kind)
-        for file in files_below(listing.parent)
+        for file in files
         if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
     }
 

@@ -19,9 +19,8 @@ from gossip_jax.runner.storage.frozen import are_same, fingerprint
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.tasks import custom, registry
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.tasks.pretrained.settings import TASK as FINETUNING
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
@@ -311,9 +310,7 @@ class TrainedModel:
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
         if not are_same(fingerprint(frozen), self.provenance["frozen"]):
             self.warnings.append("the task's frozen parameters differ from those used in training")
-        if self.config.data.task == FINETUNING:
-            return jax.tree.map(_as_float, frozen)
-        return frozen
+        return registry.frozen_for_export(self.config.data.task, frozen)
 
     def _path(self, name: str) -> tuple[str | int, ...]:
         """Returns the path in `variables` of a checkpoint's leaf."""
@@ -384,11 +381,6 @@ def _metrics(notes: Mapping[str, Any]) -> list[EpochMetrics]:
 def _as_trained(leaf: Any) -> Any:
     """Returns a leaf on the host, in the dtype that it had on the devices: float32 for float64."""
     return leaf if leaves.is_key(leaf) else np.asarray(leaf, jnp.result_type(leaf))
-
-
-def _as_float(weight: np.ndarray) -> np.ndarray:
-    """Returns a pretrained weight in its own dtype: fine-tuning holds bfloat16 as uint16 bits."""
-    return weight.view(jnp.bfloat16) if weight.dtype == np.uint16 else weight
 
 
 def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:

@@ -1,5 +1,9 @@
 """The built-in tasks. To add one, define it in a module and list it here."""
 
+import jax
+import jax.numpy as jnp
+from jaxtyping import PyTree
+
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
 from gossip_jax.runner.tasks.pretrained import settings as finetuning
@@ -15,6 +19,13 @@ TASKS: dict[str, TaskSpec] = {
 def arguments_of(task: str | None) -> Arguments:
     """Describes the arguments of a value of `--task`."""
     return finetuning.ARGUMENTS if task == finetuning.TASK else Arguments()
+
+
+def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
+    """Returns frozen parameters in their own dtypes: fine-tuning holds bfloat16 as uint16 bits."""
+    if task != finetuning.TASK:
+        return frozen
+    return jax.tree.map(lambda one: one.view(jnp.bfloat16) if one.dtype == jnp.uint16 else one, frozen)
 
 
 def find(dataset: str) -> TaskSpec:
