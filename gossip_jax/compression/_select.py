@@ -32,8 +32,11 @@ def largest(rows: Float[Array, "B size"], count: int, ascending: bool) -> Int32[
         and rows.dtype == jnp.float32
         and not inner_axes()
     ):
-        bits = lax.bitcast_convert_type(lax.stop_gradient(rows), jnp.int32)
-        return _in_cache(bits & (2**31 - 1), count)  # these integers have the order of the magnitudes
+        return _in_cache(lax.stop_gradient(rows), count)
+    return _by_top_k(rows, count, ascending)
+
+
+def _by_top_k(rows: Array, count: int, ascending: bool) -> Array:
     _, indices = lax.top_k(jnp.abs(rows), count)
     return jnp.sort(indices, axis=1) if ascending else indices
 
@@ -43,9 +46,12 @@ def _in_cache(rows: Array, count: int) -> Array:
 
     @jax.custom_batching.custom_vmap
     def select(rows: Array) -> Array:
+        if rows.size < _CACHED:  # not worth compiling the search
+            return _by_top_k(rows, count, ascending=True)
+        bits = lax.bitcast_convert_type(rows, jnp.int32) & (2**31 - 1)  # ordered like the magnitudes
         size = rows.shape[1] + -rows.shape[1] % 32
-        batch = min(_CACHED // size, len(rows))
-        padded = jnp.pad(rows, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
+        batch = _CACHED // size
+        padded = jnp.pad(bits, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
         found = lax.map(lambda some: _by_threshold(some, count), padded.reshape(-1, batch, size))
         return found.reshape(-1, count)[: len(rows)]
 
@@ -67,13 +73,9 @@ def _by_threshold(rows: Int32[Array, "B size"], count: int) -> Int32[Array, "B c
         number = jnp.matmul(sums, np.ones(sums.shape[1], np.float32), precision="highest")
         return number[:, None] >= count
 
-    def words(flags: Array) -> Array:
-        bits = flags.reshape(len(rows), -1, 32).astype(jnp.int32)
-        return (bits << np.arange(32, dtype=np.int32)[None, None]).sum(2, jnp.int32)
-
     threshold = _bitpack.highest(leaves_enough, 31, jnp.zeros_like(rows[:, :1]))
-    above, equal = words(rows > threshold), words(rows == threshold)
+    above, equal = _bitpack.as_words(rows > threshold), _bitpack.as_words(rows == threshold)
     missing = count - lax.population_count(above).sum(1, jnp.int32, keepdims=True)
     wanted = missing - _bitpack.ones_before(equal)  # of the equal entries in each word
-    last = _bitpack.position_in_word(equal, wanted - 1)
+    last = _bitpack.position_in_word(equal, wanted - 1, jnp.zeros_like(equal))
     return _bitpack.first_ones(above | jnp.where(wanted > 0, equal & ~(-2 << last), 0), count)
