@@ -49,13 +49,17 @@ def require_free(path: Path) -> None:
         raise ValueError(f"--out {path} cannot be used: {nearest} is not a directory")
     if not os.access(nearest, os.W_OK):
         raise ValueError(f"--out {path} cannot be used: {nearest} cannot be written to")
-    if path.is_dir() and not all(
-        one.name.startswith(_LEFT_BY_A_KILLED_START) for one in path.iterdir()
-    ):
+    if path.is_dir() and any(map(_is_in_the_way, path.iterdir())):
         if exists(path / "config.json"):
             resume = f"or resume it with --resume {shlex.quote(str(path))}"
             raise ValueError(f"--out {path} holds another run; name a new directory, {resume}")
         raise ValueError(f"--out {path} holds other files; name a new or an empty directory")
+
+
+def _is_in_the_way(entry: Path) -> bool:
+    if entry.name == "checkpoints" and entry.is_dir():  # such as a link to another disk
+        return not all(one.name.startswith(LOCK) for one in entry.iterdir())
+    return not entry.name.startswith(_LEFT_BY_A_KILLED_START)
 
 
 def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:

@@ -104,7 +104,7 @@ def require_frozen_fit(frozen: PyTree, placement: gj.Placement) -> None:
 def _require_room(what: str, size: int, placement: gj.Placement, host: Host = UNSHARED) -> None:
     sharing, copied, available = _room(placement, host)
     if (needed := size // _num_devices(placement) * sharing + copied) > available:
-        copy = f", with {decimal(copied)} for the copy that is saved" * bool(copied)
+        copy = f", of which {decimal(copied)} for the copy that is saved" * bool(copied)
         raise DoesNotFitError(
             f"out of memory: {what} need {decimal(needed)}{copy}, and {decimal(int(available))} are "
             f"available{_where(placement, host)}; use {_smaller_state(placement)}"
@@ -220,6 +220,8 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
 
 def _smaller_state(placement: gj.Placement) -> str:
     """Names what would leave less state in one memory."""
+    if placement.devices[0].platform == "cpu" and jax.process_count() > 1:
+        return "fewer workers on this machine, a smaller model, or an --optimizer with less state"
     if placement.devices[0].platform == "cpu" or placement.workers_per_device > 1:
         return "a smaller model or fewer --workers"
     sharded_over = _num_devices(placement) // len(placement.devices)

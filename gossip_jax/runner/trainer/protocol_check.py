@@ -51,8 +51,8 @@ def check_own(config: Config, key: Array, params: PyTree) -> None:
         is_weighted = weights == "examples" or (weights == "steps" and config["balance"])
         if protocol.place != "after" or (is_weighted and not protocol.allows_weights):
             raise ValueError(
-                f"{what}: can_overlap needs a protocol that goes after the optimizer, and either its "
-                f"allows_weights or --worker-weights equal"
+                f"{what}: can_overlap needs a protocol that goes after the optimizer, and "
+                f"--worker-weights equal, unless it is one of the library's"
             )
 
 

@@ -83,8 +83,9 @@ def test_a_mount_that_reports_no_free_space_is_written(tmp_path, monkeypatch):
 
 def test_the_checkpoints_may_be_a_link_to_another_disk(train_cli, tmp_path, monkeypatch):
     run, other = tmp_path / "run", tmp_path / "other"
-    assert train_cli(*RUN, "--out", run)[0] == 0
-    (run / "checkpoints").symlink_to((run / "checkpoints").rename(other))
+    run.mkdir()
+    other.mkdir()
+    (run / "checkpoints").symlink_to(other)
     replace = os.replace
 
     def within_a_disk(*paths):
@@ -94,5 +95,6 @@ def test_the_checkpoints_may_be_a_link_to_another_disk(train_cli, tmp_path, monk
 
     for name in ("replace", "rename"):
         monkeypatch.setattr(os, name, within_a_disk)
+    assert train_cli(*RUN, "--out", run)[0] == 0
     assert train_cli("--resume", run, "--epochs", "4")[0] == 0
     assert Checkpoints(other).epochs()[-2:] == [3, 4]
