@@ -174,9 +174,7 @@ class Run:
                 on_phase("saving")
                 self.progress = [epoch.progress for epoch in after]
                 with writing:
-                    self._saver.confirm_first()
-                    for index, journal in enumerate(self.journals):
-                        self._record(journal, after[index])
+                    self._record(after)
                     self._saver(self.progress)
                 if (not self.progress[0].offset and on_epoch(after)) or self.signal:
                     break
@@ -184,11 +182,16 @@ class Run:
                     self.progress = [one._replace(mean=None) for one in self.progress]
                     after.clear()
 
-    def _record(self, journal: Journal, after: Epoch) -> None:
-        journal.add(*after)
-        snapshots.take(journal, after.progress.resumable)  # first, since the disk may be full
-        if after.metrics is not None and self.directory is not None:
-            self.directory.append_metrics(after.metrics)
+    def _record(self, after: Sequence[Epoch]) -> None:
+        try:
+            self._saver.confirm_first()
+        finally:  # if that save has failed, this state is saved in its place
+            for journal, epoch in zip(self.journals, after, strict=True):
+                journal.add(*epoch)
+        for journal, (progress, metrics) in zip(self.journals, after, strict=True):
+            snapshots.take(journal, progress.resumable)  # first, since the disk may be full
+            if metrics is not None and self.directory is not None:
+                self.directory.append_metrics(metrics)
 
     def _epochs(self, hooks: Hooks, may_stop: bool) -> Generator[list[Epoch], None, None]:
         if self.setup.config.asynchrony.asynchronous:

@@ -313,7 +313,8 @@ def _unread_examples(setup: Setup) -> str | None:
         return None
     return (
         f"a worker reads {'about ' * (share < 1)}{read:,} examples in this run, and the largest shard "
-        f"has {sizes.max():,}, so {unread:,} of all {sizes.sum():,} stay unread: train for longer"
+        f"has {sizes.max():,}, so {'at least ' * (share < 1)}{unread:,} of all {sizes.sum():,} stay "
+        f"unread: train for longer"
     )
 
 

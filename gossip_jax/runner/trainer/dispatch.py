@@ -188,7 +188,7 @@ class Dispatcher:
                 "gradient", total, state, *block, index, *jax.tree.map(self._number, part)
             )
             last = total.loss
-        self._spare = total.grads if self._is_cpu else None
+        self._spare = total.grads if total and self._is_cpu else None
         return self._run(
             "silent" if is_silent else "exchange", state, tally, total, block.shared, index
         )
@@ -198,10 +198,8 @@ class Dispatcher:
         self._spare = None
 
     def _buffer_like(self, leaf: jax.Array) -> jax.Array:
-        zero = np.zeros(
-            (), leaf.dtype
-        )  # a broadcast, which JAX must copy into memory that it can donate
-        return self._placement.scatter(np.broadcast_to(zero, leaf.shape))
+        """JAX must copy a broadcast, into memory that it can donate."""
+        return self._placement.scatter(np.broadcast_to(np.zeros((), leaf.dtype), leaf.shape))
 
     def _updates(self, step: Step, counts: range) -> dict[str, range | None]:
         """Returns the kinds of update that can occur, with their possible numbers of routes."""

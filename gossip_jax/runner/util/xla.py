@@ -13,7 +13,7 @@ REGION_ANALYSIS = "xla_cpu_copy_insertion_use_region_analysis"
 """A compiler option by which XLA finds that the parameters need no copy."""
 LEAST_MEMORY = {"xla_cpu_scheduler_type": "CPU_SCHEDULER_TYPE_MEMORY_OPTIMIZED"}
 """Compiler options by which the CPU finishes one array before it begins the next."""
-QUICK_TO_COMPILE = {_OPTIMIZATION_LEVEL: 0}
+QUICK_TO_COMPILE: dict[str, Any] = {_OPTIMIZATION_LEVEL: 0}
 """Compiler options for a program that takes far longer to compile than all its calls take to run."""
 
 
