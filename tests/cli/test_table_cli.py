@@ -14,6 +14,7 @@ import pytest
 
 from experiments import table
 from experiments import tables as named_tables
+from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.sweep import EpochProgress
 from gossip_jax.runner.tasks.images import models
@@ -123,7 +124,11 @@ def signalled(arguments: list[str], number: int, epoch: int, stderr: Path) -> No
             signal.raise_signal(number)
             assert recorded.wait(PATIENCE)  # by another thread
 
-    EpochProgress.update, StopRequest.add = update, record
+    def save_and_wait(saver, runs, save=Saver.__call__):
+        save(saver, runs)
+        saver.finish()
+
+    EpochProgress.update, StopRequest.add, Saver.__call__ = update, record, save_and_wait
     models.MLP, sys.argv = ShallowMLP, ["table", *arguments]
     os.dup2(os.open(stderr, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
     runpy.run_path(table.__file__, run_name="__main__")

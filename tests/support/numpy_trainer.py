@@ -114,7 +114,7 @@ class Trainer:
             count = np.maximum(self.seen.sum(axis=1, keepdims=True) / BATCH, 1)
             self.m[takes] = (0.9 * self.m + 0.1 * grads)[takes]
             self.v[takes] = (0.9 * self.v + 0.1 * grads**2)[takes]
-            grads = self.m / (1 - 0.9**count) / (np.sqrt(self.v / (1 - 0.9**count)) + 1e-8)
+            grads = self.m / (1 - 0.9**count) / (np.sqrt(self.v / (1 - 0.9**count)) + 0.1)
         elif momentum := self.config["momentum"]:
             self.m[takes] = (momentum * self.m + grads)[takes]
             grads = grads + momentum * self.m

@@ -395,7 +395,7 @@ def test_a_worker_restarts_at_the_end_of_its_epoch_wherever_the_run_pauses(
         tmp_path / "paused", digits, on_nan="restart", epochs=3
     )
     for found, expected in zip(lines(tmp_path / "paused"), lines(tmp_path / "whole"), strict=True):
-        assert found == pytest.approx(expected, rel=1e-5)
+        assert found == {name: pytest.approx(value, rel=1e-5) for name, value in expected.items()}
 
 
 def test_a_healthy_run_is_the_same_under_every_policy(digits, tmp_path):

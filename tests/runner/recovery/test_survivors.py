@@ -99,7 +99,11 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     free: dict[str, Any] = {"seconds": 0}
     if config.communication.peers == "graph":  # its routes are active even without their workers
         free["bytes_sent_per_worker"] = 0
-    assert own._replace(**free).flat() == pytest.approx(metrics._replace(**free).flat(), rel=1e-5)
+    found, expected = own._replace(**free).flat(), metrics._replace(**free).flat()
+    expected["worker_validation_accuracy"][GONE] = np.nan  # an isolated worker still has a score
+    assert found == {
+        name: pytest.approx(value, rel=1e-5, nan_ok=True) for name, value in expected.items()
+    }
     (here, there) = evaluation.result(three, left), evaluation.result(whole, isolated)
     assert np.isnan(here.scores["worker_accuracy"][GONE])
     assert here.scores["aggregate_accuracy"] == pytest.approx(there.scores["aggregate_accuracy"])
