@@ -56,6 +56,7 @@ Section = Literal[
     "deep",
     "commands",
     "finetune",
+    "qlora",
     "tpu",
 ]
 BackendName = Literal["pmap", "shard_map", "vmap"]
@@ -81,6 +82,7 @@ class Bench:
     most of --workers. These two use the arrays of a transformer and of ResNet-50, scaled by --width.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
+    qlora: the same with and without a 4-bit base, beside PEFT with bitsandbytes.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
     protocols: tuple[ProtocolName, ...] | None = None
@@ -223,10 +225,10 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
         for name in commands.CASES:
             rows = commands.measure(name, bench.repeats)
             yield "commands", rows, tables.commands(rows)
-    if "finetune" in bench.sections:
-        for context in bench.contexts:
-            rows = finetuning.measure(bench.model, context, bench.repeats)
-            yield "finetune", rows, tables.finetune(rows)
+    for section in ("finetune", "qlora"):
+        for context in bench.contexts if section in bench.sections else ():
+            rows = finetuning.measure(bench.model, context, bench.repeats, in_4_bits=section == "qlora")
+            yield section, rows, tables.finetune(rows)
     if "tpu" in bench.sections:
         for number in tpu.TOPOLOGIES:
             rows = tpu.measure(number, protocols)

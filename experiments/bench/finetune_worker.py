@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 
@@ -32,6 +32,7 @@ class Job(NamedTuple):
     model: str
     context: int
     remat: bool | None
+    base_bits: Literal[4] | None = None
 
 
 def serve(job: Job) -> None:
@@ -61,9 +62,11 @@ def _ours(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     from gossip_jax.runner.util import xla
 
     xla.configure()
-    config = FinetuneConfig(context=job.context, remat=job.remat, sample_tokens=0)
+    config = FinetuneConfig(
+        context=job.context, remat=job.remat, sample_tokens=0, base_bits=job.base_bits
+    )
     task, optimizer = Finetuning(Pretrained(job.model), config), optax.adamw(LEARNING_RATE)
-    frozen = jax.device_put(task.base.checkpoint.load())
+    frozen = jax.device_put(task.frozen())
 
     def update(state: PyTree, batch: jax.Array, frozen: PyTree) -> PyTree:
         params, moments = state
@@ -84,7 +87,11 @@ def _ours(job: Job, tokens: np.ndarray) -> Callable[[], object]:
 
 def _peft(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     peft, torch, transformers = map(importlib.import_module, ("peft", "torch", "transformers"))
-    model = transformers.AutoModelForCausalLM.from_pretrained(job.model, dtype=torch.float32)
+    options = {}
+    if job.base_bits:
+        nf4 = transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
+        options = {"quantization_config": nf4, "device_map": "cpu"}
+    model = transformers.AutoModelForCausalLM.from_pretrained(job.model, dtype=torch.float32, **options)
     if job.remat:
         model.gradient_checkpointing_enable({"use_reentrant": False})
     config = peft.LoraConfig(**LORA)

@@ -28,6 +28,7 @@ class Speed(NamedTuple):
     tokens_per_second: float
     tokens_per_cpu_second: float
     peak_bytes: int
+    base_bits: int | None = None
 
 
 def installed() -> list[str]:
@@ -36,29 +37,37 @@ def installed() -> list[str]:
     return [OURS, PEFT] if has_peft else [OURS]
 
 
-def measure(model: str, context: int, repeats: int) -> list[Speed]:
+def measure(model: str, context: int, repeats: int, in_4_bits: bool = False) -> list[Speed]:
     """Times each library on the CPU. Their processes take turns, step by step.
+
+    Beside their defaults, they run `in_4_bits`, or else with other uses of memory.
 
     Raises:
       OSError: a library failed, for example because the model was not found.
     """
-    settings = [(OURS, None, True), (PEFT, False, True)]
-    if context <= _SHORT:
-        settings += [(PEFT, False, False), (OURS, True, True), (PEFT, True, True)]
-    settings = [one for one in settings if one[0] in installed()]
+    ours, theirs = Job(OURS, model, context, None), Job(PEFT, model, context, False)
+    settings = [(ours, True), (theirs, True)]
+    if in_4_bits:
+        settings += [(job._replace(base_bits=4), True) for job in (ours, theirs)]
+    elif context <= _SHORT:
+        settings += [(theirs, False), *((job._replace(remat=True), True) for job in (ours, theirs))]
+    settings = [one for one in settings if one[0].library in installed()]
     with contextlib.ExitStack() as stack:
         workers, turns = [], []
-        for library, remat, keeps_memory in settings:
-            job = json.dumps(Job(library, model, context, remat))
+        for job, keeps_memory in settings:
             variables = ON_CPU | (_KEEP_MEMORY if keeps_memory else {})
-            worker = processes.started(f"fine-tuning with {library}", [WORKER, job], variables)
+            worker = processes.started(
+                f"fine-tuning with {job.library}", [WORKER, json.dumps(job)], variables
+            )
             workers.append(stack.enter_context(worker))
         for turn in range(repeats + 1):  # the first warms up
             print(f"fine-tuning: context {context}, turn {turn + 1} of {repeats + 1}", file=sys.stderr)
             turns.append([processes.ask([worker])[0] for worker in workers])
     rows = []
-    for (library, remat, keeps_memory), *costs in zip(settings, *turns[1:], strict=True):
+    for (job, keeps_memory), *costs in zip(settings, *turns[1:], strict=True):
         seconds, cpu_seconds, peaks = zip(*costs, strict=True)
         rates = context / statistics.median(seconds), context / statistics.median(cpu_seconds)
-        rows.append(Speed(library, context, remat, keeps_memory, *rates, max(peaks)))
+        rows.append(
+            Speed(job.library, context, job.remat, keeps_memory, *rates, max(peaks), job.base_bits)
+        )
     return rows

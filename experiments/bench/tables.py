@@ -172,7 +172,7 @@ def finetune(rows: Sequence[finetuning.Speed]) -> Grid:
     """The speed of LoRA steps at one context."""
     lines = [
         (
-            row.library,
+            row.library + ", 4-bit base" * bool(row.base_bits),
             {None: "automatic", True: "yes", False: "no"}[row.remat],
             "kept" if row.keeps_memory else "returned",
             f"{row.tokens_per_second:.0f}",

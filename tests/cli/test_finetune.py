@@ -22,6 +22,7 @@ from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.messages import Data, Inventory
 from gossip_jax.runner.tasks.pretrained import llama, loss
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
+from gossip_jax.runner.util import memory
 from tests.support import chats, tiny_llama, transformers_oracle
 
 SMALL = ["--context", 16, "--eval-sequences", 2, "--learning-rate", 0.01, "--warmup", 0]
@@ -363,3 +364,40 @@ def test_chats_train_alike_in_micro_batches_and_resume_and_export_with_their_tem
     mean = jax.jit(functools.partial(loss.mean_loss, llama.Llama(base.architecture)))
     exact = float(mean({"params": base.checkpoint.load()}, held_out_of(tmp_path / "parts")))
     assert exact == pytest.approx(parts["aggregate_loss"], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_a_4_bit_base_trains_with_fsdp_resumes_and_merges(trained, command, exported):
+    flags = [*LORA, "--base-bits", 4, "--devices-per-worker", 2, "--sample-tokens", 2]
+    run, printed = trained("run", *flags, "--steps", 4)
+    assert "in 4 bits" in printed
+    code, _, error = command("--resume", run, "--steps", 6)
+    assert code == 0, error
+    before, after = (scores_of(run)[f"aggregate_{name}"] for name in ("initial_loss", "loss"))
+    assert after < before - 0.1
+    assert abs(loss_of("model", held_out_of(run)) - before) > 1e-3
+    assert loss_of(exported(run, "merged", "--merge"), held_out_of(run)) == pytest.approx(
+        after, abs=1e-4
+    )
+
+
+@pytest.mark.parametrize(("limit", "flags"), [(40_000, []), (90_000, []), (90_000, ["--base-bits", 4])])
+def test_a_run_that_does_not_fit_names_the_4_bit_base_unless_it_has_one(
+    limit, flags, command, monkeypatch
+):
+    monkeypatch.setattr(memory, "host_limit", lambda: limit)
+    code, _, error = command("model", "--text-file", "text.txt", *SMALL, *flags)
+    assert (code, "out of memory" in error, "--base-bits 4" in error) == (2, True, not flags), error
+
+
+def test_a_padded_csv_gives_the_clean_tokens_but_a_run_of_0_5_0_keeps_its_own(configured, tmp_path):
+    rows = [("prompt", "completion"), *((f"peer {n}?", "the model") for n in range(99))]
+    configs = []
+    for name, delimiter in (("clean.csv", ","), ("padded.csv", ", ")):
+        (tmp_path / name).write_text("".join(delimiter.join(row) + "\n" for row in rows))
+        configs.append(configured("model", "--text-file", name, "--context", 32)[0])
+    released = [one for one in configs[1]["task_args"] if not one.startswith("padded_reader")]
+    store(configs[1].replace(task_args=tuple(released)), tmp_path / "run")
+    configs.append(configured("--resume", "run")[0])
+    clean, padded, resumed = (config.load().about["sha256"] for config in configs)
+    assert clean == padded != resumed

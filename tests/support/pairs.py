@@ -50,7 +50,7 @@ FACTORS = {
     "optimizer": {
         "": {},
         "momentum": {"momentum": 0.5},
-        # With a tiny eps, all entries of the first step are equally large, and rounding decides a top-k.
+        # With a tiny eps, the first step is equally large everywhere, and rounding decides a top-k.
         "adam": {"optimizer": "adam", "optimizer_args": ("b2=0.9", "eps=0.1")},
     },
     "schedule": {

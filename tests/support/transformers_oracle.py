@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 installed = pytest.mark.skipif(
-    not all(importlib.util.find_spec(name) for name in ("torch", "transformers", "peft")),
-    reason="needs torch, transformers and peft as oracles",
+    not all(
+        importlib.util.find_spec(name) for name in ("torch", "transformers", "peft", "bitsandbytes")
+    ),
+    reason="needs torch, transformers, peft and bitsandbytes as oracles",
 )
 
 
@@ -72,3 +74,37 @@ def labels_and_loss(folder, records):
         processing_class=transformers.AutoTokenizer.from_pretrained(folder, pad_token="</s>"),
     )
     return [row["labels"] for row in trainer.train_dataset], trainer.evaluate()["eval_loss"]
+
+
+def _nf4(**options):
+    import transformers
+
+    return transformers.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4", **options)
+
+
+def save_in_nf4(folder, out, options):
+    import transformers
+
+    transformers.AutoModelForCausalLM.from_pretrained(
+        folder, dtype="float32", quantization_config=_nf4(**options), device_map="cpu"
+    ).save_pretrained(out)
+    transformers.AutoTokenizer.from_pretrained(folder).save_pretrained(out)
+
+
+def qlora(folder, tokens, quantise):
+    """The float32 logits of an adapter on its 4-bit base, and the gradients of its loss by name."""
+    import peft
+    import torch
+
+    options = {"quantization_config": _nf4()} if quantise else {}
+    model = peft.AutoPeftModelForCausalLM.from_pretrained(
+        folder, is_trainable=True, dtype="float32", device_map="cpu", **options
+    )
+    tokens = torch.tensor(tokens).long()
+    with torch.compiler.set_stance("force_eager"):  # bitsandbytes would need a C++ compiler
+        output = model.train()(tokens, labels=tokens)  # for inference, some CPUs get a bfloat16 kernel
+        output.loss.backward()
+    trained = [(name, one) for name, one in model.named_parameters() if one.requires_grad]
+    return output.logits.detach().numpy(), {
+        name.replace(".default", ""): one.grad.numpy() for name, one in trained
+    }

@@ -26,7 +26,7 @@ COLUMNS = {
     "step": (*_COLLECTIVES, "silent conditionals", "silent loops", "pair conditionals", "replicas"),
     "update": (*_COLLECTIVES, "fusions", "loops", "conditionals", "replicas"),
     "trainer": (*_COLLECTIVES, "conditionals", "replicas"),
-    "fine-tuning": (*_COLLECTIVES, "conditionals", "held GiB", "temporary GiB"),
+    "fine-tuning": (*_COLLECTIVES, "conditionals", "held GiB", "temporary GiB", "GiB"),
 }
 """The figures in each table. replicas: temporary memory, as a multiple of the parameters'."""
 
@@ -127,6 +127,12 @@ def cases() -> Iterator[Case]:
     yield evaluation._replace(bounds={"temporary GiB": 8})
     yield finetuning("Llama 8B", 4, 8192, ", FSDP over 4", devices_per_worker=4)
     yield finetuning("Llama 1B", 4, 8192, ", FSDP over 4, no LoRA", devices_per_worker=4, lora_rank=0)
+    for note, is_evaluation in ((", 4-bit base", False), (", 4-bit base, evaluation", True)):
+        case = finetuning("Llama 8B", 1, 2048, note, in_4_bits=True, is_evaluation=is_evaluation)
+        yield case._replace(bounds={"GiB": 9})  # what JAX uses of a 12 GB card
+    yield finetuning(
+        "Llama 8B", 2, 2048, ", 4-bit base, FSDP over 2", in_4_bits=True, devices_per_worker=2
+    )
 
 
 def figures(built: programs.Built) -> Figures:
@@ -149,6 +155,7 @@ def figures(built: programs.Built) -> Figures:
         "replicas": round(temporary / built.replica_bytes, 2),
         "held GiB": round(held / 2**30, 2),
         "temporary GiB": round(temporary / 2**30, 2),
+        "GiB": round((held + temporary) / 2**30, 2),
     }
 
 

@@ -22,9 +22,9 @@ from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.tasks.pretrained import llama
+from gossip_jax.runner.tasks.pretrained import llama, nf4
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
-from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
+from gossip_jax.runner.tasks.pretrained.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.runner.tasks.pretrained.task import Finetuning
 from gossip_jax.runner.trainer import capacity, fsdp
 from gossip_jax.runner.trainer.dispatch import Block
@@ -138,10 +138,11 @@ def finetuning(
     devices_per_worker: int = 1,
     lora_rank: int = FinetuneConfig.lora_rank,
     is_evaluation: bool = False,
+    in_4_bits: bool = False,
 ) -> Built:
     """The trainer's epoch for `gossip-jax finetune` with DiLoCo, or its evaluation.
 
-    `batch_size` is that of one worker. The pretrained weights are bfloat16.
+    `batch_size` is that of one worker. The pretrained weights are bfloat16, or `in_4_bits`.
     """
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "config.json").write_text(json.dumps(MODELS[model]), encoding="utf-8")
@@ -163,6 +164,15 @@ def finetuning(
         placement = fsdp.ShardedPlacement(**vars(gj.place(workers, mesh=mesh)))
     weights = llama.weight_shapes(base.architecture)
     frozen = jax.tree.map(lambda leaf: _on(placement, leaf.shape, jnp.uint16, is_split=True), weights)
+    for block in ("self_attn", "mlp") if in_4_bits else ():
+        for name, module in frozen["layers"][block].items():
+            if name in LORA_TARGETS:
+                shape = module.pop("weight").shape
+                layers, blocks = shape[0], nf4.num_blocks(shape[1:])
+                module["codes"] = _on(
+                    placement, (layers, blocks * nf4.BLOCK // 2), jnp.uint8, is_split=True
+                )
+                module["scales"] = _on(placement, (layers, blocks), jnp.float32, is_split=True)
     rows = batch_size if is_evaluation else _STEPS * batch_size
     shard = jax.ShapeDtypeStruct((rows, context + 1), jnp.int32)
     return _epoch(config, placement, Dataset(shard, shard), shard, frozen, is_evaluation)

@@ -5,6 +5,7 @@ import math
 import jax
 from rich.filesize import decimal
 
+from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer import bill, plan
 from gossip_jax.runner.trainer.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.setup import Setup
@@ -30,6 +31,8 @@ def _parameters(setup: Setup) -> str:
 
     frozen = setup.program.frozen
     trained = f"parameters: {size(setup.worker_state.params)} trained"
+    if registry.is_quantised(setup.config.data.task, frozen):
+        return f"{trained}, {decimal(num_bytes(frozen))} frozen, with projections in 4 bits"
     return trained if frozen is None else f"{trained}, {size(frozen)} frozen"
 
 

@@ -28,6 +28,16 @@ def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
     return jax.tree.map(lambda one: one.view(jnp.bfloat16) if one.dtype == jnp.uint16 else one, frozen)
 
 
+def is_quantised(task: str | None, frozen: PyTree) -> bool:
+    """Returns whether frozen parameters are packed, several to a byte."""
+    return task == finetuning.TASK and any(one.dtype == jnp.uint8 for one in jax.tree.leaves(frozen))
+
+
+def memory_remedy(task: str | None, frozen: PyTree) -> str:
+    """Returns the task's own flags that make its frozen parameters smaller, if it has any."""
+    return finetuning.IN_4_BITS if task == finetuning.TASK and not is_quantised(task, frozen) else ""
+
+
 def find(dataset: str) -> TaskSpec:
     """Returns the task of a value of `--dataset`. Any name that is not built in is a user's images.
 

@@ -1,8 +1,10 @@
 """Refuses a run that cannot fit in memory: first by its shapes, then by the compiler's figure."""
 
+import contextlib
 import math
 import os
 import zlib
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -12,6 +14,7 @@ from rich.filesize import decimal
 import gossip_jax as gj
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic.group import ProcessGroup
+from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.training import WorkerState
@@ -76,6 +79,17 @@ def states_on_host(config: Config, group: ProcessGroup) -> int:
     if group.is_first and config.output.checkpoints == "gathered":
         return config.training.workers
     return group.worker_counts(config.training.workers)[group.rank]
+
+
+@contextlib.contextmanager
+def with_task_remedy(task: str | None, frozen: PyTree) -> Iterator[None]:
+    """Adds the task's own way to save memory to a refusal."""
+    try:
+        yield
+    except DoesNotFitError as error:
+        if remedy := registry.memory_remedy(task, frozen):
+            raise DoesNotFitError(f"{error}; or use {remedy}") from error
+        raise
 
 
 def require_fit(

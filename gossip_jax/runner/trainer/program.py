@@ -40,7 +40,8 @@ class Programs:
             where = config.source, placement.devices, placement.mesh
             if where not in self._frozen:
                 frozen = config.task.frozen()
-                capacity.require_frozen_fit(frozen, placement)
+                with capacity.with_task_remedy(config.data.task, frozen):
+                    capacity.require_frozen_fit(frozen, placement)
                 self._frozen[where] = fsdp.for_all_workers(placement, frozen)
             is_uniform = _is_uniform(config, placement, self._group)
             self._programs[key] = Program(
@@ -163,7 +164,8 @@ class Program:
                 if exchange is not None:
                     needed = exchange.added_to(needed, self._config.communication.overlap > 0)
                     host = host._replace(needed=host.needed + exchange.on_host)
-                capacity.require_steps_fit(needed, state, self.stepping, self._config, host)
+                with capacity.with_task_remedy(self._config.data.task, self.frozen):
+                    capacity.require_steps_fit(needed, state, self.stepping, self._config, host)
                 self.memory = needed, host
             self.dispatchers[signature] = made
             memory.trim()

@@ -204,7 +204,8 @@ def set_up(
         host=capacity.Host(capacity.states_on_host(present, group) * size, share),
         is_large=len(setup.local_workers) * size >= _LARGE_STATE,
     )
-    capacity.require_fit(state, program.placement, program.frozen, setup.host)
+    with capacity.with_task_remedy(setup.config.data.task, program.frozen):
+        capacity.require_fit(state, program.placement, program.frozen, setup.host)
     return setup if config.data.task is None else _with_checked_task(setup)
 
 

@@ -413,3 +413,19 @@ def test_a_mistyped_local_path_is_not_looked_up(tmp_path, monkeypatch):
     (tmp_path / "data").mkdir()
     for path in ("data/absent", "absent/train.jsonl", "absent", "/owner/name", "../name"):
         assert not hub.is_name(Path(path))
+
+
+@pytest.mark.parametrize(
+    ("text", "answer"),
+    [
+        ("question, answer\nHot?, Cold.\n", "Cold."),
+        ("Kilns\n\nquestion ; answer\nHot?     ;  No, cold. ", "No, cold."),
+        ('"question", "answer"\n"Hot?", " No, ""cold"", \n  it is" \n', ' No, "cold", \n  it is'),
+        ('question, answer\nHot?, 5" of ice\nquestion, answer\n', '5" of ice'),
+        ("question,answer\nHot?,  indented\n", "  indented"),
+        ("id, question,answer\n1,Hot?,  indented\n", "  indented"),
+    ],
+)
+def test_spaces_around_cells_are_dropped_if_the_header_has_them_too(text, answer):
+    ((_, row),) = delimited.records(iter([text]), "typed.csv", ["question", "answer"])
+    assert (row["question"], row["answer"]) == ("Hot?", answer)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.tasks.pretrained import hub, rope
+from gossip_jax.runner.tasks.pretrained import bnb, hub, rope
 
 MAX_LAYERS = 4096
 
@@ -59,7 +59,6 @@ _FIXED: dict[str, Any] = {
     "final_logit_softcapping": None,
     "is_causal": True,
     "per_layer_config": None,
-    "quantization_config": None,
 }
 
 
@@ -84,6 +83,7 @@ class Architecture:
       qk_norm: whether each head's queries and keys are normalised.
       is_gemma: Gemma scales the embedding, gates with GELU, stores a norm's weight minus one, and also
         normalises the outputs of attention and perceptron.
+      is_quantised: whether bitsandbytes has saved the model in NF4.
     """
 
     vocab_size: int
@@ -104,6 +104,7 @@ class Architecture:
     attention_scale: float
     layer_types: tuple[LayerType, ...]
     eos_token_ids: tuple[int, ...]
+    is_quantised: bool = False
 
 
 def read(folder: Path) -> Architecture:
@@ -162,6 +163,7 @@ def parse(config: Mapping[str, Any]) -> Architecture:
         / math.sqrt(_positive(config, "query_pre_attn_scalar") if is_gemma else head_dim),
         layer_types=layer_types,
         eos_token_ids=_eos_token_ids(config, vocab_size),
+        is_quantised="quantization_config" in config,
     )
 
 
@@ -180,6 +182,8 @@ def _check_supported(config: Mapping[str, Any]) -> None:
     for name, value in (_FIXED | own).items():
         if config.get(name, value) != value:
             raise _unsupported(name, config[name], json.dumps(value))
+    if "quantization_config" in config:
+        bnb.require_nf4(config["quantization_config"])
     if "AutoModelForCausalLM" in str(config.get("auto_map")):
         raise _unsupported("auto_map", config["auto_map"], "models without custom code")
 

@@ -48,13 +48,18 @@ def write_adapter(
 
 
 def write_merged(
-    base: Pretrained, lora: Lora, adapters: Any, folder: Path, dtype: str = "float32"
+    base: Pretrained,
+    lora: Lora,
+    adapters: Any,
+    folder: Path,
+    dtype: str = "float32",
+    quantise: bool = False,
 ) -> None:
-    """Writes a whole model with the adapters added to its weights."""
+    """Writes a whole model with the adapters added to the weights of `Checkpoint.load(quantise)`."""
     named = _named(adapters)
 
     def merged(name: str) -> np.ndarray:
-        weight = base.checkpoint.read(name).astype(np.float32)
+        weight = base.checkpoint.read(name, quantise).astype(np.float32)
         module = name.removesuffix(".weight")
         if f"{module}.lora_A" in named:
             weight += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
@@ -104,6 +109,7 @@ def _write_model(
     sizes = {name: stored.itemsize * math.prod(shape) for name, shape in shapes.items()}
     weights.save_sharded(folder, sizes, lambda name: _narrowed(name, tensor(name), stored))
     config = hub.read_json(base.folder / hub.CONFIG)
+    config.pop("quantization_config", None)
     # transformers 5 reads "dtype"; earlier versions read "torch_dtype".
     config |= {"dtype": stored.name, "torch_dtype": stored.name}
     if weights.HEAD in shapes:

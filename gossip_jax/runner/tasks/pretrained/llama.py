@@ -3,6 +3,9 @@
 Parameters have the names and the [out, in] layout of Hugging Face checkpoints. The layers are stacked
 along a leading axis and scanned, so compile time does not grow with depth. Each weight is cast to the
 compute type where it is used (see `cast`). LoRA adapters are a second collection, "lora".
+
+A projection in 4 bits has "codes" and "scales" in place of its "weight". If that is so only in some
+layers, the others' weights are stacked under `UNQUANTISED`, and "row" is a layer's index there, or -1.
 """
 
 import functools
@@ -12,16 +15,20 @@ from typing import Any, NamedTuple
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
+from flax import traverse_util
 from jax import Array, lax
 from jax.ad_checkpoint import checkpoint_name
 from jax.typing import DTypeLike
+from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks.pretrained import attention, rope
+from gossip_jax.runner.tasks.pretrained import attention, loops, nf4, rope
 from gossip_jax.runner.tasks.pretrained.architecture import Architecture, LayerType
 from gossip_jax.runner.tasks.pretrained.linear import times_transpose
 
 Cache = tuple[Array, Array]
 """Keys and values of earlier positions, each [layers, B, length, key-value heads, head_dim]."""
+
+UNQUANTISED = "unquantised"
 
 _NORMAL = nn.initializers.normal(0.02)
 
@@ -87,8 +94,14 @@ class Llama(nn.Module):
             indices = jnp.arange(tokens.shape[1])[None]
             is_first = segments != jnp.roll(segments, 1, axis=1)
             packed = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
+        layer = Layer
+        if not self.is_initializing():  # within `remat`, so that the backward pass widens again
+            others = self.get_variable("params", UNQUANTISED)
+            layer = nn.map_variables(
+                Layer, "params", lambda one: _widened(one, others, shape, self.dtype)
+            )
         layers = nn.scan(
-            nn.remat(Layer, prevent_cse=False, policy=None if self.remat else _STORE_PRODUCTS),
+            nn.remat(layer, prevent_cse=False, policy=None if self.remat else _STORE_PRODUCTS),
             variable_axes={"params": 0, "lora": 0},
             split_rngs={"params": True},
             in_axes=(0, 0, nn.broadcast),  # pyright: ignore[reportArgumentType]
@@ -137,6 +150,23 @@ def cast(weight: Array, dtype: DTypeLike) -> Array:
     if weight.dtype == jnp.uint16:
         weight = lax.bitcast_convert_type(weight, jnp.bfloat16)
     return jnp.asarray(weight, dtype)
+
+
+def _widened(
+    layer: PyTree, unquantised: PyTree, architecture: Architecture, dtype: DTypeLike
+) -> PyTree:
+    """The variables of one layer, with its 4-bit projections in the compute type."""
+    flat: Any = traverse_util.flatten_dict(layer["params"])
+    for block, name, _ in [path for path in flat if path[-1] == "codes"]:
+        codes, scales = flat.pop((block, name, "codes")), flat.pop((block, name, "scales"))
+        if loops.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
+            codes, scales = lax.with_sharding_constraint((codes, scales), jax.P())
+        shape = weight_shapes(architecture)["layers"][block][name]["weight"].shape[1:]
+        weight = nf4.widen(codes, scales, shape).astype(dtype)
+        if (row := flat.pop((block, name, "row"), None)) is not None:
+            weight = jnp.where(row < 0, weight, cast(jnp.asarray(unquantised[name])[row], dtype))
+        flat[block, name, "weight"] = weight
+    return {"params": traverse_util.unflatten_dict(flat)}
 
 
 def logits(hidden: Array, output_embedding: Array) -> Array:

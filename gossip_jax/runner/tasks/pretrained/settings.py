@@ -16,7 +16,10 @@ TASK = "gossip_jax.runner.tasks.pretrained.task:finetune"
 PATHS = ("model", "eval_file", "adapter")
 """The arguments that may be paths. A run also stores a checksum of each, so they may move."""
 
-ARGUMENTS = Arguments(PATHS, local=("remat",), earlier=("literal_reader=True",))
+ARGUMENTS = Arguments(PATHS, local=("remat", "padded_reader"), earlier=("literal_reader=True",))
+
+IN_4_BITS = "LoRA with --base-bits 4"
+"""The remedy for a model that does not fit."""
 
 DEFAULT_STEPS = 1000
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
@@ -108,6 +111,13 @@ class FinetuneConfig:
     sample_tokens: int = 48
     """Length of the final sample; 0 for none."""
 
+    base_bits: DisallowNone[Literal[4] | None] = None
+    """Hold the frozen projections in 4 bits (NF4, as in QLoRA), in 28% of their memory in bfloat16.
+    Default: as the model stores them."""
+
+    padded_reader: Suppress[bool] = False
+    """Keep the spaces around the cells of a CSV file, as version 0.5 did, for its runs."""
+
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
         for name, least in (
@@ -126,6 +136,8 @@ class FinetuneConfig:
         ):
             if value not in get_args(allowed):
                 raise ValueError(f"{flag} must be one of {', '.join(get_args(allowed))}; got {value}")
+        if self.base_bits not in (None, 4):
+            raise ValueError(f"--base-bits must be 4; got {self.base_bits}")
         try:
             datetime.date.fromisoformat(self.chat_date or "2000-01-01")
         except ValueError:
@@ -136,14 +148,16 @@ def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
     """Returns the settings. Runs of version 0.3 give all of their own, but no `loss_on`."""
     is_legacy = given.keys() >= _STORED_BY_0_3 and "loss_on" not in given
     is_literal = is_legacy or "legacy_reader" in given  # later runs say so themselves
-    return FinetuneConfig(**{"legacy_reader": is_legacy, "literal_reader": is_literal, **given})
+    implied = {"legacy_reader": is_legacy, "literal_reader": is_literal, "padded_reader": is_literal}
+    return FinetuneConfig(**{**implied, **given})
 
 
 def to_task_args(model: str, config: FinetuneConfig) -> tuple[str, ...]:
     """Returns the `--task-args` of a run. They include the defaults, which a release may change."""
     values = {"model": model, **vars(config)}
-    if not config.worker_texts:  # so that a process can join a run that 0.5.0 started
-        del values["worker_texts"]
+    for name in ("worker_texts", "base_bits"):
+        if not values[name]:  # so that a process can join a run that 0.5.0 started
+            del values[name]
     return tuple(f"{name}={value}" for name, value in values.items())
 
 

@@ -9,7 +9,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array
+from jaxtyping import PyTree
+from rich.filesize import decimal
 
+from gossip_jax.runner.tasks import progress
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.pretrained import (
@@ -29,10 +32,17 @@ from gossip_jax.runner.tasks.pretrained import (
 from gossip_jax.runner.tasks.pretrained.examples import Encoder
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.tasks.pretrained.packing import Packed
-from gossip_jax.runner.tasks.pretrained.settings import DEFAULT_STEPS, FinetuneConfig, from_keywords
+from gossip_jax.runner.tasks.pretrained.settings import (
+    DEFAULT_STEPS,
+    IN_4_BITS,
+    FinetuneConfig,
+    from_keywords,
+)
 from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.cli import DoesNotFitError
 
 LOSS = Metric(
     name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
@@ -111,6 +121,11 @@ class Finetuning:
                 )
         self.base, self.config = base, with_template_text(config)
         self.lora = lora.configured(config, base.architecture)
+        self._quantises = bool(config.base_bits) and not base.architecture.is_quantised
+        self._is_in_4_bits = bool(config.base_bits) or base.architecture.is_quantised
+        if self.lora is None and self._is_in_4_bits:
+            remedy = "leave out --base-bits" if self._quantises else "give the unquantised model"
+            raise ValueError(f"--lora-rank 0 cannot train weights in 4 bits: use LoRA, or {remedy}")
         self._held_out: np.ndarray | Packed | None = None  # a sequence, for the sample
         self.has_chats = False
 
@@ -142,7 +157,7 @@ class Finetuning:
         return Task(
             name="finetune",
             data=self.data,
-            frozen=lambda: self.base.checkpoint.load(),
+            frozen=self.frozen,
             init=self.init,
             loss=self.loss,
             score=self.score,
@@ -183,6 +198,7 @@ class Finetuning:
             is_legacy=config.legacy_reader,
             is_literal=config.literal_reader,
             train_split=config.split,
+            keeps_padding=config.padded_reader,
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
         if config.context == "auto":
@@ -203,6 +219,19 @@ class Finetuning:
         self.has_chats = texts.train.tokens.tally.chats > 0
         stream = dataclasses.replace(dataset.train, texts=readers.decode(self.config.worker_texts))
         return dataclasses.replace(dataset, train=stream)
+
+    def frozen(self) -> PyTree:
+        """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit."""
+        checkpoint, limit = self.base.checkpoint, memory.host_limit()
+        if (needed := checkpoint.num_bytes(self._quantises)) > limit:
+            least = checkpoint.num_bytes(quantise=True)
+            raise DoesNotFitError(
+                f"out of memory: the pretrained weights need {decimal(needed)} on the host, and "
+                f"{decimal(int(limit))} are available; use a smaller model"
+                + f", or {IN_4_BITS}, which needs {decimal(least)}"
+                * (least < limit)
+            )
+        return checkpoint.load(self._quantises)
 
     def init(self, key: Array, frozen: Any) -> Any:
         """Returns trained parameters with which the model equals the pretrained one."""
@@ -240,9 +269,19 @@ class Finetuning:
         if self.lora is None:
             export.write_full(self.base, params, folder, dtype)
         elif merge:
-            export.write_merged(self.base, self.lora, params, folder, dtype)
+            export.write_merged(self.base, self.lora, params, folder, dtype, self._quantises)
+            if self._is_in_4_bits:
+                progress.note(
+                    "merged the adapter into the 4-bit weights that it was trained on, which differ "
+                    "from the original ones; the result is not quantised"
+                )
         else:
             export.write_adapter(self.base, self.lora, params, folder, dtype)
+            if self._quantises:
+                progress.note(
+                    "the adapter was trained on a 4-bit base: load it with quantization_config="
+                    'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
+                )
         export.write_as_trained(self.base, self.encoder, self.config.chat_template_text, folder)
 
     def _prompt(self) -> list[int]:

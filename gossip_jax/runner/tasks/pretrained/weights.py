@@ -1,7 +1,9 @@
 """Reads and writes Hugging Face safetensors checkpoints, in one file or sharded."""
 
+import contextlib
 import dataclasses
 import hashlib
+import itertools
 import json
 import math
 import re
@@ -15,7 +17,8 @@ import safetensors
 import safetensors.numpy
 from flax import traverse_util
 
-from gossip_jax.runner.tasks.pretrained import hub, llama
+from gossip_jax.runner.tasks import progress
+from gossip_jax.runner.tasks.pretrained import bnb, hub, llama, nf4
 from gossip_jax.runner.tasks.pretrained.architecture import Architecture
 
 SINGLE = "model.safetensors"
@@ -47,7 +50,8 @@ class Checkpoint:
     is used, as in transformers 5.
 
     Attributes:
-      tensors: those that the model uses, by their Hugging Face names.
+      tensors: those that the model uses, by their Hugging Face names. One that is stored in NF4 is
+        described as `read` returns it.
 
     Raises:
       ValueError: a file is missing or damaged, or the tensors do not match the architecture.
@@ -57,7 +61,17 @@ class Checkpoint:
         self._folder = folder
         self._architecture = architecture
         self._files = _weight_files(folder)
-        found = {name: tensor for file in self._files for name, tensor in header(file).items()}
+        self._stored = {name: tensor for file in self._files for name, tensor in header(file).items()}
+        self._packed = {
+            name
+            for name in self._stored
+            if architecture.is_quantised and name + bnb.STATE in self._stored
+        }
+        parts = {name + suffix for name in self._packed for suffix in bnb.SUFFIXES}
+        found = {name: tensor for name, tensor in self._stored.items() if name not in parts}
+        for name in sorted(self._packed):
+            with self._reading(name):
+                found[name] = Tensor(found[name].file, bnb.shape_of(self._raw(name + bnb.STATE)), "F32")
         self.tensors = self._matching(found)
         if HEAD in found and HEAD not in self.tensors:
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
@@ -70,23 +84,65 @@ class Checkpoint:
         """The type of the model: that of its embedding."""
         return _DTYPES[self.tensors[EMBEDDING].dtype]
 
-    def read(self, name: str) -> np.ndarray:
-        """One tensor in its stored type; raises ValueError if it is not finite."""
+    def read(self, name: str, quantise: bool = False) -> np.ndarray:
+        """One tensor with the values that `load` gives it; raises ValueError if it is damaged.
+
+        It has its stored type, or float32 if it is in 4 bits.
+        """
+        if self._in_4_bits(name, quantise):
+            return self._quantised(name).to_float32(self.tensors[name].shape)
         return read(self.tensors[name].file, name)
 
-    def load(self) -> Any:
+    def num_bytes(self, quantise: bool = False) -> int:
+        """The least memory that the result of `load` takes."""
+        return sum(
+            nf4.num_blocks(one.shape) * (nf4.BLOCK // 2 + 4)
+            if self._in_4_bits(name, quantise)
+            else one.nbytes
+            for name, one in self.tensors.items()
+        )
+
+    def load(self, quantise: bool = False) -> Any:
         """The "params" collection of `llama.Llama`: host arrays in their stored types.
 
-        bfloat16 arrays are viewed as uint16; `llama.cast` says why.
+        bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
+        to NF4, one at a time, unless the model was saved in NF4.
         """
-        loaded = {}
-        for path, leaf in _flat_shapes(self._architecture).items():
-            names = names_of(path, leaf.shape)
+        loaded, report, counter = {}, progress.Reporter(), itertools.count(1)
+
+        def count() -> None:
+            report(
+                f"loaded {next(counter):,} of {len(self.tensors):,} tensors"
+                + ", quantising to 4 bits" * quantise
+            )
+
+        def stacked(names: list[str]) -> np.ndarray:
             dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
-            array = _aligned_empty(leaf.shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
-            for name, part in zip(names, _layers(path, array), strict=True):
-                part[...] = self.read(name)
-            loaded[path] = array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
+            shape = len(names), *self.tensors[names[0]].shape
+            array = _aligned_zeros(shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
+            for row, name in enumerate(names):
+                array[row] = self.read(name)
+                count()
+            return array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
+
+        for path, leaf in _flat_shapes(self._architecture).items():
+            names, module = names_of(path, leaf.shape), path[:-1]
+            wide = [name for name in names if not self._in_4_bits(name, quantise)]
+            if wide == names or leaf.ndim < 3:  # a quantised output layer is widened once
+                loaded[path] = stacked(names).reshape(leaf.shape)
+                continue
+            blocks = nf4.num_blocks(leaf.shape[1:])
+            codes = _aligned_zeros((len(names), blocks * nf4.BLOCK // 2), np.dtype(np.uint8))
+            scales = _aligned_zeros((len(names), blocks), _DTYPES["F32"])
+            for layer, name in enumerate(names):
+                if name not in wide:
+                    codes[layer], scales[layer] = self._quantised(name)
+                    count()
+            loaded[*module, "codes"], loaded[*module, "scales"] = codes, scales
+            if wide:
+                rows = [wide.index(name) if name in wide else -1 for name in names]
+                loaded[*module, "row"] = np.array(rows, np.int32)
+                loaded[llama.UNQUANTISED, module[-1]] = stacked(wide)
         return traverse_util.unflatten_dict(loaded)
 
     def checksum(self) -> str:
@@ -102,6 +158,27 @@ class Checkpoint:
                 raise _damaged(file, "its checksum differs from that on Hugging Face")
             combined.update(digest.encode())
         return combined.hexdigest()[:16]
+
+    def _in_4_bits(self, name: str, quantise: bool) -> bool:
+        return name in self._packed if self._packed else quantise and name.endswith("_proj.weight")
+
+    def _quantised(self, name: str) -> nf4.Quantised:
+        if name not in self._packed:
+            return nf4.quantise(self.read(name))
+        with self._reading(name):
+            return bnb.read(lambda suffix: self._raw(name + suffix))
+
+    def _raw(self, name: str) -> np.ndarray:
+        if name not in self._stored:
+            raise ValueError(f"{name} is missing")
+        return _unchecked(self._stored[name].file, name)
+
+    @contextlib.contextmanager
+    def _reading(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except ValueError as error:
+            raise ValueError(f"{self._stored[name].file}: {name} cannot be read: {error}") from error
 
     def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
         problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
@@ -121,12 +198,16 @@ class Checkpoint:
 
 def read(file: Path, name: str) -> np.ndarray:
     """One tensor of a file in its stored type; raises ValueError if it is not finite."""
-    # Opened for each tensor, because the pages of an open file count as resident memory.
-    with safetensors.safe_open(file, framework="numpy") as opened:
-        tensor = opened.get_tensor(name)
+    tensor = _unchecked(file, name)
     if not np.isfinite(tensor).all():
         raise _damaged(file, f"{name} contains NaN or infinity")
     return tensor
+
+
+def _unchecked(file: Path, name: str) -> np.ndarray:
+    # Opened for each tensor, because the pages of an open file count as resident memory.
+    with safetensors.safe_open(file, framework="numpy") as opened:
+        return opened.get_tensor(name)
 
 
 def require(found: Mapping[str, Tensor], name: str, shape: tuple[int, ...], problem: str) -> Tensor:
@@ -249,8 +330,8 @@ def _damaged(file: Path, reason: str) -> ValueError:
     return ValueError(f"{file} is damaged ({reason}); delete {file.resolve()} and download it again")
 
 
-def _aligned_empty(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
     size = math.prod(shape) * dtype.itemsize
-    raw = np.empty(size + _ALIGNMENT, np.uint8)
+    raw = np.zeros(size + _ALIGNMENT, np.uint8)
     offset = -raw.ctypes.data % _ALIGNMENT
     return raw[offset : offset + size].view(dtype).reshape(shape)

@@ -4,6 +4,7 @@ import collections
 import csv
 import io
 import itertools
+import mmap
 import re
 import tempfile
 from collections.abc import Collection, Iterator
@@ -30,15 +31,19 @@ class _Dialect(NamedTuple):
     header_row: int  # from 1
     start: int  # the character after the header
     merit: tuple[bool, float]  # whether it has a known column, and the share of rows that fit
+    is_padded: bool = False  # whether spaces around cells are to be dropped
 
 
-def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterator[tuple[str, object]]:
+def records(
+    pieces: Iterator[str], name: str, known: Collection[str], strips: bool = True
+) -> Iterator[tuple[str, object]]:
     """Yields each row that is not empty as its place, for messages, and a dict of strings.
 
     Args:
       pieces: the file's characters, with LF line endings.
       name: the file's name, for messages.
       known: names of columns in lower case, by which the header is told from a title above it.
+      strips: whether to drop the spaces around cells, if one follows each delimiter of the header.
 
     Raises:
       ValueError: there is no header, or a row is damaged or too long.
@@ -48,7 +53,7 @@ def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterato
         head += piece
     if not head.strip():
         return
-    dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known)
+    dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known, strips)
     # Through a file, since pyarrow would call a Python stream from threads that outlive an error.
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as copy:
         last = "\n"
@@ -56,13 +61,19 @@ def records(pieces: Iterator[str], name: str, known: Collection[str]) -> Iterato
             copy.write(last := piece)
         copy.write("\n" * (last[-1] != "\n") + dialect.delimiter.join(_END * len(dialect.header)))
         copy.flush()
+        if dialect.is_padded:
+            _strip_cells(copy.name, dialect.delimiter)
         for number, row in _rows(copy.name, name, dialect):
             if "".join(row).strip(f" \n{_DELIMITERS}") and list(row) != dialect.header:
                 yield f"{name}, row {number}", dict(zip(dialect.header, row, strict=True))
 
 
-def _sniff(sample: str, name: str, known: Collection[str]) -> _Dialect:
-    found = [one for delimiter in _DELIMITERS if (one := _dialect(sample, delimiter, known))]
+def _sniff(sample: str, name: str, known: Collection[str], strips: bool) -> _Dialect:
+    found = []
+    for delimiter in _DELIMITERS:
+        padded = strips and _dialect(sample, delimiter, known, is_padded=True)
+        if one := padded or _dialect(sample, delimiter, known):
+            found.append(one)
     best = max(found, key=lambda one: one.merit, default=None)
     if best is None or not (
         best.merit[0] or any(re.fullmatch(r"[^\W\d]\w*", one) for one in best.header)
@@ -74,12 +85,16 @@ def _sniff(sample: str, name: str, known: Collection[str]) -> _Dialect:
     return best if len(best.header) > 1 else best._replace(delimiter=_NO_DELIMITER)
 
 
-def _dialect(sample: str, delimiter: str, known: Collection[str]) -> _Dialect | None:
+def _dialect(
+    sample: str, delimiter: str, known: Collection[str], is_padded: bool = False
+) -> _Dialect | None:
     """Finds the header, and how well the rows fit it, if this is the delimiter."""
     stream = io.StringIO(sample.replace("\r", " "))
     rows = [
         (number, [cell.strip() for cell in row], stream.tell())
-        for number, row in enumerate(csv.reader(stream, delimiter=delimiter), 1)
+        for number, row in enumerate(
+            csv.reader(stream, delimiter=delimiter, skipinitialspace=is_padded), 1
+        )
         if any(map(str.strip, row))
     ]
     widths = collections.Counter(len(cells) for _, cells, _ in reversed(rows))
@@ -93,8 +108,22 @@ def _dialect(sample: str, delimiter: str, known: Collection[str]) -> _Dialect | 
     if not (named or full):
         return None
     number, header, start = (named or full)[0]
+    line = sample[:start].removesuffix("\n").rpartition("\n")[2]
+    line = re.sub('"[^"]*"', '""', line).rstrip(f" {delimiter}")
+    if is_padded and not line.count(f"{delimiter} ") == line.count(delimiter) > 0:
+        return None
     fit = widths[len(header)] / len(rows) if len(header) > 1 else 0.5
-    return _Dialect(delimiter, header, number, start, (bool(named), fit))
+    return _Dialect(delimiter, header, number, start, (bool(named), fit), is_padded)
+
+
+def _strip_cells(path: str, delimiter: str) -> None:
+    """Removes the spaces around each cell from a file, since pyarrow ignores a quote after a space."""
+    ends = re.escape(delimiter) + "\n"
+    cell = re.compile(f' *+((?:"[^"]*+")*+[^{ends}]*+)([{ends}]?)'.encode())
+    with open(path, "r+b") as file:
+        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text:  # writing stays behind it
+            file.writelines(found[1].rstrip(b" ") + found[2] for found in cell.finditer(text))
+        file.truncate()
 
 
 def _is_quoted(path: str, delimiter: str) -> bool:

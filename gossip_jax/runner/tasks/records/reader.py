@@ -45,6 +45,7 @@ class Source:
       is_legacy: read as version 0.3 did, for its runs: every file, as JSON or else as plain text.
       is_literal: read as version 0.4 did: without repairs, and from all that a card may mean.
       train_split: the name of the dataset's split that is trained on. Default: the usual one.
+      keeps_padding: read as version 0.5 did: with the spaces around the cells of a CSV file.
     """
 
     path: Path
@@ -56,6 +57,7 @@ class Source:
     is_legacy: bool = False
     is_literal: bool = False
     train_split: str = ""
+    keeps_padding: bool = False
 
 
 @dataclasses.dataclass
@@ -204,7 +206,8 @@ def _open(
             extras.require("pyarrow", "finetune", name)
             from gossip_jax.runner.tasks.records import delimited
 
-            rows = delimited.records(pieces, name, formats.known_fields(source.field))
+            strips = repairs and not source.keeps_padding
+            rows = delimited.records(pieces, name, formats.known_fields(source.field), strips)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
             rows = json_lines.unwrapped(rows, formats.known_fields(source.field)) if repairs else rows

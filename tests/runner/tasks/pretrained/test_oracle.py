@@ -1,13 +1,15 @@
 """Comparisons with transformers, and with a real model from Hugging Face."""
 
+import jax
 import numpy as np
 import pytest
 
-from gossip_jax.runner.tasks.pretrained import export, hub, llama, lora
+from gossip_jax.runner.tasks.pretrained import adapter, export, hub, llama, lora, nf4, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from tests.runner.tasks.pretrained.test_export import random_adapters, with_head
 from tests.runner.tasks.pretrained.test_llama import TOKENS, logits_of
+from tests.runner.tasks.pretrained.test_nf4 import finetuning
 from tests.support import tiny_llama, transformers_oracle
 
 pytestmark = pytest.mark.slow
@@ -59,3 +61,54 @@ def test_logits_of_smollm2_equal_those_of_transformers(smollm2):
     tokens = np.array([smollm2.tokenizer.encode(tiny_llama.text(6))])
     expected = transformers_oracle.ask(transformers_oracle.logits, smollm2.folder, tokens)
     np.testing.assert_allclose(logits(smollm2, tokens), expected, atol=1e-3)
+
+
+def assert_as_in_peft(folder, tokens, tmp_path):
+    """Compares the logits, and the gradients of an exported adapter, on a 4-bit base."""
+    task = finetuning(folder, base_bits=4, lora_alpha=0.5)
+    frozen, adapters = task.frozen(), random_adapters(task.lora, task.base)
+    task.export(adapters, tmp_path)
+    quantise = not task.base.architecture.is_quantised
+    expected, gradients = transformers_oracle.ask(transformers_oracle.qlora, tmp_path, tokens, quantise)
+    model = llama.Llama(task.base.architecture, lora_scale=task.lora.scale)
+    found = logits_of(model, {"params": frozen, "lora": adapters}, tokens)
+    np.testing.assert_allclose(found, expected, atol=1e-3)
+    ours = weights.unstack(jax.device_get(jax.jit(jax.grad(task.loss))(adapters, tokens, frozen)))
+    assert len(ours) == len(gradients)
+    for name, gradient in ours.items():
+        theirs = gradients[adapter.tensor_name(name)]
+        np.testing.assert_allclose(gradient, theirs, atol=1e-3 * abs(theirs).max(), err_msg=name)
+
+
+@transformers_oracle.installed
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"bnb_4bit_quant_storage": "bfloat16"},
+        {"bnb_4bit_use_double_quant": True, "llm_int8_skip_modules": ["model.layers.1.mlp", "q_proj"]},
+    ],
+    ids=["stored as floats", "double, skipped, with the output layer"],
+)
+def test_a_model_that_bitsandbytes_saved_trains_as_in_peft(options, tmp_path):
+    # Qwen's tokenizer adds a token, for which PEFT would enlarge a full embedding.
+    original = tiny_llama.write(tmp_path / "original", "qwen2", num_hidden_layers=3, vocab_size=328)
+    transformers_oracle.ask(transformers_oracle.save_in_nf4, original, tmp_path / "saved", options)
+    assert_as_in_peft(tmp_path / "saved", TOKENS, tmp_path)
+
+
+@transformers_oracle.installed
+def test_smollm2_has_the_codes_of_bitsandbytes_and_trains_as_in_peft(smollm2, tmp_path):
+    saved, options = tmp_path / "saved", {"bnb_4bit_use_double_quant": True}
+    transformers_oracle.ask(transformers_oracle.save_in_nf4, smollm2.folder, saved, options)
+    ours, theirs = smollm2.checkpoint.load(quantise=True), Pretrained(str(saved)).checkpoint.load()
+    for block in ("self_attn", "mlp"):
+        for name, module in ours["layers"][block].items():
+            both = module["codes"], theirs["layers"][block][name]["codes"]
+            for layer in np.flatnonzero(np.not_equal(*both).any(axis=1)):  # only ties may differ
+                weight = smollm2.checkpoint.read(f"model.layers.{layer}.{block}.{name}.weight")
+                each = [nf4.Quantised(codes[layer], module["scales"][layer]) for codes in both]
+                errors = [abs(one.to_float32(weight.shape) - weight) for one in each]
+                np.testing.assert_allclose(*errors, rtol=1e-5)
+    tokens = np.array([smollm2.tokenizer.encode(tiny_llama.text(3))], np.int32)
+    for folder in (smollm2.folder, saved):
+        assert_as_in_peft(folder, tokens, tmp_path)
