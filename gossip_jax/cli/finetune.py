@@ -273,10 +273,10 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
     for name, value in given.items():
         if name == "chat_template_text" and value != own.chat_template_text:
             raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
-        if value != getattr(own, name):
+        if value != (before := getattr(own, name)):
             raise ValueError(
-                f"{flag(name)} is {value}, but {getattr(own, name)} in the run in {path}, and "
-                f"--resume cannot change it: leave it out"
+                f"{flag(name)} is {value}, but {'not set' if before is None else before} in the run in "
+                f"{path}, and --resume cannot change it: leave it out"
             )
     config = stored.replace(**_run_settings(options), task_args=arguments)
     if datasets.is_pinned_as(stored.data.text_file, config.data.text_file):

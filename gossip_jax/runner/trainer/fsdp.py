@@ -98,9 +98,10 @@ def place(
         group.hosts or [0], layout.devices_by_rank(group), counts, strict=True
     ):
         if len(local) < (needed := count * devices_per_worker):
+            remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" * (local[0].platform == "cpu")
             raise ValueError(
                 f"--devices-per-worker {devices_per_worker} needs {needed} devices in process "
-                f"{process}, which has {len(local)}"
+                f"{process}, which has {len(local)}{remedy}"
             )
         devices += local[:needed]
     grid = np.array(devices).reshape(num_workers, devices_per_worker)

@@ -147,10 +147,14 @@ class Checkpoint:
 
     def checksum(self) -> str:
         """A digest of all weight files. Those from the Hub's cache are verified on the way."""
-        combined = hashlib.sha256()
+        combined, report = hashlib.sha256(), progress.Reporter()
         for file in self._files:
+            own, size = hashlib.sha256(), file.stat().st_size
             with file.open("rb") as opened:
-                digest = hashlib.file_digest(opened, "sha256").hexdigest()
+                while piece := opened.read(2**20):
+                    own.update(piece)
+                    report(f"checksum of {file.name}: {opened.tell() / size:.0%}")
+            digest = own.hexdigest()
             # The cache links each large file to a blob that is named after its SHA-256.
             blob = file.readlink() if file.is_symlink() else file
             is_cached = blob.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", blob.name)
