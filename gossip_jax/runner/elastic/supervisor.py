@@ -86,6 +86,7 @@ class _Trainer:
         self.is_starting = True  # until it reaches its first epoch
         self.awaits_heartbeat = False
         self.snapshot_barrier: int | None = None  # the number of its latest
+        self.has_begun_snapshot = False  # whether it has passed such a barrier
 
     @property
     def is_done(self) -> bool:
@@ -270,6 +271,7 @@ class Supervisor:
                 if self._trainer:
                     if number == self._trainer.snapshot_barrier:
                         self._snapshots.clear()  # from now on, only the new one is worth waiting for
+                        self._trainer.has_begun_snapshot = True
                     self._trainer.connection.try_send(message)
             case Halt():
                 self._halt()
@@ -404,7 +406,7 @@ class Supervisor:
 
     def _wait_for_snapshot(self) -> None:
         """Lets the trainer finish a snapshot that it is writing, unless it has died or hangs."""
-        if not (trainer := self._trainer) or trainer.snapshot_barrier is None:
+        if not (trainer := self._trainer) or not trainer.has_begun_snapshot:
             return
         timeout, deadline = self._options.peer_timeout, self._clock.now + self._options.join_timeout
         with contextlib.suppress(OSError):  # it has died

@@ -31,7 +31,8 @@ def count(assignment: Assignment, process: int, script: str) -> int:
 
     Scripts: "fail", "crash" and "stop" act in epoch 6, and "linger" at the end; with "once", only
     in the first generation. "until N" trains until a later generation has N processes. "deaf" only
-    reports a SIGTERM, and "plugin" holds the GIL before the first epoch.
+    reports a SIGTERM, and "plugin" holds the GIL before the first epoch. With "late", only process 0
+    reaches the first snapshot.
     """
     start, client, words = assignment.start, assignment.client, script.split()
     if "once" in words and start.generation > 1:
@@ -62,6 +63,9 @@ def count(assignment: Assignment, process: int, script: str) -> int:
             if "stop" in words:
                 os.kill(os.getpid(), signal.SIGSTOP)
         time.sleep(0.05 if is_endless else 0)
+        if "late" in words:
+            print("before the first snapshot")
+            time.sleep(PATIENCE if process else 0)
         client.all_gather(BARRIER)
         total += sum(present)
         assignment.snapshots.write(Position(epoch + 1), {}, [("total", total)])
@@ -280,6 +284,13 @@ def test_a_signal_reaches_the_trainer(number, fork):
     run = Run(fork, *["until 1"] * 2)
     run[1].signal(number)
     assert run.codes() == [PEER_LOST, 128 + number]
+
+
+def test_a_snapshot_that_has_not_begun_is_not_waited_for(fork):
+    run = Run(fork, "late once", "late once", join_timeout=2 * PATIENCE)
+    run[0].expect("before the first snapshot")
+    run[1].kill()
+    assert result(run[0]) == (0, EPOCHS)
 
 
 def test_a_signal_is_repeated_to_the_next_trainer(fork):

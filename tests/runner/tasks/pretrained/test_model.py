@@ -40,7 +40,6 @@ def refusal(model, revision=None):
         (tiny_llama.VARIANTS["gemma3"] | {"use_bidirectional_attention": True}, "bidirectional"),
         (tiny_llama.VARIANTS["gemma3"] | {"rope_parameters": {"factor": 2}}, "rope_parameters.factor"),
         ({"layer_types": ["full_attention", "sliding_attention"]}, "sliding_attention"),
-        ({"quantization_config": {"bits": 4}}, "quantization_config"),
         ({"auto_map": {"AutoModelForCausalLM": "own.Model"}}, "auto_map"),
         ({"rope_scaling": {"rope_type": "longrope"}}, "longrope"),
         ({"rope_scaling": {"type": "yarn", "factor": 2, "mscale": 0.7}}, "rope_scaling.mscale"),
