@@ -102,7 +102,8 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
     found, expected = own._replace(**free).flat(), metrics._replace(**free).flat()
     expected["worker_validation_accuracy"][GONE] = np.nan  # an isolated worker still has a score
     assert found == {
-        name: pytest.approx(value, rel=1e-5, nan_ok=True) for name, value in expected.items()
+        name: pytest.approx(value, rel=1e-5, nan_ok=name == "worker_validation_accuracy")
+        for name, value in expected.items()
     }
     (here, there) = evaluation.result(three, left), evaluation.result(whole, isolated)
     assert np.isnan(here.scores["worker_accuracy"][GONE])

@@ -103,6 +103,7 @@ def test_a_damaged_weight_is_named(changes, expected, tmp_path):
     ("config", "name"),
     [
         ({"quant_method": "gptq", "bits": 4}, "gptq"),
+        ({"bits": 4}, "quantization_config: an unnamed format"),
         (NF4 | {"bnb_4bit_quant_type": "fp4"}, "bitsandbytes fp4"),
         (NF4 | {"load_in_4bit": False, "load_in_8bit": True}, "bitsandbytes int8"),
     ],
