@@ -11,6 +11,7 @@ the lowered program, and XLA is slow to propagate shardings through many calls.
 from typing import Any
 
 import jax.numpy as jnp
+import numpy as np
 from jax import Array, lax
 
 _MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
@@ -18,8 +19,10 @@ _MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
 
 def difference(a: Array, b: Array) -> Array:
     """Returns `a - b`, which is 0 for equal infinities and saturates instead of overflowing."""
-    largest, plain = float(jnp.finfo(a.dtype).max), _zero_if(_same_infinity(a, b), a - b)
-    return clip_if(jnp.isfinite(a) & jnp.isfinite(b), plain, largest)
+    plain = a - b
+    largest = np.array(jnp.finfo(plain.dtype).max, plain.dtype)
+    are_finite = lax.is_finite(a) & lax.is_finite(b)
+    return lax.select(are_finite, lax.clamp(-largest, plain, largest), _zero_if(a == b, plain))
 
 
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:

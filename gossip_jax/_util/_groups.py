@@ -124,17 +124,13 @@ class Groups:
     def join(self, leaves: Sequence[Array]) -> list[Array]:
         """Returns the array of each group."""
 
-        def row(index: int) -> Array:
-            leaf = leaves[index]
-            padding = self.lengths[index] - leaf.size if self.lengths else 0
-            flat = lax.reshape(leaf, (1, leaf.size))
-            return jnp.pad(flat, ((0, 0), (0, padding))) if padding else flat
+        def padded(index: int) -> Array:
+            padding = self.lengths[index] - leaves[index].size if self.lengths else 0
+            return jnp.pad(leaves[index].ravel(), (0, padding)) if padding else leaves[index]
 
         def joined(group: tuple[int, ...]) -> Array:
-            # Joined as rows. On CPU, XLA fuses a concatenation along the first axis with the operations
-            # that made its operands, and then runs all of those for every entry.
-            whole = lax.concatenate([row(index) for index in group], 1)
-            return whole.reshape(whole.size if self.lengths else (len(group), *self.shapes[group[0]]))
+            whole = concatenated([*map(padded, group)])
+            return whole if self.lengths else whole.reshape(len(group), *self.shapes[group[0]])
 
         return [leaves[group[0]] if len(group) == 1 else joined(group) for group in self.indices]
 
@@ -143,10 +139,10 @@ class Groups:
 
         @functools.cache
         def hidden(offset: int) -> Array:
-            # XLA compiles equal kernels once. The offset is hidden in a vector behind a barrier: as a
-            # scalar constant it would be fused, and give each leaf a kernel of its own.
-            pair = lax.optimization_barrier(np.array([offset, offset + 1], np.uint32))
-            return lax.index_in_dim(pair, 0, keepdims=False)
+            # XLA compiles equal kernels once. The offset is hidden in an irregular vector: a scalar, a
+            # range or a repeated number would be fused, and give the leaf a kernel of its own.
+            vector = lax.optimization_barrier(np.array([offset, 1, 0], np.uint32))
+            return lax.index_in_dim(vector, 0, keepdims=False)
 
         leaves: dict[int, Array] = {}
         for group, array in zip(self.indices, arrays, strict=True):
@@ -160,6 +156,13 @@ class Groups:
                 leaves[index] = piece.reshape(self.shapes[index])
                 start += self.lengths[index] if self.lengths else 1
         return [leaves[index] for index in range(len(leaves))]
+
+
+def concatenated(arrays: Sequence[Array]) -> Array:
+    """The entries of all arrays, as a vector."""
+    # Joined as rows. On CPU, XLA fuses a concatenation along the first axis with the operations that
+    # made its operands, and then runs all of those for every entry.
+    return lax.concatenate([lax.reshape(one, (1, one.size)) for one in arrays], 1).ravel()
 
 
 def for_each_row(function: Callable[..., PyTree], *stacks: Array) -> PyTree:

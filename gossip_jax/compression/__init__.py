@@ -5,9 +5,10 @@ always decodes to zeros.
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -17,10 +18,12 @@ from jax.typing import DTypeLike
 
 from gossip_jax import checks, limits
 from gossip_jax.compression import _bitpack, _select
-from gossip_jax.compression._blocks import Blocks, blockwise
+from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""
+
+_Cut = TypeVar("_Cut", Blocks, JoinedBlocks)
 
 _MAX_BLOCK = 2**16  # entries of a chunk or tile, so that an index fits in two bytes
 _MAX_COMPARED_BINS = 4  # comparing with so few compiles and runs faster than indexing
@@ -110,7 +113,13 @@ def top_k(
     if not isinstance(values, Compressor | None):
         raise TypeError(f"top_k: values must be a compressor, such as quantise_std(2); got {values!r}")
     is_packed = bool(tile or values) if pack_indices is None else pack_indices
-    sparsifier = _TopK(fraction, chunk, tile, values or identity(), is_packed)
+    index_dtype = np.dtype("uint16" if chunk or tile else "int32")
+    blocks = (
+        functools.partial(Blocks.tiles, tile=tile)
+        if tile
+        else functools.partial(Blocks.chunks, chunk=chunk)
+    )
+    sparsifier = _TopK(fraction, blocks, values or identity(), is_packed, index_dtype)
     arguments = [
         f"{fraction:g}",
         chunk and f"{chunk}",
@@ -119,7 +128,7 @@ def top_k(
         is_packed != bool(tile or values) and f"pack_indices={is_packed}",
     ]
     name = f"top_k({', '.join(argument for argument in arguments if argument)})"
-    return Compressor(name, sparsifier.encode, sparsifier.decode, sparsifier.mask)
+    return sparsifier.as_compressor(name)
 
 
 def _block_side(name: str, value: int | None, most: int) -> int | None:
@@ -131,29 +140,42 @@ def _block_side(name: str, value: int | None, most: int) -> int | None:
 
 
 @dataclasses.dataclass(frozen=True)
-class _TopK:
+class _TopK(Generic[_Cut]):
     """A message is the encoded values, [blocks, k], followed by their indices within the blocks."""
 
     fraction: float
-    chunk: int | None
-    tile: int | None
+    blocks: Callable[[Sequence[int]], _Cut]  # of an array of a shape
     values: Compressor
     is_packed: bool
+    index_dtype: np.dtype  # unless they are packed
+
+    def as_compressor(self, name: str) -> Compressor:
+        return Compressor(name, self.encode, self.decode, self.mask)
+
+    @staticmethod
+    def of(compressor: Compressor) -> "_TopK[Any] | None":
+        """Inverts `as_compressor`. None for any other, also if a user replaced one of the functions."""
+        found = getattr(compressor.decode, "__self__", None)
+        return (
+            found
+            if isinstance(found, _TopK) and compressor == found.as_compressor(compressor.name)
+            else None
+        )
 
     def encode(self, array: Array, key: Array) -> Array:
         if not array.size:
             return jnp.zeros(0, jnp.uint8)
-        blocks = self._blocks(array.shape)
+        blocks = self.blocks(array.shape)
 
         def select(rows: Array) -> tuple[Array, Array]:
-            indices = _select.largest(rows, _count(self.fraction, blocks.size), self.is_packed)
+            indices = _select.largest(rows, self.kept(blocks.size), self.is_packed)
             return jnp.take_along_axis(rows, indices.view(jnp.uint32), 1, mode="clip"), indices
 
         values, indices = blockwise(select, blocks.split(array))
         if self.is_packed:
             index_bytes = _bitpack.pack_indices(indices, blocks.size)
         else:
-            index_bytes = indices.astype(self._index_dtype).ravel().view(jnp.uint8)
+            index_bytes = indices.astype(self.index_dtype).ravel().view(jnp.uint8)
         return jnp.concatenate([self.values.encode(values, key), index_bytes])
 
     def decode(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
@@ -168,7 +190,7 @@ class _TopK:
         """The values in a message and their `Blocks.positions`, as two vectors."""
         value_bytes, indices = self._parse(message, shape)
         values = self.values.decode(value_bytes, indices.shape, dtype, key)
-        return values.ravel(), self._blocks(shape).positions(indices).ravel()
+        return values.ravel(), self.blocks(shape).positions(indices).ravel()
 
     def mask(self, message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
         if not math.prod(shape):
@@ -176,25 +198,27 @@ class _TopK:
         _, indices = self._parse(message, shape)
         return self._scatter(jnp.ones(indices.shape, bool), indices, shape)
 
-    @property
-    def _index_dtype(self) -> np.dtype:
-        return np.dtype("uint16" if self.chunk or self.tile else "int32")
+    def kept(self, size: int) -> int:
+        """k, for a block of `size` entries."""
+        return _count(self.fraction, size)
 
-    def _blocks(self, shape: Sequence[int]) -> Blocks:
-        return Blocks.tiles(shape, self.tile) if self.tile else Blocks.chunks(shape, self.chunk)
+    def index_bytes(self, count: int, size: int) -> int:
+        """The bytes that the indices of `count` blocks of `size` entries take."""
+        if self.is_packed:
+            return _bitpack.packed_indices_size(count, self.kept(size), size)
+        return count * self.kept(size) * self.index_dtype.itemsize
 
     def _parse(self, message: Array, shape: Sequence[int]) -> tuple[Array, Array]:
         """Splits a message into the bytes of its values, and its indices: int32 [blocks, k]."""
-        blocks = self._blocks(shape)
-        layout = blocks.count, _count(self.fraction, blocks.size)
+        blocks = self.blocks(shape)
+        layout = blocks.count, self.kept(blocks.size)
+        end = message.size - self.index_bytes(blocks.count, blocks.size)
         if self.is_packed:
-            end = message.size - _bitpack.packed_indices_size(*layout, blocks.size)
             return message[:end], _bitpack.unpack_indices(message[end:], *layout, blocks.size)
-        end = message.size - math.prod(layout) * self._index_dtype.itemsize
-        return message[:end], message[end:].view(self._index_dtype).astype(jnp.int32).reshape(layout)
+        return message[:end], message[end:].view(self.index_dtype).astype(jnp.int32).reshape(layout)
 
     def _scatter(self, values: Array, indices: Array, shape: Sequence[int]) -> Array:
-        blocks = self._blocks(shape)
+        blocks = self.blocks(shape)
 
         def place(values: Array, indices: Array) -> Array:
             rows = jnp.broadcast_to(jnp.arange(len(values))[:, None], indices.shape)
@@ -316,13 +340,11 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
         levels = jnp.clip(jnp.round((flat - mean) / width), -bins // 2, bins // 2 - 1)
         codes = levels.astype(jnp.int32) + bins // 2
         # Summing offsets from the bins' centres keeps the sums small, and so accurate in long arrays.
-        offsets = jax.ops.segment_sum(flat - mean - levels * width, codes, bins)
-        if bins > _MAX_COMPARED_BINS:
-            counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins).astype(flat.dtype)
-        else:
-            counts = (codes[None] == np.arange(bins, dtype=np.int32)[:, None]).sum(1).astype(flat.dtype)
+        offsets, counts = _sums_and_counts(flat - mean - levels * width, codes, bins)
         centres = jnp.arange(-bins // 2, bins // 2, dtype=flat.dtype) * width
-        table = (mean + (centres + offsets / jnp.maximum(counts, 1))).astype(array.dtype)
+        table = (mean + (centres + offsets / jnp.maximum(counts, 1).astype(flat.dtype))).astype(
+            array.dtype
+        )
         return jnp.concatenate([table.view(jnp.uint8), _bitpack.pack(codes, bits)])
 
     def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
@@ -333,6 +355,18 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
         return lax.select_n(codes, *(jnp.broadcast_to(mean, shape) for mean in table))
 
     return Compressor(f"quantise_std({bits}{'' if sigmas == 6 else f', {sigmas:g}'})", encode, decode)
+
+
+def _sums_and_counts(values: Array, codes: Array, bins: int) -> tuple[Array, Array]:
+    """The sum and the number of the values in each bin."""
+    if bins > _MAX_COMPARED_BINS:
+        return jax.ops.segment_sum(values, codes, bins), jax.ops.segment_sum(
+            jnp.ones_like(codes), codes, bins
+        )
+    is_in = codes[None] == lax.iota(jnp.int32, bins)[:, None]
+    terms = jnp.where(is_in, lax.stop_gradient(values)[None], 0), is_in.astype(jnp.int32)
+    zeros = tuple(np.zeros((), one.dtype) for one in terms)
+    return lax.reduce(terms, zeros, lambda a, b: (a[0] + b[0], a[1] + b[1]), [1])  # in one kernel
 
 
 def _header(message: Array, count: int, dtype: Any) -> tuple[Array, Array]:

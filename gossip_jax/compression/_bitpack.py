@@ -23,9 +23,8 @@ def pack(codes: Array, width: int) -> Array:
     codes = codes.ravel()
     if not width:
         return jnp.zeros(0, jnp.uint8)
-    if 8 % width:  # codes straddle bytes, so go through single bits
-        bits = codes.astype(jnp.uint32)[:, None] >> np.arange(width, dtype=np.uint32)[None]
-        return pack(bits & np.uint32(1), 1)
+    if 8 % width:
+        return _regrouped(codes, width, 8)[: packed_size(codes.size, width)].astype(jnp.uint8)
     groups = _runs(codes.astype(jnp.uint8), 8 // width)
     return (groups << _shifts(width)).sum(axis=1, dtype=jnp.uint8)
 
@@ -35,10 +34,17 @@ def unpack(message: Array, count: int, width: int) -> Array:
     if not width:
         return jnp.zeros(count, jnp.int32)
     if 8 % width:
-        bits = unpack(message, count * width, 1).reshape(count, width)
-        return (bits << np.arange(width, dtype=np.int32)[None]).sum(axis=1, dtype=jnp.int32)
+        return _regrouped(message, 8, width)[:count].astype(jnp.int32)
     codes = (message[:, None] >> _shifts(width)) & np.uint8(2**width - 1)
     return codes.ravel()[:count].astype(jnp.int32)
+
+
+def _regrouped(fields: Array, old: int, new: int) -> Array:
+    """Cuts a stream of fields of `old` bits into fields of `new` bits, which may straddle them."""
+    offsets = old * np.arange(new)[None, None] - new * np.arange(old)[None, :, None]
+    left, right = (np.clip(sign * offsets, 0, 31).astype(np.uint32) for sign in (1, -1))
+    pieces = _runs(fields.astype(jnp.uint32), new)[:, None] << left >> right
+    return (pieces.sum(2, jnp.uint32) & np.uint32(2**new - 1)).ravel()
 
 
 def _runs(array: Array, length: int) -> Array:
@@ -81,12 +87,22 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     width, length = _elias_fano(count, size)
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
     if length <= _MAX_COMPARED:
+        bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
         ones = (lax.cumsum(bits[:, None], 2) <= ranks[..., None]).sum(2, jnp.int32)
     else:
-        ones = first_ones(as_words(bits), count)
+        ones = first_ones(_words_of_rows(message[end:], rows, length), count)
     return ((ones - ranks) << width) | low
+
+
+def _words_of_rows(bitmap: Array, rows: int, length: int) -> Int32[Array, "rows n"]:
+    """Cuts packed bits into rows of words. Past its `length` bits, a row holds any bits."""
+    shape = rows, -(-length // 32), 5  # a word straddles five bytes
+    row, word, byte = (lax.broadcasted_iota(jnp.uint32, shape, i) for i in range(3))
+    start = row * length + 32 * word
+    pieces = bitmap.at[(start >> 3) + byte].get(mode="clip").astype(jnp.uint32)
+    shifted = lax.select(byte > 0, pieces << 1 << (8 * byte - (start & 7) - 1), pieces >> (start & 7))
+    return shifted.sum(2, jnp.uint32).view(jnp.int32)
 
 
 def as_words(bits: Array) -> Int32[Array, "rows n"]:

@@ -1,6 +1,7 @@
 """Cutting an array into equal blocks, flat chunks or tiles, and working on them block by block."""
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -11,6 +12,7 @@ import numpy as np
 from jax import Array, lax
 
 from gossip_jax import axis
+from gossip_jax._util._groups import concatenated
 from gossip_jax._util._mesh import inner_axes
 
 
@@ -52,6 +54,11 @@ class Blocks:
         """The number of entries in a block."""
         return self.height * self.width
 
+    @property
+    def entries(self) -> int:
+        """The number of entries in the array."""
+        return self.rows * self.columns
+
     def split(self, array: Array) -> Array:
         """One row for each block: [count, size]."""
         down, across = self._grid
@@ -76,7 +83,57 @@ class Blocks:
         across, width = np.uint32(self._grid[1]), np.uint32(self.width)
         row = lax.div(block, across) * self.height + lax.div(indices, width)
         column = lax.rem(block, across) * width + lax.rem(indices, width)
-        return jnp.where(column < self.columns, row * self.columns + column, self.rows * self.columns)
+        return jnp.where(column < self.columns, row * self.columns + column, self.entries)
+
+
+@dataclasses.dataclass(frozen=True)
+class JoinedBlocks:
+    """Like `Blocks`, for a vector that holds several flattened arrays with equally large blocks."""
+
+    stacks: tuple[tuple[int, Blocks], ...]  # how many arrays in a row are cut alike, and how
+
+    @property
+    def count(self) -> int:
+        """The number of blocks."""
+        return sum(number * one.count for number, one in self.stacks)
+
+    @property
+    def size(self) -> int:
+        """The number of entries in a block."""
+        return self.stacks[0][1].size
+
+    def split(self, array: Array) -> Array:
+        """One row for each block: [count, size]."""
+        pieces = as_stacks(array, [(number, one.entries) for number, one in self.stacks])
+        rows = [jax.vmap(one.split)(piece) for (_, one), piece in zip(self.stacks, pieces, strict=True)]
+        return concatenated(rows).reshape(self.count, self.size)
+
+    def join(self, blocks: Array, shape: Sequence[int]) -> Array:
+        """The inverse of `split`."""
+        arrays = [
+            jax.vmap(functools.partial(one.join, shape=[one.entries]))(rows)
+            for one, rows in self._by_stack(blocks)
+        ]
+        return concatenated(arrays).reshape(shape)
+
+    def positions(self, indices: Array) -> Array:
+        """As `Blocks.positions`."""
+        found, start, end = [], 0, sum(number * one.entries for number, one in self.stacks)
+        for one, rows in self._by_stack(indices):
+            within = jax.vmap(one.positions)(rows)
+            starts = start + one.entries * lax.broadcasted_iota(jnp.uint32, rows.shape, 0)
+            found.append(jnp.where(within < one.entries, starts + within, end))
+            start += len(rows) * one.entries
+        return concatenated(found).reshape(indices.shape)
+
+    def _by_stack(self, rows: Array) -> list[tuple[Blocks, Array]]:
+        pieces = as_stacks(rows, [(number, one.count, rows.shape[1]) for number, one in self.stacks])
+        return [(one, piece) for (_, one), piece in zip(self.stacks, pieces, strict=True)]
+
+
+def as_stacks(array: Array, shapes: Sequence[tuple[int, ...]]) -> list[Array]:
+    """Cuts the entries of an array into arrays of these shapes."""
+    return [*map(jnp.reshape, lax.split(array.ravel(), [*map(math.prod, shapes)]), shapes)]
 
 
 def _even_part(size: int, most: int) -> int:

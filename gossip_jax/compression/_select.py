@@ -48,11 +48,11 @@ def _in_cache(rows: Array, count: int) -> Array:
     def select(rows: Array) -> Array:
         if rows.size < _CACHED:  # not worth compiling the search
             return _by_top_k(rows, count, ascending=True)
-        bits = lax.bitcast_convert_type(rows, jnp.int32) & (2**31 - 1)  # ordered like the magnitudes
         size = rows.shape[1] + -rows.shape[1] % 32
         batch = _CACHED // size
-        padded = jnp.pad(bits, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
-        found = lax.map(lambda some: _by_threshold(some, count), padded.reshape(-1, batch, size))
+        padded = jnp.pad(rows, ((0, -len(rows) % batch), (0, size - rows.shape[1])))
+        batches = padded.reshape(-1, batch, size // 32, 32)  # so that copying tiles here vectorises
+        found = lax.map(lambda some: _by_threshold(some.reshape(batch, size), count), batches)
         return found.reshape(-1, count)[: len(rows)]
 
     @select.def_vmap
@@ -63,15 +63,17 @@ def _in_cache(rows: Array, count: int) -> Array:
 
 
 @functools.partial(jax.jit, static_argnames="count")
-def _by_threshold(rows: Int32[Array, "B size"], count: int) -> Int32[Array, "B count"]:
+def _by_threshold(values: Float[Array, "B size"], count: int) -> Int32[Array, "B count"]:
     """Finds each row's smallest selected value bit by bit, and then collects the indices."""
+    rows = lax.bitcast_convert_type(values, jnp.int32) & (2**31 - 1)  # ordered like the magnitudes
 
     def leaves_enough(threshold: Array) -> Array:
-        # Adding slices and multiplying by ones counts several times faster than XLA's reduction.
+        # Adding slices and then two windows counts several times faster than XLA's reduction.
         pieces = [(piece >= threshold).astype(jnp.int32) for piece in jnp.split(rows, _SLICES, 1)]
-        sums = functools.reduce(jnp.add, pieces).astype(jnp.float32)
-        number = jnp.matmul(sums, np.ones(sums.shape[1], np.float32), precision="highest")
-        return number[:, None] >= count
+        sums = functools.reduce(jnp.add, pieces)
+        window = 1, sums.shape[1] // 2
+        halves = lax.reduce_window(sums, np.int32(0), lax.add, window, window, "VALID")
+        return halves[:, :1] + halves[:, 1:] >= count
 
     threshold = _bitpack.highest(leaves_enough, 31, jnp.zeros_like(rows[:, :1]))
     above, equal = _bitpack.as_words(rows > threshold), _bitpack.as_words(rows == threshold)

@@ -3,14 +3,12 @@
 Messages are added in the workers' order, so that the sum is bit-exact on all of them.
 """
 
-import functools
 from collections.abc import Callable
 
 import jax.numpy as jnp
 from jax import Array, lax
 from jaxtyping import UInt8
 
-from gossip_jax import axis
 from gossip_jax._util._groups import for_each_row
 from gossip_jax._util._mesh import inner_axes
 from gossip_jax.compression import Compressor, _TopK
@@ -31,10 +29,8 @@ def sum_decoded(
       what the worker's own message leaves out of `array`.
     """
     mask, layout = compressor.mask if counts_senders else None, (array.shape, array.dtype, key)
-    sparse = getattr(compressor.decode, "__self__", None)  # a user may have replaced top_k's functions
     if (
-        isinstance(sparse, _TopK)
-        and mask in (None, sparse.mask)
+        (sparse := _TopK.of(compressor))
         and 0 < array.size < 2**31
         and sparse.fraction * len(messages) <= 1  # all entries are held at once
         and not inner_axes()  # scattering into a flattened array would gather its shards
@@ -67,11 +63,11 @@ def _sum_sparse(
 
     def added(values: Array, positions: Array) -> Array:
         def add(total: Array, message: tuple[Array, Array]) -> tuple[Array, None]:
-            return total.at[message[1].ravel()].add(message[0].ravel(), mode="drop"), None
+            return total.at[message[1]].add(message[0], mode="drop"), None
 
-        # A CPU scatters in order. An accelerator does not, so it takes one message at a time.
-        run = add if axis.is_on_cpu() else functools.partial(lax.scan, add)
-        return run(jnp.zeros_like(array).ravel(), (values, positions))[0].reshape(array.shape)
+        # One message at a time, since an accelerator scatters in any order.
+        total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
+        return total.reshape(array.shape)
 
     values, positions = for_each_row(entries, messages)
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")

@@ -24,7 +24,7 @@ from gossip_jax.axis import AxisName
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._collectives import all_gather, mean
 from gossip_jax.exchange._conditional import cond, for_first, varying, when
-from gossip_jax.exchange._transport import Transport, uses_gloo
+from gossip_jax.exchange._transport import Transport, shared_noise, uses_gloo
 from gossip_jax.rounds import Round, routes_in_use
 
 __all__ = [
@@ -105,6 +105,13 @@ def _receive(
     """
     if round.num_workers == 1 or round.is_silent:
         return into
+    if 0 in round.num_routes:
+        active = round.replace(num_routes=round.num_routes[1:])
+
+        def exchanged(into: PyTree) -> PyTree:
+            return _receive(tree, active, axis_name, combine, into, wire_dtype, wire_bits, weight_on)
+
+        return cond(routes_in_use(round).any(), exchanged, varying(into, axis_name))
     leaves, structure = jax.tree.flatten(varying(tree, axis_name))
     checks_vma = bool(axis.varying_over(leaves))
     transport = Transport(round.graph, axis.bound(axis_name), wire_dtype, checks_vma)
@@ -114,6 +121,7 @@ def _receive(
     if transport.crosses_devices and (_uses_all(round) or _keeps_conditionals_in_order()):
         parts = _groups.parts(leaves, part_bytes)
     is_coded = [wire_bits is not None and _lattice.is_coded(leaf) for leaf in leaves]
+    noise = shared_noise(round.step) if any(is_coded) else None
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     is_copy = axis.is_on_cpu() and not uses_gloo()
     # There only small or coded leaves are joined, and their totals too. Elsewhere those stay in place.
@@ -138,8 +146,8 @@ def _receive(
         coded = [number for number, group in enumerate(groups.indices) if is_coded[part[group[0]]]]
         if route is not None and (coded or len(groups.indices) < len(part)) and not checks_vma:
             sent, route = lax.optimization_barrier((sent, route))  # no copies before the part is due
-        if wire_bits and coded:
-            swap = transport.coded(groups.join(sent), coded, round.step, wire_bits)
+        if wire_bits and noise and coded:
+            swap = transport.coded(groups.join(sent), coded, noise, wire_bits)
         else:
             swap = functools.partial(transport.swap, groups.join(sent))
 
@@ -169,20 +177,15 @@ def _receive(
             totals = fold_part(totals, part, route)
         return totals
 
-    def fold_all(totals: list[Array]) -> list[Array]:
-        if len(parts) > 1 and not _uses_all(round):  # one loop: on a GPU, each waits for the host
-            return for_routes(fold_route, totals)
-        return functools.reduce(fold_part, parts, totals)
-
     totals = varying(structure.flatten_up_to(into), axis_name)
-    if 0 in round.num_routes:
-        return structure.unflatten(cond(routes_in_use(round).any(), fold_all, totals))
-    return structure.unflatten(fold_all(totals))
+    if len(parts) > 1 and not _uses_all(round):  # one loop: on a GPU, each waits for the host
+        return structure.unflatten(for_routes(fold_route, totals))
+    return structure.unflatten(functools.reduce(fold_part, parts, totals))
 
 
 def _uses_all(round: Round) -> bool:
-    """Whether a round is known to use all routes, unless it is silent."""
-    return min(count for count in round.num_routes if count) == round.graph.num_routes
+    """Whether a round is known to use all routes."""
+    return min(round.num_routes) == round.graph.num_routes
 
 
 def _for_routes(
@@ -258,7 +261,7 @@ def mix(
         wide, mine, theirs = map(wire.at_least_float32, (total, mine, theirs))
         step = _finite.scaled_difference(weight, theirs, mine).astype(wide.dtype)
         # Select instead of multiplying by a zero weight: 0 * NaN is NaN.
-        return jnp.where(weight != 0, _finite.cast(wide + step, total.dtype), total)
+        return lax.select(weight != 0, _finite.cast(wide + step, total.dtype), total)
 
     return _receive(params, round, axis_name, move, updates, wire_dtype, wire_bits, weight_on)
 

@@ -48,12 +48,9 @@ class Transport:
         return lambda: ([wire.round_to(message, dtype) for message in own], theirs)
 
     def coded(
-        self, arrays: list[Array], coded: list[int], round_step: Array, bits: int
+        self, arrays: list[Array], coded: list[int], noise: _lattice.Noise, bits: int
     ) -> Callable[[ArrayLike], Read]:
         """Returns a `swap` for matchings, in which the `coded` arrays give 0 and `theirs - mine`."""
-        with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
-            key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
-        noise = _lattice.draw_noise(key)
 
         def rotate(arrays: list[Array], noise: _lattice.Noise) -> list[Array]:
             rows = [_lattice.cut(_no_derivative(arrays[i])) for i in coded]
@@ -136,16 +133,17 @@ class Transport:
         )
         possible_hops = self._plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
-            return [stack[row] for stack in stacks]
+            return [_row(stack, row) for stack in stacks]
         send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
         if num_hops == 1 or isinstance(route, int):  # unrolled, so that XLA can overlap the transfers
             received = [jnp.stack(hops) for hops in zip(*map(send, range(num_hops)), strict=True)]
         else:
             received = lax.map(send, jnp.arange(num_hops))
         if (possible_hops >= 0).all():
-            return [stack[hop] for stack in received]
+            return [_row(stack, hop) for stack in received]
         pairs = zip(stacks, received, strict=True)
-        return [jnp.where(hop < 0, local[row], remote[hop]) for local, remote in pairs]
+        is_local = hop < 0
+        return [lax.select(is_local, _row(local, row), _row(remote, hop)) for local, remote in pairs]
 
     @property
     def _plan(self) -> routing.HopPlan:
@@ -172,7 +170,7 @@ class Transport:
         def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative, so send the tangents
             return send_encoded(*primals), send(tangents[0], primals[1])
 
-        return send_encoded([stack[row] for stack in stacks], jnp.asarray(plan.hops)[route, hop])
+        return send_encoded([_row(stack, row) for stack in stacks], jnp.asarray(plan.hops)[route, hop])
 
     def _permute(self, messages: list[Array], permutation: routing.Permutation) -> list[Array]:
         """Sends messages between devices: the only point-to-point collective of the library."""
@@ -189,6 +187,19 @@ class Transport:
             unpaired = set(range(self._workers.num_devices)) - partner.keys()
             groups = sorted([[a, b] for a, b in permutation if a < b] + [[one] for one in unpaired])
             return [lax.psum(one, devices, axis_index_groups=groups) - one for one in messages]
+
+
+def _row(stack: Array, index: Array) -> Array:
+    """`stack[index]`, without the code of a look-up if there is only one row."""
+    return lax.squeeze(stack, [0]) if len(stack) == 1 else stack[index]
+
+
+def shared_noise(round_step: Array) -> _lattice.Noise:
+    """The noise of a round's coded exchanges."""
+    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
+        key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
+    # Otherwise XLA compiles the generator into each kernel that needs the noise.
+    return lax.optimization_barrier(_lattice.draw_noise(key))
 
 
 def _in_cache(function: Callable[..., Array], blocks: Array, *others: Array) -> Array:

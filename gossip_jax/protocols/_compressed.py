@@ -2,7 +2,6 @@
 
 import functools
 import math
-from collections.abc import Callable
 from typing import Any, Literal, get_args
 
 import jax
@@ -10,10 +9,10 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from gossip_jax import axis, exchange, keys
-from gossip_jax._util._groups import Groups, for_each_row
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax._util._typing import PyTree
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
+from gossip_jax.compression._grouped import grouped
 from gossip_jax.compression._sums import sum_decoded
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
@@ -82,11 +81,6 @@ def shared_key(key: Array | None, round: Round) -> Array:
         return keys.derive(keys.run_key(0) if key is None else key, Purpose.COMPRESSION, round.step)
 
 
-def for_each_leaf(function: Callable[..., PyTree], is_stack: bool, *arrays: Array) -> PyTree:
-    """Applies a function of one leaf's arrays to those of a group of `Groups.stacks`."""
-    return for_each_row(function, *arrays) if is_stack else function(*arrays)
-
-
 def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
     """The message for an array. Under FSDP it is sharded, so that each device sends only its part."""
     message = compressor.encode(array, key)
@@ -146,7 +140,9 @@ def compressed_mean(
     """
 
     def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
-        def mean_and_residual(messages: Array, leaf: Array) -> tuple[Array, Array]:
+        def mean_and_residual(
+            compressor: Compressor, messages: Array, leaf: Array
+        ) -> tuple[Array, Array]:
             messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
             total, senders, residual = sum_decoded(
                 compressor, messages, worker, leaf, key, over_senders
@@ -155,18 +151,10 @@ def compressed_mean(
             return (scale / count) * total, residual
 
         leaves, structure = jax.tree.flatten(tree)
-        groups = Groups.stacks(leaves)
-        stacks, encode = groups.join(leaves), functools.partial(encoded, compressor, key=key)
-        sent = [
-            for_each_leaf(encode, len(group) > 1, stack)
-            for group, stack in zip(groups.indices, stacks, strict=True)
-        ]
-        results = [
-            for_each_leaf(mean_and_residual, len(group) > 1, jnp.moveaxis(messages, 0, -2), stack)
-            for group, messages, stack in zip(
-                groups.indices, _all_gather(sent, axis_name), stacks, strict=True
-            )
-        ]
+        groups, compressors = grouped(compressor, leaves)
+        arrays = groups.join(leaves)
+        sent = [encoded(*pair, key) for pair in zip(compressors, arrays, strict=True)]
+        results = [*map(mean_and_residual, compressors, _all_gather(sent, axis_name), arrays)]
         means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))
         return structure.unflatten(means), structure.unflatten(residuals)
 

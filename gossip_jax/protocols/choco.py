@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 from jax import Array
+from jax.tree_util import Partial
 from jax.typing import ArrayLike
 from jaxtyping import Key
 
@@ -19,13 +20,13 @@ from gossip_jax._util._finite import without_masks
 from gossip_jax._util._mesh import with_auto_axes
 from gossip_jax._util._typing import PyTree, jitted
 from gossip_jax.compression import Compressor
+from gossip_jax.compression._grouped import grouped
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
     assembled,
     check_compressor,
     encoded,
-    for_each_leaf,
     make_compressor,
     shared_key,
 )
@@ -101,32 +102,30 @@ def choco(
         weights = exchange.select_worker(graph_weights(round), axis_name)
 
         public, structure = jax.tree.flatten(state.public)
-        groups = _groups.Groups.stacks(public, _groups.part_bytes(public))
+        groups, compressors = grouped(compressor, public, _groups.part_bytes(public))
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
-        @jitted()  # traced once for each shape
-        def decode(message: Array, like: Array) -> Array:
-            whole = assembled(compressor, message, like)
-            return compressor.decode(whole, like.shape, like.dtype, step_key)
+        def encode(compressor: Compressor, change: Array) -> tuple[Array, Array, Partial]:
+            """A group's message, what it decodes to, and its decoder as a pytree without leaves."""
 
-        @jitted()
-        def encode(change: Array) -> tuple[Array, Array]:
+            @jitted()  # traced once for all routes
+            def decode(message: Array) -> Array:
+                whole = assembled(compressor, message, change)
+                return compressor.decode(whole, change.shape, change.dtype, step_key)
+
             message = encoded(compressor, change, step_key)
-            return message, decode(message, change)
+            return message, decode(message), Partial(decode)
 
         def add(total: PyTree, mine: Array, theirs: Array, route: ArrayLike) -> PyTree:
-            def of_leaf(pull: Array, own: Array, message: Array) -> Array:
-                return pull + weights[route].astype(pull.dtype) * (decode(message, pull) - own)
+            pull, own, decode = total
+            return pull + weights[route].astype(pull.dtype) * (decode(theirs) - own), own, decode
 
-            return for_each_leaf(of_leaf, theirs.ndim > 1, *total, theirs), total[1]
-
-        pairs = zip(groups.indices, groups.join(changes), strict=True)
-        sent = [for_each_leaf(encode, len(group) > 1, stack) for group, stack in pairs]
-        messages, own = [message for message, _ in sent], [decoded for _, decoded in sent]
+        sent: list[PyTree] = [*map(encode, compressors, groups.join(changes))]
+        messages, own, decoders = ([one[i] for one in sent] for i in range(3))
         num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
-        totals = [*zip(groups.join(jax.tree.leaves(state.pull)), own, strict=True)]
-        pulls = [pull for pull, _ in exchange.receive(messages, all_in_use, axis_name, add, totals)]
+        totals = [*zip(groups.join(jax.tree.leaves(state.pull)), own, decoders, strict=True)]
+        pulls = [pull for pull, *_ in exchange.receive(messages, all_in_use, axis_name, add, totals)]
         public = map(jnp.add, public, groups.split(own))
         return ChocoState(structure.unflatten(public), structure.unflatten(groups.split(pulls)))
 

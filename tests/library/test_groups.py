@@ -14,6 +14,7 @@ import gossip_jax as gj
 from gossip_jax import axis, exchange, wire
 from gossip_jax._util import _groups
 from gossip_jax.compression import Compressor, quantise, quantise_std, top_k
+from gossip_jax.compression._grouped import grouped
 from gossip_jax.protocols._outer import equal_starts
 
 W = 2
@@ -107,20 +108,42 @@ TILES = top_k(0.5, tile=3)  # its corner tile also sends padding
 HALVED = dataclasses.replace(TILES, name="halved", decode=lambda *given: TILES.decode(*given) / 2)
 
 
-@pytest.mark.parametrize("compressor", [TILES, HALVED, on_the_host()], ids=lambda one: one.name)
+@pytest.mark.parametrize(
+    "compressor", [TILES, HALVED, on_the_host(), top_k(0.2), top_k(0.7, 4)], ids=lambda one: one.name
+)
 @pytest.mark.slow_but_one
 def test_a_compressed_mean_is_that_of_each_decoded_message(compressor, rng):
     @jax.jit
     def decoded(array):
         return compressor.decode(compressor.encode(array, KEY), array.shape, array.dtype, KEY)
 
-    changes = leaves_of(rng, [(5, 7)] * 3)
+    changes = leaves_of(rng, [(5, 7), (7, 5), (3, 3), (5, 7)])
     step = gj.place(W, "pmap").map(first_step(gj.sparse_loco(compressor, 1)))
     updates, state = step([-one for one in changes], optax.tree.zeros_like(changes))
     for change, update, error in zip(changes, updates, state.error, strict=True):
         sent = np.stack([*map(decoded, change)])
         np.testing.assert_array_equal(update, [-sent.mean(axis=0)] * W)
         np.testing.assert_array_equal(error, change - sent)
+
+
+@pytest.mark.parametrize(
+    "compressor",
+    [top_k(0.25, tile=8, values=quantise_std(2)), top_k(0.1, 7, values=quantise(4)), top_k(1, 3)],
+    ids=lambda one: one.name,
+)
+@pytest.mark.slow_but_one
+def test_top_k_joins_different_shapes_and_keeps_their_scales_and_bytes(compressor, rng):
+    leaves = [leaf[0] for leaf in leaves_of(rng, [(15, 8), (8, 8), (2, 4, 16), (15, 8)])]
+    groups, (joined,) = grouped(compressor, leaves)
+
+    def received(compressor, array):
+        arguments = compressor.encode(array, KEY), array.shape, array.dtype, KEY
+        return compressor.decode(*arguments) + compressor.mask(*arguments).astype("f")
+
+    found = jax.jit(lambda leaves: groups.split([received(joined, *groups.join(leaves))]))(leaves)
+    expected = jax.jit(lambda leaves: [received(compressor, leaf) for leaf in leaves])(leaves)
+    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-6), found, expected)
+    assert joined.message(*groups.join(leaves)).size == gj.traffic.num_bytes(compressor.message(leaves))
 
 
 def test_a_users_combine_sees_one_leaf_at_a_time(rng):
