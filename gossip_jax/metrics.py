@@ -126,7 +126,7 @@ def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
     if mean is None:
         if spans_processes:
             return _distance_in_buckets(leaves, _groups.of_stacked(leaves))
-        return _distance(leaves)
+        return _distance(leaves, _groups.of_stacked(leaves, _groups.MIN_BYTES))
     means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
         raise ValueError(
@@ -157,9 +157,10 @@ def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
 
 
 @on_own_mesh
-@jitted()
-def _distance(leaves: list[Array]) -> Array:
-    squares = [_mean_square_distance(_real(at_least_float32(leaf))) for leaf in leaves]
+@jitted("buckets")
+def _distance(leaves: list[Array], buckets: _groups.Indices) -> Array:
+    joined = [_groups.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
+    squares = [_mean_square_distance(_real(at_least_float32(rows))) for rows in joined]
     return jnp.sqrt(_total(squares))
 
 

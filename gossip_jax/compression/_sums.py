@@ -69,7 +69,7 @@ def _sum_sparse(
         total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
         return total.reshape(array.shape)
 
-    values, positions = for_each_row(entries, messages)
+    values, positions = map(lax.optimization_barrier, for_each_row(entries, messages))
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")
     senders = added(jnp.ones_like(values), positions) if counts_senders else None
     return added(values, positions), senders, residual.reshape(array.shape)

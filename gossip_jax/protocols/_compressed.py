@@ -152,7 +152,8 @@ def compressed_mean(
 
         leaves, structure = jax.tree.flatten(tree)
         groups, compressors = grouped(compressor, leaves)
-        arrays = groups.join(leaves)
+        # Without a barrier, a GPU would compute and join the leaves in each kernel that reads them.
+        arrays = [*map(lax.optimization_barrier, groups.join(leaves))]
         sent = [encoded(*pair, key) for pair in zip(compressors, arrays, strict=True)]
         results = [*map(mean_and_residual, compressors, _all_gather(sent, axis_name), arrays)]
         means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))

@@ -254,15 +254,19 @@ def common_start(params: PyTree, axis_name: str) -> PyTree:
     except ValueError:
         return params
 
+    device, axes = workers.device(), axis.varying_over(workers.worker())
+
     def of_first(leaf: Array) -> Array:
-        if axis.varying_over(workers.worker()) - axis.varying_over(leaf):  # known to be equal
+        if axes - axis.varying_over(leaf):  # known to be equal
             return leaf
-        # A sum, since an Explicit axis cannot be indexed.
-        is_first = (np.arange(workers.num_replicas) == 0).reshape(-1, *[1] * leaf.ndim)
-        first = jnp.where(is_first, axis.stack_replicas(leaf, workers), 0).sum(axis=0)
+        if workers.replicas is not None:  # a sum, since an Explicit axis cannot be indexed
+            is_first = (np.arange(workers.num_replicas) == 0).reshape(-1, *[1] * leaf.ndim)
+            leaf = jnp.where(is_first, axis.stack_replicas(leaf, workers), 0).sum(axis=0)
         if workers.num_devices > 1:
-            first = jax.lax.psum(jnp.where(workers.device() == 0, first, 0), workers.devices)
-        return varying(first, axis_name)
+            leaf = jax.lax.psum(
+                jax.lax.select(device == 0, leaf, jnp.zeros_like(leaf)), workers.devices
+            )
+        return varying(leaf, axis_name) if axes else leaf
 
     return params if _are_equal.get() else jax.tree.map(of_first, float32_copy(params))
 
