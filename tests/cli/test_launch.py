@@ -65,6 +65,12 @@ def test_a_failure_ends_all_processes_and_its_message_comes_last(capfd, monkeypa
     ]
 
 
+def test_a_process_that_saved_its_run_on_a_signal_has_not_failed(capfd):
+    saves = python("import sys; print('error: interrupted', file=sys.stderr); sys.exit(143)")
+    assert launcher.run([saves]) == 143
+    assert "process 0 was stopped" in capfd.readouterr().err
+
+
 AWAITS_RESUMPTIONS = """
 import os, signal
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCONT])

@@ -134,7 +134,8 @@ class _Child:
         if code < 0:
             return f"process {self._name} was killed by {signal.Signals(-code).name}"
         if self._has_printed_error:
-            return f"process {self._name} failed; see its message above"
+            outcome = "was stopped" if code - 128 in stop_signals() else "failed"
+            return f"process {self._name} {outcome}; see its message above"
         return f"process {self._name} failed with exit code {code}"
 
     def signal(self, number: int) -> None:
