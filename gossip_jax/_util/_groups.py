@@ -121,6 +121,21 @@ class Groups:
         kinds = [(kind := kind_of(leaf, largest)) and (kind, leaf.shape) for leaf in leaves]
         return cls(assign(leaves, kinds, _GROUP_BYTES), tuple(leaf.shape for leaf in leaves), None)
 
+    def of_one_kind(self, kinds: Sequence[Hashable | None]) -> "Groups":
+        """Keeps the groups whose leaves share one of these kinds. All other leaves stay alone."""
+        indices: list[tuple[int, ...]] = []
+        for group in self.indices:
+            found = {kinds[index] for index in group}
+            indices += [group] if len(found) == 1 and None not in found else zip(group)
+        return dataclasses.replace(self, indices=tuple(sorted(indices)))
+
+    def regroup(self, arrays: Sequence[Array], kept: "Groups") -> list[Array]:
+        """Converts the arrays of these groups to those of a result of `of_one_kind`."""
+        found = dict(zip(self.indices, arrays, strict=True))
+        if len(kept.indices) > len(found):
+            found |= {(index,): leaf for index, leaf in enumerate(self.split(arrays))}
+        return [found[group] for group in kept.indices]
+
     def join(self, leaves: Sequence[Array]) -> list[Array]:
         """Returns the array of each group."""
 

@@ -124,25 +124,29 @@ def _receive(
     noise = shared_noise(round.step) if any(is_coded) else None
     # Between the CPU devices of one process a transfer is a copy, which joining would double.
     is_copy = axis.is_on_cpu() and not uses_gloo()
-    # There only small or coded leaves are joined, and their totals too. Elsewhere those stay in place.
-    joins_totals = weight_on is not None and is_copy
 
-    def kind(i: int, total: Array) -> Hashable | None:
+    def kind(i: int) -> Hashable | None:
+        if not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
+            return None
         own = _groups.kind_of(
             leaves[i], part_bytes if is_coded[i] or not is_copy else _groups.MIN_BYTES
         )
-        if own is None or not (transport.crosses_devices or is_coded[i]):  # a look-up needs no copy
+        return own and (own, is_coded[i])
+
+    def kind_of_total(i: int, total: Array) -> Hashable | None:
+        """Joined totals need less code, but no longer change in place, or fuse with the optimizer."""
+        if weight_on is None or total.shape != leaves[i].shape:
             return None
-        if not joins_totals:
-            return own, is_coded[i]
-        other = _groups.kind_of(total) if total.shape == leaves[i].shape else None
-        return other and (own, is_coded[i], other)
+        if is_coded[i]:
+            return _groups.kind_of(total) if is_copy else None
+        return None if _uses_all(round) else _groups.kind_of(total, _groups.MIN_BYTES)
 
     def fold_part(totals: list[Array], part: list[int], route: ArrayLike | None = None) -> list[Array]:
         """Exchanges some leaves on one route, or on all that are in use."""
         sent, own = [leaves[i] for i in part], [totals[i] for i in part]
         lengths = [_lattice.padded_size(leaves[i]) if is_coded[i] else leaves[i].size for i in part]
-        groups = _groups.Groups.vectors(sent, [*map(kind, part, own)], lengths)
+        groups = _groups.Groups.vectors(sent, [*map(kind, part)], lengths)
+        of_totals = groups.of_one_kind([*map(kind_of_total, part, own)])
         coded = [number for number, group in enumerate(groups.indices) if is_coded[part[group[0]]]]
         if route is not None and (coded or len(groups.indices) < len(part)) and not checks_vma:
             sent, route = lax.optimization_barrier((sent, route))  # no copies before the part is due
@@ -156,16 +160,16 @@ def _receive(
             weight_or_route = route if weight_on is None else weight_on(route)
 
             def combined(own: list[Array]) -> list[Array]:
-                mine, theirs = read() if joins_totals else map(groups.split, read())
+                mine, theirs = (groups.regroup(arrays, of_totals) for arrays in read())
                 return [combine(*one, weight_or_route) for one in zip(own, mine, theirs, strict=True)]
 
             if coded and weight_on is not None and transport.may_idle:  # decode only what counts
                 return cond(jnp.not_equal(weight_or_route, 0), combined, own)
             return combined(own)
 
-        own = groups.join(own) if joins_totals else own
+        own = of_totals.join(own)
         own = for_routes(fold, own) if route is None else fold(own, route)
-        new = dict(zip(part, groups.split(own) if joins_totals else own, strict=True))
+        new = dict(zip(part, of_totals.split(own), strict=True))
         return [new.get(i, total) for i, total in enumerate(totals)]
 
     def fold_route(totals: list[Array], route: ArrayLike) -> list[Array]:
