@@ -156,11 +156,9 @@ class _TopK(Generic[_Cut]):
     def of(compressor: Compressor) -> "_TopK[Any] | None":
         """Inverts `as_compressor`. None for any other, also if a user replaced one of the functions."""
         found = getattr(compressor.decode, "__self__", None)
-        return (
-            found
-            if isinstance(found, _TopK) and compressor == found.as_compressor(compressor.name)
-            else None
-        )
+        if isinstance(found, _TopK) and compressor == found.as_compressor(compressor.name):
+            return found
+        return None
 
     def encode(self, array: Array, key: Array) -> Array:
         if not array.size:
@@ -342,9 +340,8 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
         # Summing offsets from the bins' centres keeps the sums small, and so accurate in long arrays.
         offsets, counts = _sums_and_counts(flat - mean - levels * width, codes, bins)
         centres = jnp.arange(-bins // 2, bins // 2, dtype=flat.dtype) * width
-        table = (mean + (centres + offsets / jnp.maximum(counts, 1).astype(flat.dtype))).astype(
-            array.dtype
-        )
+        offsets /= jnp.maximum(counts, 1).astype(flat.dtype)
+        table = (mean + (centres + offsets)).astype(array.dtype)
         return jnp.concatenate([table.view(jnp.uint8), _bitpack.pack(codes, bits)])
 
     def decode(message: Array, shape: Sequence[int], dtype: Any, key: Array) -> Array:
@@ -360,9 +357,8 @@ def quantise_std(bits: int, sigmas: float = 6.0) -> Compressor:
 def _sums_and_counts(values: Array, codes: Array, bins: int) -> tuple[Array, Array]:
     """The sum and the number of the values in each bin."""
     if bins > _MAX_COMPARED_BINS:
-        return jax.ops.segment_sum(values, codes, bins), jax.ops.segment_sum(
-            jnp.ones_like(codes), codes, bins
-        )
+        counts = jax.ops.segment_sum(jnp.ones_like(codes), codes, bins)
+        return jax.ops.segment_sum(values, codes, bins), counts
     is_in = codes[None] == lax.iota(jnp.int32, bins)[:, None]
     terms = jnp.where(is_in, lax.stop_gradient(values)[None], 0), is_in.astype(jnp.int32)
     zeros = tuple(np.zeros((), one.dtype) for one in terms)

@@ -69,6 +69,7 @@ def _sum_sparse(
         total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
         return total.reshape(array.shape)
 
+    # The barriers keep a GPU from decoding again in each scatter.
     values, positions = map(lax.optimization_barrier, for_each_row(entries, messages))
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")
     senders = added(jnp.ones_like(values), positions) if counts_senders else None

@@ -3,6 +3,7 @@
 y_i = θ_i + u_i,    q_i = C(y_i - x_i),    x_i ← x_i + q_i,    θ_i ← y_i + γ Σ_k w_ik (x_k - x_i)
 """
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -105,22 +106,26 @@ def choco(
         groups, compressors = grouped(compressor, public, _groups.part_bytes(public))
         changes = [without_masks(y) - x for y, x in zip(jax.tree.leaves(point), public, strict=True)]
 
-        def encode(compressor: Compressor, change: Array) -> tuple[Array, Array, Partial]:
-            """A group's message, what it decodes to, and its decoder as a pytree without leaves."""
+        def coder(compressor: Compressor) -> Callable[[Array], PyTree]:
+            @jitted()  # traced once for each shape
+            def decode(message: Array, like: Array) -> Array:
+                whole = assembled(compressor, message, like)
+                return compressor.decode(whole, like.shape, like.dtype, step_key)
 
-            @jitted()  # traced once for all routes
-            def decode(message: Array) -> Array:
-                whole = assembled(compressor, message, change)
-                return compressor.decode(whole, change.shape, change.dtype, step_key)
+            @jitted()
+            def encode(change: Array) -> tuple[Array, Array, Partial]:
+                """The message, what it decodes to, and the decoder as a pytree without leaves."""
+                message = encoded(compressor, change, step_key)
+                return message, decode(message, change), Partial(decode)
 
-            message = encoded(compressor, change, step_key)
-            return message, decode(message), Partial(decode)
+            return encode
 
         def add(total: PyTree, mine: Array, theirs: Array, route: ArrayLike) -> PyTree:
             pull, own, decode = total
-            return pull + weights[route].astype(pull.dtype) * (decode(theirs) - own), own, decode
+            return pull + weights[route].astype(pull.dtype) * (decode(theirs, pull) - own), own, decode
 
-        sent: list[PyTree] = [*map(encode, compressors, groups.join(changes))]
+        alone, pairs = coder(compressor), zip(compressors, groups.join(changes), strict=True)
+        sent = [(alone if one is compressor else coder(one))(change) for one, change in pairs]
         messages, own, decoders = ([one[i] for one in sent] for i in range(3))
         num_routes = round.graph.num_routes
         all_in_use = round.replace(num_routes=range(num_routes, num_routes + 1))
