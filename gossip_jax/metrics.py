@@ -126,7 +126,7 @@ def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
     if mean is None:
         if spans_processes:
             return _distance_in_buckets(leaves, _groups.of_stacked(leaves))
-        return _distance(leaves, _groups.of_stacked(leaves, _groups.MIN_BYTES))
+        return _distance(leaves, _groups.of_small_rows(leaves))
     means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
     if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
         raise ValueError(

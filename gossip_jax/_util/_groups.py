@@ -193,24 +193,36 @@ def spans_processes(leaf: object) -> bool:
     return isinstance(leaf, Array) and not isinstance(leaf, Tracer) and not leaf.is_fully_addressable
 
 
-def of_stacked(leaves: Sequence[Array], small: int = 0) -> Indices:
-    """Groups the stacked leaves [W, ...] that cross processes, or have rows of up to `small` bytes."""
+def of_stacked(leaves: Sequence[Array]) -> Indices:
+    """Assigns stacked leaves [W, ...] to groups. Only rows that cross processes are packed."""
 
     def kind(leaf: Array) -> Hashable | None:
-        if not isinstance(leaf, Array) or isinstance(leaf, Tracer) or not leaf.size:
+        if not spans_processes(leaf) or not isinstance(sharding := leaf.sharding, jax.NamedSharding):
             return None
-        if jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
+        if leaf.is_fully_replicated or not leaf.size or jnp.issubdtype(leaf.dtype, jax.dtypes.extended):
             return None
-        is_sent = spans_processes(leaf) and not leaf.is_fully_replicated
-        if not (is_sent or (leaf.ndim and _bytes(leaf) <= small * len(leaf))):
-            return None
-        if not isinstance(sharding := leaf.sharding, jax.NamedSharding):
-            return (leaf.dtype, len(leaf), sharding) if leaf.is_fully_replicated else None
-        # Flattening a leaf that is sharded within a worker would gather it first.
-        has_whole_rows = sharding.shard_shape(leaf.shape)[1:] == leaf.shape[1:]
-        return (leaf.dtype, len(leaf), sharding.mesh, sharding.spec[:1]) if has_whole_rows else None
+        return (
+            (leaf.dtype, len(leaf), sharding.mesh, sharding.spec[0]) if _has_whole_rows(leaf) else None
+        )
 
     return assign(leaves, [kind(leaf) for leaf in leaves])
+
+
+def of_small_rows(leaves: Sequence[Array]) -> Indices:
+    """Groups small stacked leaves: NumPy arrays, JAX arrays and tracers alike, so that sums agree."""
+
+    def kind(leaf: Array) -> Hashable | None:
+        is_small = 0 < _bytes(leaf) <= MIN_BYTES * len(leaf)
+        return (leaf.dtype, spec_of(leaf)[:1]) if is_small and _has_whole_rows(leaf) else None
+
+    return assign(leaves, [kind(leaf) for leaf in leaves])
+
+
+def _has_whole_rows(leaf: Array) -> bool:
+    """False if a stacked leaf is sharded within a worker, so that flattening would gather it first."""
+    if isinstance(leaf, Tracer | np.ndarray):
+        return not any(spec_of(leaf)[1:])
+    return leaf.sharding.shard_shape(leaf.shape)[1:] == leaf.shape[1:]
 
 
 def join_rows(leaves: Sequence[Array]) -> Array:

@@ -71,6 +71,15 @@ def test_mean_replica_and_consensus_distance_follow_their_formulas(num_workers, 
     np.testing.assert_allclose(distance, want, rtol=1e-5, atol=1e-6)
 
 
+def test_the_distance_has_the_same_bits_for_numpy_arrays_jax_arrays_and_under_jit(rng):
+    for _ in range(10):
+        params = [rng.standard_normal((3, size), np.float32) for size in (5, 300, 17, 64)]
+        expected = metrics.consensus_distance(jax.device_put(params))
+        assert metrics.consensus_distance(params) == expected
+        assert metrics.consensus_distance([*params[:2], *jax.device_put(params[2:])]) == expected
+        assert jax.jit(metrics.consensus_distance)(params) == expected
+
+
 def test_equal_replicas_have_consensus_distance_zero():
     params = {"kernel": jnp.ones((4, 3)), "none": {}}
     assert metrics.consensus_distance(params) == 0
