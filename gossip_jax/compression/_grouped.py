@@ -43,14 +43,13 @@ def grouped(
 
 
 def _stacked(compressor: Compressor) -> Compressor:
-    """Compresses each array of a stack."""
+    """Compresses each array of a stack, into a stack of messages."""
 
     def encode(stack: Array, key: Array) -> Array:
-        return for_each_row(lambda array: compressor.encode(array, key), stack).ravel()
+        return for_each_row(lambda array: compressor.encode(array, key), stack)
 
     def of_stack(read: Decode) -> Decode:
-        def read_all(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
-            messages = message.reshape(shape[0], message.size // shape[0])
+        def read_all(messages: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
             return for_each_row(lambda one: read(one, shape[1:], dtype, key), messages)
 
         return read_all
@@ -69,13 +68,16 @@ def _by_blocks(sparse: _TopK[Blocks], members: Sequence[Blocks]) -> Compressor:
     unused = counted - sparse.index_bytes(blocks.count, size)
 
     def encode(rows: Array, key: Array) -> Array:
-        messages = [values.encode(stack, key) for stack in as_stacks(rows, stacks)]
+        messages = [values.encode(stack, key).ravel() for stack in as_stacks(rows, stacks)]
         return jnp.concatenate([*messages, jnp.zeros(unused, jnp.uint8)])
 
     def decode(message: Array, shape: Sequence[int], dtype: DTypeLike, key: Array) -> Array:
         sizes = [values.message(jax.ShapeDtypeStruct(stack, dtype)).size for stack in stacks[:-1]]
         pieces = jnp.split(message[: message.size - unused], [*itertools.accumulate(sizes)])
-        decoded = [values.decode(*pair, dtype, key) for pair in zip(pieces, stacks, strict=True)]
+        decoded = [
+            values.decode(piece.reshape(stack[0], -1), stack, dtype, key)
+            for piece, stack in zip(pieces, stacks, strict=True)
+        ]
         return concatenated(decoded).reshape(shape)
 
     of_each = Compressor(values.name, encode, decode)

@@ -104,12 +104,15 @@ def on_the_host():
     return Compressor("rounded", encode, gj.compression.identity().decode)
 
 
+SHAPED = Compressor("shaped", lambda array, _: array.astype("e"), lambda sent, *_: sent.astype("f"))
 TILES = top_k(0.5, tile=3)  # its corner tile also sends padding
 HALVED = dataclasses.replace(TILES, name="halved", decode=lambda *given: TILES.decode(*given) / 2)
 
 
 @pytest.mark.parametrize(
-    "compressor", [TILES, HALVED, on_the_host(), top_k(0.2), top_k(0.7, 4)], ids=lambda one: one.name
+    "compressor",
+    [TILES, HALVED, SHAPED, on_the_host(), top_k(0.2), top_k(0.7, 4)],
+    ids=lambda one: one.name,
 )
 @pytest.mark.slow_but_one
 def test_a_compressed_mean_is_that_of_each_decoded_message(compressor, rng):
