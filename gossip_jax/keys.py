@@ -50,3 +50,9 @@ def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Ar
     for index in indices:
         key = jax.random.fold_in(key, index)
     return key
+
+
+def for_compression(step: ArrayLike, key: Key[Array, ""] | None = None) -> Key[Array, ""]:
+    """The key with which all workers compress a step's messages, from `key` or else `run_key(0)`."""
+    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
+        return derive(run_key(0) if key is None else key, Purpose.COMPRESSION, step)

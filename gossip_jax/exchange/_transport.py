@@ -196,10 +196,8 @@ def _row(stack: Array, index: Array) -> Array:
 
 def shared_noise(round_step: Array) -> _lattice.Noise:
     """The noise of a round's coded exchanges."""
-    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
-        key = keys.derive(keys.run_key(0), keys.Purpose.COMPRESSION, round_step)
     # Otherwise XLA compiles the generator into each kernel that needs the noise.
-    return lax.optimization_barrier(_lattice.draw_noise(key))
+    return lax.optimization_barrier(_lattice.draw_noise(keys.for_compression(round_step)))
 
 
 def _in_cache(function: Callable[..., Array], blocks: Array, *others: Array) -> Array:

@@ -8,14 +8,12 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from gossip_jax import axis, exchange, keys
+from gossip_jax import axis, exchange
 from gossip_jax._util._mesh import inner_axes, with_auto_axes
 from gossip_jax._util._typing import PyTree
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
 from gossip_jax.compression._grouped import grouped
 from gossip_jax.compression._sums import sum_decoded
-from gossip_jax.keys import Purpose
-from gossip_jax.rounds import Round
 from gossip_jax.spec import Option
 
 CompressorName = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
@@ -75,12 +73,6 @@ def make_compressor(
     )
 
 
-def shared_key(key: Array | None, round: Round) -> Array:
-    """The key of random compressors at this step, from `key` or else `run_key(0)`."""
-    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
-        return keys.derive(keys.run_key(0) if key is None else key, Purpose.COMPRESSION, round.step)
-
-
 def encoded(compressor: Compressor, array: Array, key: Array) -> Array:
     """The message for an array. Under FSDP it is sharded, so that each device sends only its part."""
     message = compressor.encode(array, key)
@@ -129,7 +121,7 @@ def compressed_mean(
     Args:
       compressor: compresses each leaf.
       tree: this worker's values, in float32 or wider.
-      key: from `shared_key`.
+      key: from `keys.for_compression`.
       axis_name: the worker axis.
       over_senders: divide each entry by the number of workers that sent it, instead of by W.
       scale: a factor for the mean.

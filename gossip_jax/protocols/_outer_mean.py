@@ -7,14 +7,13 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from gossip_jax import checks, exchange, traffic
+from gossip_jax import checks, exchange, keys, traffic
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
     check_compressor,
     compressed_mean,
     make_compressor,
-    shared_key,
 )
 from gossip_jax.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE
@@ -69,7 +68,8 @@ class OuterMean:
         """Returns the mean outer gradient and the new error-feedback buffer."""
         if self._compressor is None:
             return exchange.mean(gradient, self._axis_name, self._wire_dtype), None
-        corrected, key = jax.tree.map(jnp.add, gradient, error), shared_key(self._key, round)
+        corrected = jax.tree.map(jnp.add, gradient, error)
+        key = keys.for_compression(round.step, self._key)
         return compressed_mean(self._compressor, corrected, key, self._axis_name)
 
     def count_traffic(self, rounds: Round, gradient: Any, period: int = 1) -> Traffic:

@@ -13,7 +13,7 @@ from jax.tree_util import Partial
 from jax.typing import ArrayLike
 from jaxtyping import Key
 
-from gossip_jax import checks, exchange, traffic
+from gossip_jax import checks, exchange, keys, traffic
 from gossip_jax._core import _arguments
 from gossip_jax._core._protocol import Protocol
 from gossip_jax._util import _groups
@@ -29,7 +29,6 @@ from gossip_jax.protocols._compressed import (
     check_compressor,
     encoded,
     make_compressor,
-    shared_key,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, updated_params, updates_towards
 from gossip_jax.rounds import Round, routes_in_use
@@ -144,7 +143,8 @@ def choco(
         def gossip(carry: tuple[Any, ChocoState]) -> tuple[Any, ChocoState]:
             updates, state = carry
             point = updated_params(params, updates)
-            state = with_auto_axes(advance, (point, state, round, shared_key(key, round)), like=state)
+            step_key = keys.for_compression(round.step, key)
+            state = with_auto_axes(advance, (point, state, round, step_key), like=state)
             new = jax.tree.map(lambda y, pull: y + rate.astype(y.dtype) * pull, point, state.pull)
             return updates_towards(new, params, updates), state
 

@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Key
 
-from gossip_jax import checks, traffic
+from gossip_jax import checks, keys, traffic
 from gossip_jax._core._protocol import Protocol, allowing_weights
 from gossip_jax.compression import Compressor, top_k
 from gossip_jax.protocols._compressed import (
@@ -20,7 +20,6 @@ from gossip_jax.protocols._compressed import (
     check_compressor,
     compressed_mean,
     make_compressor,
-    shared_key,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
 from gossip_jax.rounds import Round
@@ -105,7 +104,7 @@ def sparse_loco(
         step, error = compressed_mean(
             chosen,
             error,
-            shared_key(key, round),
+            keys.for_compression(round.step, key),
             axis_name,
             over_senders=mean_over_senders,
             scale=alpha,
