@@ -24,7 +24,7 @@ from gossip_jax.training import WorkerState
 TASKS = """
 from typing import NamedTuple
 import dataclasses
-import jax, jax.numpy as jnp, numpy as np
+import jax, jax.numpy as jnp, numpy as np, safetensors.numpy
 from gossip_jax.runner import Dataset, Task
 
 class Head(NamedTuple):
@@ -55,6 +55,7 @@ task = Task(
 
 def write(params, folder, merge=False):
     np.save(folder / ("merged.npy" if merge else "head.npy"), params["heads"][0].weight)
+    safetensors.numpy.save_file({"x": x}, folder / "x.safetensors")
 
 def fail(params, folder):
     (folder / "half").touch()
@@ -237,6 +238,14 @@ def test_a_checkpoint_before_the_end_is_reported(run, exported):
     assert "test_loss" not in metadata
     with pytest.warns(UserWarning, match="damaged|not the final model"):
         runner.load_model(run)
+
+
+def test_exported_weights_have_the_mode_of_any_new_file(run, tasks, called):
+    for out in ("folder", "file.safetensors"):
+        assert called(export.main, run, "--task", f"{tasks}:with_export", "--out", out)[0] == 0
+    Path("new").touch()
+    for file in ("folder/x.safetensors", "file.safetensors"):
+        assert Path(file).stat().st_mode == Path("new").stat().st_mode
 
 
 def test_an_export_function_writes_a_folder_whole_or_not_at_all(run, tasks, called):

@@ -121,7 +121,7 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
             safetensors.numpy.save_file(tensors, staged, described)
         except safetensors.SafetensorError as error:
             raise OSError(brief(error)) from error
-        staged.chmod(0o666 & ~_umask())  # safetensors makes its files private
+        _set_usual_mode(staged)
     return tensors
 
 
@@ -150,6 +150,8 @@ def write_folder(
         staged.mkdir()
         with user_code("the task's export function"):
             keywords.call(task.export, variables["params"], staged, **offered)
+        for file in staged.rglob(f"*{SUFFIX}"):
+            _set_usual_mode(file)
 
 
 def metadata(model: TrainedModel) -> dict[str, str]:
@@ -219,6 +221,9 @@ def _staged(path: Path) -> Iterator[Path]:
         raise OSError(f"--out {path} cannot be written: {reason(error)}") from error
 
 
-def _umask() -> int:
+def _set_usual_mode(file: Path) -> None:
+    """Applies the umask to a file that safetensors made private. A link's target is left as it is."""
     os.umask(mask := os.umask(0o077))
-    return mask
+    if not file.is_symlink() and file.is_file() and file.stat().st_nlink <= 1:
+        with contextlib.suppress(OSError):  # some mounts have no modes
+            file.chmod(0o666 & ~mask)
