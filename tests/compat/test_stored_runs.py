@@ -81,6 +81,7 @@ def test_a_stored_state_loads(version, name, stored):
             ("0.2.0", "adamw_warmup"),
             ("0.3.0", "streaming_diloco"),
             ("0.4.0", "sparse_loco"),
+            ("0.6.0", "elastic_gossip"),
         ]
     ),
 )
@@ -130,8 +131,9 @@ def test_one_process_resumes_the_folders_of_two_copied_together(stored, train_cl
     assert_resumes(joined, 2, json.loads((joined / "expected.json").read_text()), train_cli)
 
 
-def test_each_folder_of_two_processes_holds_the_mean_of_their_replicas(stored):
-    both = stored("0.4.0", TWO_PROCESSES)
+@pytest.mark.parametrize("version", ["0.4.0", "0.6.0"])
+def test_each_folder_of_two_processes_holds_the_mean_of_their_replicas(version, stored):
+    both = stored(version, TWO_PROCESSES)
     replicas = [
         runner.load_model(both / str(i), worker=i)["params"]["Dense_0"]["kernel"] for i in (0, 1)
     ]
