@@ -72,7 +72,7 @@ class Protocol(optax.GradientTransformationExtraArgs):
         turns: Turns | None = None,
     ):
         update = _accumulation.tolerating_optimizer_step(update)
-        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
+        protocol = super().__new__(cls, init, _checking(update, is_after=place == "after"))
         protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
         protocol.goes_by_step, protocol.make_apply, protocol.turns = goes_by_step, make_apply, turns
         return protocol
@@ -97,9 +97,13 @@ def allowing_weights(protocol: Protocol) -> Protocol:
     return protocol
 
 
-def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
+def _checking(update: Callable[..., Any], is_after: bool) -> Callable[..., Any]:
     def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
-        _arguments.check_all_trained(updates, params)
-        return update(updates, state, params, **extra_args)
+        if is_after:
+            _arguments.check_all_trained(updates, params)
+        result = update(updates, state, params, **extra_args)
+        if not isinstance(result, tuple | list) or len(result) != 2:
+            raise TypeError("Protocol: update must return a pair, (updates, state)")
+        return result
 
     return checked

@@ -67,6 +67,7 @@ def test_a_periodic_factory_needs_no_graph_and_may_overlap():
         ("part * ", "missing * ", {}, r"NameError.*mine.py, line 11"),
         ("part * ", "? ", {}, r"SyntaxError.*mine.py, line 11"),
         ('"workers"), state', '"workers"), 1', {}, "update must return"),
+        ('"workers"), state', '"workers")', {}, "update must return a pair"),
         ("gj.Protocol", "", {}, "must return gossip_jax.Protocol"),
         ("part=0.0", "part", {}, "'part'; give --protocol-args"),
         ("", "", {"protocol_args": ["size=1"]}, "takes part; got size=1"),
