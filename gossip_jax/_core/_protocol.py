@@ -8,6 +8,7 @@ import optax
 from jax import Array
 
 from gossip_jax._core import _accumulation, _arguments, _in_place
+from gossip_jax._util._typing import PyTree
 from gossip_jax.optimizer import Apply, Optimizer
 from gossip_jax.rounds import Round
 
@@ -71,8 +72,8 @@ class Protocol(optax.GradientTransformationExtraArgs):
         make_apply: Callable[[Any], Apply] | None = None,
         turns: Turns | None = None,
     ):
-        update = _accumulation.tolerating_optimizer_step(update)
-        protocol = super().__new__(cls, init, _checking(update, is_after=place == "after"))
+        update = _checking_result(_accumulation.tolerating_optimizer_step(update))
+        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
         protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
         protocol.goes_by_step, protocol.make_apply, protocol.turns = goes_by_step, make_apply, turns
         return protocol
@@ -97,11 +98,18 @@ def allowing_weights(protocol: Protocol) -> Protocol:
     return protocol
 
 
-def _checking(update: Callable[..., Any], is_after: bool) -> Callable[..., Any]:
+def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
     def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
-        if is_after:
-            _arguments.check_all_trained(updates, params)
-        result = update(updates, state, params, **extra_args)
+        _arguments.check_all_trained(updates, params)
+        return update(updates, state, params, **extra_args)
+
+    return checked
+
+
+def _checking_result(update: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    @functools.wraps(update)
+    def checked(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
+        result = update(*arguments, **extra_args)
         if not isinstance(result, tuple | list) or len(result) != 2:
             raise TypeError("Protocol: update must return a pair, (updates, state)")
         return result
