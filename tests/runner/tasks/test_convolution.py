@@ -12,12 +12,15 @@ from gossip_jax.runner.tasks.images.models import PreActBlock
 
 
 @pytest.mark.parametrize(
-    ("size", "stride", "height"), [(3, 1, 8), (3, 2, 8), (3, 2, 7), (1, 2, 8), (1, 2, 5)]
+    ("size", "stride", "height"),
+    [(3, 1, 8), (3, 2, 8), (3, 2, 7), (1, 2, 8), (1, 2, 5), (3, 1, 2), (3, 2, 2), (3, 2, 1)],
 )
 def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, height, rng):
     """For the ResNet's kernels, strides and paddings, and for odd sizes."""
     x = rng.normal(size=(5, height, height + 2, 3)).astype(np.float32)
     kernel = rng.normal(size=(size, size, 3, 4)).astype(np.float32)
+    if height < size:  # JAX then sums in another order, which is exact for integers
+        x, kernel = (4 * x).round(), (2 * kernel).round()
     padding = [(size // 2, size // 2)] * 2
 
     def plain(x, kernel):
@@ -38,10 +41,11 @@ def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, heig
 
 
 @pytest.mark.slow
-def test_no_convolution_in_a_loop_uses_a_layout_that_is_slow_on_cpu():
+@pytest.mark.parametrize("side", [8, 4, 2])
+def test_no_convolution_in_a_loop_uses_a_layout_that_is_slow_on_cpu(side):
     """In a loop, XLA runs all layouts but b01f_01io->b01f with generic code that is 40 times slower."""
     block = PreActBlock(features=4, stride=2)
-    x = jnp.zeros((2, 8, 8, 3))
+    x = jnp.zeros((2, side, side, 3))
     variables = block.init(jax.random.key(0), x, train=True)
 
     def loss(params):

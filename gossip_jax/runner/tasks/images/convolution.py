@@ -1,6 +1,7 @@
 """A convolution whose gradients are fast on CPU, also inside `lax.scan`."""
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,7 +33,22 @@ def convolve(
 
 @functools.partial(jax.custom_vjp, nondiff_argnums=(2, 3))
 def _convolve(x: Array, kernel: Array, strides: Any, padding: Any) -> Array:
-    return lax.conv_general_dilated(x, kernel, strides, padding, dimension_numbers=_LAYOUT)
+    return _without_swap(x, kernel, strides, padding, (1, 1))
+
+
+def _without_swap(
+    x: Array,
+    kernel: Array,
+    strides: Sequence[int],
+    padding: Sequence[tuple[int, int]],
+    dilation: Sequence[int],
+) -> Array:
+    """Pads images that are smaller than the kernel. XLA would swap the two, and run naive loops."""
+    if math.prod(x.shape[1:3]) < math.prod(kernel.shape[:2]):
+        spatial = [(*ends, step - 1) for ends, step in zip(padding, dilation, strict=True)]
+        x = lax.optimization_barrier(lax.pad(x, x.dtype.type(0), [(0, 0, 0), *spatial, (0, 0, 0)]))
+        padding, dilation = [(0, 0)] * 2, (1, 1)
+    return lax.conv_general_dilated(x, kernel, strides, padding, dilation, dimension_numbers=_LAYOUT)
 
 
 def _forward(x: Array, kernel: Array, strides: Any, padding: Any) -> tuple[Array, Any]:
@@ -54,9 +70,7 @@ def _backward(strides: Any, padding: Any, residuals: Any, out: Array) -> tuple[A
     ]
     # The image's gradient: convolve with the kernel, flipped and with its in and out channels swapped.
     flipped = lax.rev(kernel, (0, 1)).swapaxes(2, 3)
-    image_gradient = lax.conv_general_dilated(
-        out, flipped, (1, 1), pad_output, lhs_dilation=strides, dimension_numbers=_LAYOUT
-    )
+    image_gradient = _without_swap(out, flipped, (1, 1), pad_output, strides)
     # The kernel's gradient: swap the batch and channel axes, so that examples are summed over.
     kernel_gradient = lax.conv_general_dilated(
         x.transpose(3, 1, 2, 0),
