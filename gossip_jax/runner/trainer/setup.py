@@ -106,9 +106,12 @@ class Setup(NamedTuple):
         """Whether the workers' state is much of this process's memory."""
         return self.local_bytes >= _LARGE_STATE
 
-    def trim(self) -> None:
-        """Releases a large run's freed memory, before buffers of other sizes fail to reuse it."""
-        if self.is_large:
+    def trim(self, temporary: int = 0) -> None:
+        """Releases a large run's freed memory, before buffers of other sizes fail to reuse it.
+
+        The `temporary` bytes of each device count toward its size.
+        """
+        if self.local_bytes + temporary * len(self.program.local.devices) >= _LARGE_STATE:
             memory.trim()
 
     def rows(self, workers: Sequence[int]) -> list[int]:
