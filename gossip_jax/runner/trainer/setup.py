@@ -109,9 +109,9 @@ class Setup(NamedTuple):
     def trim(self, temporary: int = 0) -> None:
         """Releases a large run's freed memory, before buffers of other sizes fail to reuse it.
 
-        The `temporary` bytes of each device count toward its size.
+        The `temporary` bytes count toward its size.
         """
-        if self.local_bytes + temporary * len(self.program.local.devices) >= _LARGE_STATE:
+        if self.local_bytes + temporary >= _LARGE_STATE:
             memory.trim()
 
     def rows(self, workers: Sequence[int]) -> list[int]:

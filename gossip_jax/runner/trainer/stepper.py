@@ -175,7 +175,7 @@ class Stepper:
             collect = group.post([own, seconds], f"the losses of {epoch}")
         self._polls.read()
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
-        self._setup.trim(segment.dispatch.memory.temporary if segment.dispatch.memory else 0)
+        self._setup.trim(self._setup.program.temporary_bytes)
         losses, times = zip(*collect(), strict=True)
         # All wait for the slowest process, also while that one only reads.
         return segment.progress(state, [row for rows in losses for row in rows], max(times))
