@@ -256,11 +256,23 @@ def _num_devices(placement: gj.Placement) -> int:
     return len(placement.devices) if placement.mesh is None else placement.mesh.size
 
 
+def _local_devices(placement: gj.Placement) -> list[Any]:
+    return [device for device in placement.devices if device.process_index == jax.process_index()]
+
+
+def num_sharing(placement: gj.Placement) -> int:
+    """Returns how many of this process's devices share a memory."""
+    local = _local_devices(placement)
+    if local[0].platform != "cpu":
+        return 1
+    return _num_devices(placement) * len(local) // len(placement.devices)
+
+
 def memory_of(placement: gj.Placement) -> tuple[int, float]:
     """Returns how many of this process's devices share a memory, and its size in bytes."""
-    local = [device for device in placement.devices if device.process_index == jax.process_index()]
+    local = _local_devices(placement)
     if local[0].platform == "cpu":
-        return _num_devices(placement) * len(local) // len(placement.devices), memory.host_limit()
+        return num_sharing(placement), memory.host_limit()
     # An allocator whose pool grows on demand reports a limit of 0.
     return 1, min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
 

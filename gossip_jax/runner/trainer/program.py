@@ -204,8 +204,7 @@ class Program:
     @property
     def temporary_bytes(self) -> int:
         """The temporary memory of the latest check, summed over the devices that share a memory."""
-        sharing, _ = capacity.memory_of(self.local)
-        return sharing * self.memory[0].temporary if self.memory else 0
+        return capacity.num_sharing(self.local) * self.memory[0].temporary if self.memory else 0
 
     def _workload(self, state: WorkerState, block: Block) -> Workload:
         def one_of(tree: Any, axes: int) -> Any:

@@ -122,6 +122,19 @@ def test_an_evaluation_that_does_not_fit_is_refused_before_training_with_a_remed
     assert 3_000_000 < sum(needed) <= 4_000_000
 
 
+@pytest.mark.parametrize(("batch_size", "expected"), [(2, 0), (200, 1)])
+def test_a_pause_releases_freed_memory_if_the_activations_are_large(batch_size, expected, monkeypatch):
+    """The state is small in both runs."""
+    monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", 4_000_000)
+    setup = regression.set_up(wide_task(), workers=2, batch_size=batch_size, steps=1, eval_every=1)
+    steps, trims = Stepper([setup]), []
+    segment = steps.prepare([initial_progress(setup)])
+    monkeypatch.setattr(memory, "trim", lambda: trims.append(1))
+    steps.run(segment)
+    assert not setup.is_large
+    assert len(trims) == expected
+
+
 @pytest.mark.parametrize(("margin", "expected"), [(1, 0), (0, 1)])
 @pytest.mark.parametrize(
     ("where", "devices"),
