@@ -9,21 +9,26 @@ from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid
 
 _FULL, _NARROW, _JPEG = "cifar10_protocols", "cifar10_narrow_long", "cifar10_narrow_jpeg"
-_GOSSIP, _ALL_REDUCE = "EG-4-0.031", "AR-4"
+_ALL_REDUCE = "AR-4"
+_MAIN_ROWS = {"EG-4-0.031": "Elastic Gossip", _ALL_REDUCE: "All-reduce"}
 
 
 def headline(evidence: Evidence) -> str:
-    """Returns a sentence for each main row that was run in full, beside its published accuracy."""
-    sentences = []
-    for label in (_GOSSIP, _ALL_REDUCE):
-        if runs := evidence.full(_FULL, label):
-            metric = runs.table.metric
-            sentences.append(
-                f"{runs.config.spec.label} reaches {metric.in_report(runs.scores('rank0').mean())}% "
-                f"({_seeds(len(runs.records))}; the thesis: "
-                f"{metric.in_report(runs.row.published.rank0 or 0)}%)."
-            )
-    return f"On CIFAR-10, {' '.join(sentences)}" * bool(sentences)
+    """Returns a sentence on each main row with its published accuracy, once either was run in full."""
+    found = {label: runs for label in _MAIN_ROWS if (runs := evidence.full(_FULL, label))}
+    if not found:
+        return ""
+    table = next(iter(found.values())).table
+    metric, sentences = table.metric, []
+    for row in (row for label in _MAIN_ROWS for row in table.rows if row.label == label):
+        name = _MAIN_ROWS[row.label]
+        theirs = f"the thesis: {metric.in_report(row.published.rank0 or 0)}%"
+        if runs := found.get(row.label):
+            ours = metric.in_report(runs.scores("rank0").mean())
+            sentences.append(f"{name} reaches {ours}% ({_seeds(len(runs.records))}; {theirs}).")
+        else:
+            sentences.append(f"{name} has no comparable run here ({theirs}).")
+    return f"On CIFAR-10, {' '.join(sentences)}"
 
 
 def narrow_section(document: Document, results: Results) -> list[str]:

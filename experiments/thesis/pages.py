@@ -127,7 +127,7 @@ def _headline(document: Document, evidence: Evidence) -> list[str]:
         )
         for name, runs in zip(labels.legend_names(rows, ["workers"]), rows, strict=True)
     )
-    header = ("protocol", "thesis (%)", "ours (%)", "seeds", "bytes sent")
+    header = ("protocol, on MNIST", "thesis (%)", "ours (%)", "seeds", "bytes sent")
     full = evidence.results.of_length(table, gossip.length)
     plotted = [runs for runs in full if runs.config.training.workers == 4 and _share(runs) > 0]
     by_protocol = [*grouped(plotted, lambda runs: runs.config.spec.label).items()]

@@ -110,7 +110,7 @@ def test_full_runs_on_cifar10_stand_beside_the_published_ones_if_they_had_the_st
         write_run(tmp_path, full, full.select([label])[0], 0.9, provenance=data)
     pages = build_report(Results(tmp_path, [MNIST, full])).pages
     assert "Elastic Gossip reaches 90.00% (one seed; the thesis: 91.22%)" in pages["REPORT"].text
-    assert "91.93" not in pages["REPORT"].text
+    assert "All-reduce has no comparable run here (the thesis: 91.93%)" in pages["REPORT"].text
     assert "no full-length run of AR-4" in pages["claims"].text
     assert "| AR-4 |  | 50 | 1¶ | 91.93 | 90.00 |  |" in pages[full.name].text
     assert "¶ a run did not have the dataset's standard images" in pages[full.name].text
