@@ -6,6 +6,7 @@ from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.report.curve_plots import validation_scores
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results, RowRuns
+from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
 
 _FULL, _NARROW, _JPEG = "cifar10_protocols", "cifar10_narrow_long", "cifar10_narrow_jpeg"
@@ -19,11 +20,13 @@ def headline(evidence: Evidence) -> str:
     if not found:
         return ""
     table = next(iter(found.values())).table
-    metric, sentences = table.metric, []
-    for row in (row for label in _MAIN_ROWS for row in table.rows if row.label == label):
-        name = _MAIN_ROWS[row.label]
-        theirs = f"the thesis: {metric.in_report(row.published.rank0 or 0)}%"
-        if runs := found.get(row.label):
+    metric, published = table.metric, _published(table)
+    sentences = []
+    for label, name in _MAIN_ROWS.items():
+        if label not in published:  # a user's copy of the table may lack the row
+            continue
+        theirs = f"the thesis: {metric.in_report(published[label])}%"
+        if runs := found.get(label):
             ours = metric.in_report(runs.scores("rank0").mean())
             sentences.append(f"{name} reaches {ours}% ({_seeds(len(runs.records))}; {theirs}).")
         else:
@@ -43,7 +46,7 @@ def narrow_section(document: Document, results: Results) -> list[str]:
     table = next(
         (one for one in versions if any(runs.is_full for runs in results.of(one))), versions[0]
     )
-    metric, published = table.metric, {row.label: row.published.rank0 or 0.0 for row in full.rows}
+    metric, published = table.metric, _published(full)
     found = {runs.row.label: runs for runs in results.of(table) if runs.is_full}
     ours = {label: runs.scores("rank0").mean() for label, runs in found.items()}
 
@@ -96,6 +99,10 @@ def _gaps(found: dict[str, RowRuns], published: dict[str, float]) -> Figure:
         "The gap in the workers' mean validation accuracy. The thesis's is in test accuracy",
         about,
     )
+
+
+def _published(table: Table) -> dict[str, float]:
+    return {row.label: row.published.rank0 or 0.0 for row in table.rows}
 
 
 def _seeds(number: int) -> str:
