@@ -9,6 +9,7 @@ Every method that reads waits for a save in progress.
 import contextlib
 import dataclasses
 import errno
+import glob
 import os
 import re
 import shutil
@@ -288,8 +289,8 @@ class Checkpoints:
             with os.scandir(self.path) as entries:  # a link could lead outside the run
                 names = [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
         except OSError as error:
-            if isinstance(error, FileNotFoundError) and not os.path.lexists(self.path):
-                return {}
+            if isinstance(error, FileNotFoundError) and not os.path.islink(self.path):
+                return {}  # even if another process has made it since
             raise OSError(
                 f"the checkpoints in {self.path} cannot be read: {reason(error)}; nothing was changed"
             ) from error
@@ -379,9 +380,10 @@ class Checkpoints:
 
     def _remove_unfinished(self, prefix: str = "*.unfinished", but: str | None = None) -> None:
         """Deletes the remains of interrupted saves and deletions. Names that start with `but` stay."""
-        for path in self.path.glob(f"{prefix}*"):
-            if but is None or not path.name.startswith(but):
-                shutil.rmtree(path, ignore_errors=True)
+        # `Path.glob` can raise if another process deletes the directory.
+        for name in glob.glob(f"{prefix}*", root_dir=self.path):
+            if but is None or not name.startswith(but):
+                shutil.rmtree(self.path / name, ignore_errors=True)
 
 
 def _copy_contents(folder: Path, copy: Path) -> None:

@@ -10,6 +10,7 @@ import functools
 import os
 import shutil
 import socket
+import stat
 import threading
 from pathlib import Path
 from typing import Any, Literal
@@ -109,7 +110,7 @@ class Claims:
                 opened.write(f"{_machine()} {os.getpid()} {self._command}")
         except OSError as error:
             is_raced = isinstance(error, FileExistsError | FileNotFoundError)
-            if is_raced and folder.parent.is_dir() and (folder.is_dir() or not os.path.lexists(folder)):
+            if is_raced and folder.parent.is_dir() and not _is_blocked(folder):
                 return None  # another process was quicker, or has just finished the run
             raise OSError(f"{job.label} cannot be claimed: {reason(error)}") from error
         claim = Claim(job, self._results, file)
@@ -152,6 +153,14 @@ def remove(job: Job, results: Path) -> None:
 
 def _folder(job: Job, results: Path) -> Path:
     return job.checkpoints(results).path.with_suffix(".claims")
+
+
+def _is_blocked(folder: Path) -> bool:
+    """Returns whether a file or a broken link has the name of a folder, which may come and go."""
+    try:
+        return not (stat.S_ISDIR(folder.lstat().st_mode) or folder.is_dir())
+    except FileNotFoundError:
+        return False
 
 
 def _files(folder: Path) -> list[Path]:

@@ -15,6 +15,7 @@ from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.position import Position
+from tests.support.races import after_each_look
 
 NOTES = {"epoch": 3, "text": "α/τ", "list": [1, 2.5, None], "nested": {"a": True}}
 
@@ -353,3 +354,21 @@ def test_a_checkpoint_is_set_aside_from_another_disk_or_stays_if_there_is_no_roo
     run.set_aside([run.checkpoints.path / "1"])
     assert os.listdir(tmp_path / "large") == ["2"]
     require_same(RunDirectory(small_disk / "set-aside-1").checkpoints.open(1).state(state()), state())
+
+
+@pytest.mark.parametrize("call", range(1, 5))
+@pytest.mark.parametrize("change", [os.mkdir, os.rmdir])
+def test_another_process_may_make_or_delete_the_directory_at_any_moment(change, call, tmp_path):
+    checkpoints = Checkpoints(tmp_path / "run")
+    for method, expected in (checkpoints.positions, []), (checkpoints.delete, None):
+        shutil.rmtree(checkpoints.path, ignore_errors=True)
+        if change is os.rmdir:
+            checkpoints.path.mkdir()
+        with after_each_look(checkpoints.path, {call: change}):
+            assert method() == expected
+
+
+def test_a_link_to_a_missing_directory_is_not_taken_for_a_new_run(tmp_path):
+    (tmp_path / "run").symlink_to(tmp_path / "unmounted")
+    with pytest.raises(OSError, match=r"cannot be read: .*No such file"):
+        Checkpoints(tmp_path / "run").positions()

@@ -14,6 +14,7 @@ from gossip_jax.runner.sweep import claims
 from gossip_jax.runner.sweep.claims import ClaimLost, Claims
 from gossip_jax.runner.sweep.job import Job
 from tests.support.commands import wait_for
+from tests.support.races import after_each_look
 
 JOB = Job("A", "group", "name", Config())
 
@@ -110,3 +111,20 @@ def test_a_run_in_which_a_commands_processes_keep_dying_has_failed(take_and_die,
     assert [bool(take_and_die("one")) for _ in range(4)] == [True, True, True, False]
     assert Claims(tmp_path, "one").has_failed(JOB)
     assert Claims(tmp_path, "two").take(JOB).is_held
+
+
+@pytest.mark.parametrize("call", range(1, 5))
+def test_others_may_delete_the_folder_of_claims_and_make_it_again_at_any_moment(call, tmp_path):
+    folder = claims._folder(JOB, tmp_path)
+    folder.mkdir(parents=True)
+    with after_each_look(folder, {call: os.rmdir, call + 1: os.mkdir}):
+        claim = Claims(tmp_path, "one").take(JOB)
+    assert (claim or Claims(tmp_path, "one").take(JOB)).is_held
+
+
+def test_a_link_to_a_missing_folder_of_claims_is_an_error(tmp_path):
+    folder = claims._folder(JOB, tmp_path)
+    folder.parent.mkdir(parents=True)
+    folder.symlink_to(tmp_path / "unmounted")
+    with pytest.raises(OSError, match="A cannot be claimed"):
+        Claims(tmp_path, "one").take(JOB)
