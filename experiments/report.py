@@ -50,10 +50,9 @@ def build_report(results: Results) -> Document:
 
 
 def _command(table: Table) -> str:
-    is_named = table.directory == tables.DIRECTORY
-    if is_named:
+    if table.directory == tables.DIRECTORY:
         return f"python -m experiments.table {table.name}"
-    return "" if table.name.endswith("_jpeg") else default_command(table)  # not to be run again
+    return default_command(table)
 
 
 if __name__ == "__main__":

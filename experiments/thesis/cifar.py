@@ -9,7 +9,7 @@ from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
 
-_FULL, _NARROW, _JPEG = "cifar10_protocols", "cifar10_narrow_long", "cifar10_narrow_jpeg"
+_FULL, _NARROW = "cifar10_protocols", "cifar10_narrow_long"
 _ALL_REDUCE = "AR-4"
 _MAIN_ROWS = {"EG-4-0.031": "Elastic Gossip", _ALL_REDUCE: "All-reduce"}
 
@@ -35,19 +35,16 @@ def headline(evidence: Evidence) -> str:
 
 
 def narrow_section(document: Document, results: Results) -> list[str]:
-    """Returns the section, with a line for each row, run or not; nothing if a table is unknown.
-
-    Until the narrow table has runs, it shows those of an earlier version.
-    """
-    full = next((table for table in results.tables if table.name == _FULL), None)
-    versions = [table for table in results.tables if table.name in (_NARROW, _JPEG)]
-    if full is None or not versions:
+    """Returns the section, with a line for each row, once the narrow table has a full run."""
+    # A table comes before the copies of its earlier versions, which have the same name.
+    by_name = {table.name: table for table in reversed(results.tables)}
+    if not {_FULL, _NARROW} <= by_name.keys():
         return []
-    table = next(
-        (one for one in versions if any(runs.is_full for runs in results.of(one))), versions[0]
-    )
-    metric, published = table.metric, _published(full)
+    table, published = by_name[_NARROW], _published(by_name[_FULL])
     found = {runs.row.label: runs for runs in results.of(table) if runs.is_full}
+    if not found:
+        return []
+    metric = table.metric
     ours = {label: runs.scores("rank0").mean() for label, runs in found.items()}
 
     def gap(scores: dict[str, float], label: str) -> str:
@@ -66,16 +63,9 @@ def narrow_section(document: Document, results: Results) -> list[str]:
         ("row", "seeds", "worker 0 (%)", "gap to All-reduce", "the thesis's gap"),
         tuple(lines),
         "Test accuracy with a quarter of the channels of the thesis's ResNet-18; gaps in percentage "
-        "points. Since the model differs, these runs count in no claim."
-        + " Their initial weights were He-normal, not the author's."
-        * (table.rows[0].config["model"] == "resnet18_narrow")
-        + " Their images had been re-encoded as JPEG at quality 75." * (table.name == _JPEG),
+        "points. Since the model differs, these runs count in no claim.",
     )
-    # Of several versions with runs, the first has the page of that name.
-    has_page = [one for one in versions if one.name == table.name and results.lengths(one)][:1] == [
-        table
-    ]
-    curves = f"[All scores and learning curves]({table.name}.md)" * has_page
+    curves = f"[All scores and learning curves]({table.name}.md)"
     has_gaps = _ALL_REDUCE in found and len(found) > 1
     plot = document.add_figure(f"{table.name}-gap", _gaps(found, published)) if has_gaps else ""
     return [f"## {table.title}", grid.markdown(), plot, curves]

@@ -103,6 +103,24 @@ def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     assert "cifar10_narrow_long-50-epochs-accuracy.png" in pages["cifar10_narrow_long"].text
 
 
+def test_narrow_runs_from_other_initial_weights_have_a_page_but_no_gaps(tmp_path):
+    full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow_long"))
+    earlier = table_file.parse(narrow.name, narrow.copy.replace("_thesis", ""))
+    table_file.save_copy(earlier, tmp_path)
+    write(tmp_path, "AR-4", 0.92, table=full)
+    write(tmp_path, "AR-4", 0.81, table=earlier)
+    pages = build_report(Results.of_folder(tmp_path, [full, narrow])).pages
+    assert "gap to All-reduce" not in pages["REPORT"].text
+    assert "81.00" in pages[narrow.name].text
+    assert "earlier version" in pages[narrow.name].title
+
+    write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
+    pages = build_report(Results.of_folder(tmp_path, [full, narrow])).pages
+    assert "| AR-4 | not run |" in pages["REPORT"].text
+    assert "| EG-4-0.031 | 1 | 88.50 |  | −0.71 |" in pages["REPORT"].text
+    assert "88.50" in pages[narrow.name].text
+
+
 def test_full_runs_on_cifar10_stand_beside_the_published_ones_if_they_had_the_standard_images(tmp_path):
     full = tables.load("cifar10_protocols")
     for label, is_standard in (("EG-4-0.031", True), ("AR-4", False)):
