@@ -7,6 +7,7 @@ from experiments.report import build_report
 from experiments.thesis.pages import agreement_paragraphs
 from gossip_jax.cli import report
 from gossip_jax.runner.report import output, static_charts
+from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from tests.support.fabricated import write_run
@@ -207,3 +208,11 @@ def test_without_runs_of_the_thesis_the_report_is_the_general_one(tmp_path):
     assert [*pages] == ["REPORT", "mine", "provenance"]
     assert "thesis" not in "".join(page.text for page in pages.values())
     assert "`gossip-jax table mine.toml`" in pages["mine"].text
+
+
+def test_the_page_of_a_table_without_records_is_no_other_study(tmp_path):
+    write(tmp_path, "AR-4", 0.97)
+    output.write_markdown(Document({"gone": Page("Gone", ["87.27"])}), tmp_path)
+    (tmp_path / "own.md").write_text("# My study\n")
+    text = build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
+    assert "## Other studies\n\n- [My study](own.md)\n\n" in text

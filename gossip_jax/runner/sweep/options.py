@@ -37,7 +37,8 @@ class SweepOptions:
     """Like --epochs, in steps."""
 
     train_examples: int | None = None
-    """Train on a subset of this size. Such runs are stored and reported separately."""
+    """Train on a subset of this size, and cut the table's validation_examples to a fifth of it. Such
+    runs are stored and reported separately."""
 
     seeds_at_once: int = 1
     """Number of seeds to train in one program, under vmap. This gains nothing on a CPU."""

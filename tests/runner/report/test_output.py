@@ -4,6 +4,7 @@ import csv
 import dataclasses
 import io
 import re
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +16,7 @@ import gossip_jax
 from gossip_jax.runner.report import output, static_charts
 from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.util import escaping
@@ -167,3 +168,16 @@ def test_only_files_whose_data_changed_are_written_again(tmp_path, monkeypatch):
     assert picture.read_bytes() != content
     output.write_markdown(Document(), tmp_path)
     assert [path.name for path in (tmp_path / "figures").iterdir()] == ["own.png"]
+
+
+def test_a_report_deletes_its_outdated_files_and_keeps_the_users(tmp_path):
+    grid = Grid("Scores", ("row",), (("A",),), "A caption.")
+    page = Page("Old", ["87.27"])
+    output.write_markdown(Document({"old --> é": page, "kept": page}, {}, {"old": grid}), tmp_path)
+    shutil.copy(tmp_path / "old --> é.md", tmp_path / "copy.md")
+    shutil.copy(tmp_path / "tables" / "old.tex", tmp_path / "tables" / "copy.tex")
+    (tmp_path / "notes.md").write_bytes(b"# Caf\xe9")
+    (tmp_path / "folder.md").mkdir()
+    output.write_markdown(Document({"kept": page}), tmp_path)
+    left = {path.name for path in tmp_path.rglob("*.*")}
+    assert left == {"kept.md", "copy.md", "copy.tex", "notes.md", "folder.md"}
