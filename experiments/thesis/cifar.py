@@ -5,7 +5,7 @@ from gossip_jax.runner.report import colors, comparison
 from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.report.curve_plots import validation_scores
 from gossip_jax.runner.report.document import Document
-from gossip_jax.runner.report.results import Results, RowRuns
+from gossip_jax.runner.report.results import RowRuns
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
 
@@ -34,17 +34,15 @@ def headline(evidence: Evidence) -> str:
     return f"On CIFAR-10, {' '.join(sentences)}"
 
 
-def narrow_section(document: Document, results: Results) -> list[str]:
+def narrow_section(document: Document, evidence: Evidence) -> list[str]:
     """Returns the section, with a line for each row, once the narrow table has a full run."""
-    # A table comes before the copies of its earlier versions, which have the same name.
-    by_name = {table.name: table for table in reversed(results.tables)}
-    if not {_FULL, _NARROW} <= by_name.keys():
+    full, table = evidence.table(_FULL), evidence.table(_NARROW)
+    if full is None or table is None:
         return []
-    table, published = by_name[_NARROW], _published(by_name[_FULL])
-    found = {runs.row.label: runs for runs in results.of(table) if runs.is_full}
+    found = {row.label: runs for row in table.rows if (runs := evidence.full(_NARROW, row.label))}
     if not found:
         return []
-    metric = table.metric
+    metric, published = table.metric, _published(full)
     ours = {label: runs.scores("rank0").mean() for label, runs in found.items()}
 
     def gap(scores: dict[str, float], label: str) -> str:

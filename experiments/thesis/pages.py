@@ -66,7 +66,7 @@ def add(document: Document, results: Results) -> None:
         "## Agreement with the thesis",
         *agreement_paragraphs(every),
         *_explanation(results),
-        *cifar.narrow_section(document, results),
+        *cifar.narrow_section(document, evidence),
     ]
     document.pages[FIRST_PAGE] = Page("Elastic Gossip: our runs beside the thesis's", parts)
     document.pages["claims"] = _claims_page(judged)

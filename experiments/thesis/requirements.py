@@ -14,6 +14,7 @@ from experiments.links import records as link_records
 from experiments.links.records import LinkRecord
 from gossip_jax.runner.report.intervals import Interval, contrast
 from gossip_jax.runner.report.results import Results, RowRuns
+from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 
 _WORKER0, _WORKERS = "rank0_accuracy", "worker_accuracy"
@@ -51,9 +52,13 @@ class Evidence(NamedTuple):
         """Adds the measurements over slow links that the same folder holds."""
         return cls(results, link_records.read_all(results.directory))
 
+    def table(self, name: str) -> Table | None:
+        """Returns the table of this name, or None. It comes before the copies of earlier versions."""
+        return next((one for one in self.results.tables if one.name == name), None)
+
     def full(self, table_name: str, label: str) -> RowRuns | None:
         """Returns a row's runs at the thesis's length, or None."""
-        table = next((one for one in self.results.tables if one.name == table_name), None)
+        table = self.table(table_name)
         rows = [row for row in table.rows if row.label == label] if table else []
         found = self.results.runs(table, rows[0]) if table and rows else []
         return next((runs for runs in found if runs.is_full), None)
