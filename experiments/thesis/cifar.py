@@ -1,17 +1,28 @@
 """The report on CIFAR-10: the main rows, and a narrower model's gaps to All-reduce."""
 
 from experiments.thesis.requirements import Evidence
-from gossip_jax.runner.report import colors, comparison
+from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.curve_plots import validation_scores
 from gossip_jax.runner.report.document import Document
-from gossip_jax.runner.report.results import RowRuns
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.grids import Grid, fraction
 
 _FULL, _NARROW = "cifar10_protocols", "cifar10_narrow_long"
 _ALL_REDUCE = "AR-4"
 _MAIN_ROWS = {"EG-4-0.031": "Elastic Gossip", _ALL_REDUCE: "All-reduce"}
+
+_EXPECTATIONS = {
+    "Elastic Gossip is ahead of Gossiping SGD at p = 1/32": ("EG-4-0.031", "GS-4-0.031"),
+    "Elastic Gossip is ahead of Gossiping SGD at p = 1/512": ("EG-4-0.002", "GS-4-0.002"),
+    "Elastic Gossip loses accuracy as p falls from 1/32 to 1/512": ("EG-4-0.031", "EG-4-0.002"),
+    "Gossiping SGD loses accuracy as p falls from 1/32 to 1/512": ("GS-4-0.031", "GS-4-0.002"),
+}
+"""What the thesis leads us to expect of the narrow model: the first row beats the second.
+
+Of these rows, only EG-4-0.031 had been run when the expectations were fixed.
+"""
+
+_Scores = dict[str, float]  # worker 0's test accuracy, by the label of its row
 
 
 def headline(evidence: Evidence) -> str:
@@ -44,18 +55,14 @@ def narrow_section(document: Document, evidence: Evidence) -> list[str]:
         return []
     metric, published = table.metric, _published(full)
     ours = {label: runs.scores("rank0").mean() for label, runs in found.items()}
-
-    def gap(scores: dict[str, float], label: str) -> str:
-        if label == _ALL_REDUCE or not {label, _ALL_REDUCE} <= scores.keys():
-            return ""
-        return metric.difference(scores[label] - scores[_ALL_REDUCE])
-
+    gaps, their_gaps = _gaps(ours), _gaps(published)
     lines = []
     for label in (row.label for row in table.rows):
         cells = comparison.NOT_RUN, ""
         if runs := found.get(label):
             cells = str(len(runs.records)), comparison.spread(metric, runs.scores("rank0"))
-        lines.append((label, *cells, gap(ours, label), gap(published, label)))
+        both = (metric.difference(one[label]) if label in one else "" for one in (gaps, their_gaps))
+        lines.append((label, *cells, *both))
     grid = Grid(
         table.title,
         ("row", "seeds", "worker 0 (%)", "gap to All-reduce", "the thesis's gap"),
@@ -64,32 +71,65 @@ def narrow_section(document: Document, evidence: Evidence) -> list[str]:
         "points. Since the model differs, these runs count in no claim.",
     )
     curves = f"[All scores and learning curves]({table.name}.md)"
-    has_gaps = _ALL_REDUCE in found and len(found) > 1
-    plot = document.add_figure(f"{table.name}-gap", _gaps(found, published)) if has_gaps else ""
-    return [f"## {table.title}", grid.markdown(), plot, curves]
+    seeds = _seeds(min(len(runs.records) for runs in found.values()))
+    plot = ""
+    if gaps:
+        plot = document.add_figure(f"{table.name}-gap", _against_p(table, gaps, their_gaps, seeds))
+    expectations = _expectations(table, ours, published, seeds)
+    return [f"## {table.title}", grid.markdown(), plot, expectations.markdown(), curves]
 
 
-def _gaps(found: dict[str, RowRuns], published: dict[str, float]) -> Figure:
-    """Plots each row's gap over the epochs, with a level line at the thesis's final gap."""
-    accuracy = {label: validation_scores(runs, "mean").mean(axis=0) for label, runs in found.items()}
-    series, labels = list[Series](), [label for label in found if label != _ALL_REDUCE]
-    epochs = [one.epoch for one in found[_ALL_REDUCE].records[0].metrics]
-    for label in labels:
-        color = colors.of(found[label]).row
-        ours = accuracy[label] - accuracy[_ALL_REDUCE]
-        theirs = 100 * (published[label] - published[_ALL_REDUCE])
-        series.append(Series(label, epochs, ours, color))
-        series.append(Series(f"{label}: thesis, at the end", (), [theirs], color, ":"))
-    seeds = min(len(runs.records) for runs in found.values())
-    about = f"{found[_ALL_REDUCE].table.title}; {_seeds(seeds)}"
+def _gaps(scores: _Scores) -> _Scores:
+    """Returns the other rows' differences from All-reduce, if that has a score."""
+    if _ALL_REDUCE not in scores:
+        return {}
+    return {label: one - scores[_ALL_REDUCE] for label, one in scores.items() if label != _ALL_REDUCE}
+
+
+def _against_p(table: Table, gaps: _Scores, their_gaps: _Scores, seeds: str) -> Figure:
+    """Plots two lines for each protocol: our gaps, and those of the thesis."""
+    rows = [row for row in table.rows if row.config.depends_on_p]
+    rows.sort(key=lambda row: row.config["p"])
+    series = list[Series]()
+    for name, color in {row.config.spec.label: row.config.spec.color for row in rows}.items():
+        line = [row for row in rows if row.config.spec.label == name]
+        for source, values, dash in (("narrow model", gaps, "-"), ("thesis", their_gaps, ":")):
+            if known := [row for row in line if row.label in values]:
+                x = [row.config["p"] for row in known]
+                y = [table.metric.scale * values[row.label] for row in known]
+                is_hollow = values is their_gaps
+                series.append(Series(f"{name}: {source}", x, y, color, dash, "o", is_hollow))
+    (baseline,) = (row.config.spec for row in table.select([_ALL_REDUCE]))
+    series.append(Series(baseline.label, (), [0.0], baseline.color, "--"))
+    ticks = tuple((p, fraction(p)) for p in sorted({row.config["p"] for row in rows}))
+    p_axis = Axis("communication probability p", is_log=True, ticks=ticks)
     return Figure(
-        chart(Axis("epoch"), Axis("gap to All-reduce (points)"), [Panel("", series)]),
-        "The gap in the workers' mean validation accuracy. The thesis's is in test accuracy",
-        about,
+        chart(p_axis, Axis("gap to All-reduce (points)"), [Panel("", series)]),
+        f"The gap in worker 0's test accuracy. Our runs have {seeds} and a narrower model",
+        f"{table.title}; {seeds}",
     )
 
 
-def _published(table: Table) -> dict[str, float]:
+def _expectations(table: Table, ours: _Scores, published: _Scores, seeds: str) -> Grid:
+    lines = []
+    for text, (first, second) in _EXPECTATIONS.items():
+        theirs, lead, outcome = "", "", comparison.NOT_RUN
+        if {first, second} <= published.keys():
+            theirs = table.metric.difference(published[first] - published[second])
+        if {first, second} <= ours.keys():
+            lead = table.metric.difference(ours[first] - ours[second])
+            outcome = "met" if ours[first] > ours[second] else "not met"
+        lines.append((text, f"{first} − {second}", theirs, lead, outcome))
+    return Grid(
+        "Expectations",
+        ("expectation", "difference", "thesis", "ours", "outcome"),
+        tuple(lines),
+        "An expectation is met if the difference in worker 0's test accuracy, in percentage points, is "
+        f"positive. This is an observation from {seeds}, and no test of significance.",
+    )
+
+
+def _published(table: Table) -> _Scores:
     return {row.label: row.published.rank0 or 0.0 for row in table.rows}
 
 

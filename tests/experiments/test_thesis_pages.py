@@ -1,10 +1,14 @@
 """The project's report opens with the thesis's results beside ours."""
 
+import re
+
 import pytest
 
 from experiments import tables
 from experiments.report import build_report
+from experiments.thesis import cifar
 from experiments.thesis.pages import agreement_paragraphs
+from experiments.thesis.requirements import Evidence
 from gossip_jax.cli import report
 from gossip_jax.runner.report import output, static_charts
 from gossip_jax.runner.report.document import Document, Page
@@ -95,13 +99,38 @@ def test_the_narrow_model_has_its_gaps_beside_those_of_the_thesis(tmp_path):
     write(tmp_path, "EG-4-0.031", 0.885, table=narrow)
     document = build_report(Results(tmp_path, [MNIST, full, narrow]))
     pages, figure = document.pages, document.figures["cifar10_narrow_long-gap"]
-    ours, thesis = figure.chart.panels[0].series
-    assert (ours.x, ours.y, thesis.y) == (tuple(range(2, 51, 2)), (-0.5,) * 25, (-0.71,) * 2)
+    every_p = pytest.approx((1 / 512, 1 / 128, 1 / 32, 1 / 8), rel=1e-5)
+    assert {one.name: (one.x, one.y) for one in figure.chart.panels[0].series if one.marker} == {
+        "Elastic Gossip: narrow model": ((1 / 32,), (-0.5,)),
+        "Elastic Gossip: thesis": (every_p, (-2.41, -1.87, -0.71, -0.27)),
+        "Gossiping SGD: thesis": (every_p, (-3.68, -1.78, -1.45, -0.62)),
+    }
     assert "one seed" in figure.source
     assert "| EG-4-0.031 | 1 | 88.50 | −0.50 | −0.71 |" in pages["REPORT"].text
     assert "| GS-4-0.031 | not run |  |  | −1.45 |" in pages["REPORT"].text
     assert "| CIFAR-10 | not run |  |" in pages["REPORT"].text
     assert "cifar10_narrow_long-50-epochs-accuracy.png" in pages["cifar10_narrow_long"].text
+
+
+def test_an_expectation_is_met_only_if_its_first_row_is_ahead(tmp_path):
+    full, narrow = map(tables.load, ("cifar10_protocols", "cifar10_narrow_long"))
+
+    def outcomes(scores):
+        for label, score in scores.items():
+            write(tmp_path, label, score, table=narrow)
+        evidence = Evidence.of(Results(tmp_path, [full, narrow]))
+        text = "\n".join(cifar.narrow_section(Document(), evidence))
+        return re.findall(r" − \S+ \| (.*) \|", text)
+
+    assert outcomes({"EG-4-0.031": 0.86, "GS-4-0.031": 0.87, "EG-4-0.002": 0.83}) == [
+        "+0.74 | −1.00 | not met",
+        "+1.27 |  | not run",
+        "+1.70 | +3.00 | met",
+        "+2.23 |  | not run",
+    ]
+    tie, lead = outcomes({"GS-4-0.002": 0.83})[1::2]
+    assert tie.endswith("0.00 | not met")
+    assert lead == "+2.23 | +4.00 | met"
 
 
 def test_narrow_runs_from_other_initial_weights_have_a_page_but_no_gaps(tmp_path):
