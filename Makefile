@@ -79,7 +79,7 @@ dist: setup  ## builds and checks the wheel and the source archive, in dist/
 	$(BIN)/twine check --strict dist/*
 
 clean:
-	rm -rf .venv .venv-gpu .venv-lowest .venv-newest .python-newest site
+	rm -rf .venv .venv-gpu .venv-lowest .venv-newest .pythons site
 
 .venv/.created:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "gossip_jax needs Python 3.11 or newer; name one: make PYTHON=python3.11")'
