@@ -196,9 +196,9 @@ class TrainingConfig:
     pmap and shard_map create a device for each worker. auto uses as many devices as divide W."""
 
     steps_per_launch: StepsPerLaunch = field(default="auto", metadata=PLACE | MAY_CHANGE)
-    """The most steps that one launch of a compiled program takes. auto: on the GPUs or TPUs of one
-    host, as many as take 1.5 seconds, with the data on the devices. 1 leaves the loop and the data on
-    the host, which is slower."""
+    """The most steps that one launch of a compiled program takes. In a single process, a launch
+    also ends after about 1.5 seconds. auto: many on the GPUs or TPUs of one host, with the data on the
+    devices. 1 leaves the loop and the data on the host, which is slower."""
 
     devices_per_worker: int = field(default=1, metadata=PLACE_COMPILED | MAY_CHANGE)
     """Shard each worker's parameters, optimizer state and batch over this many devices of its process

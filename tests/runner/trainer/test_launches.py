@@ -90,8 +90,9 @@ def test_the_order_of_examples_is_that_of_jax(size):
 
 
 @pytest.mark.slow
-def test_launches_take_about_one_and_a_half_seconds_and_change_no_bit(launches):
-    setup, found = set_up(p=0.25, steps=100, eval_every=100), {}
+@pytest.mark.parametrize("most", ["auto", 1000])
+def test_launches_take_about_one_and_a_half_seconds_and_change_no_bit(most, launches):
+    setup, found = set_up(p=0.25, steps=100, eval_every=100, steps_per_launch=most), {}
     for launches.seconds in (1e-3, 0.05, 2.0):
         launches.steps.clear()
         state = loop.train_to(setup, initial_progress(setup), 100).state
@@ -109,7 +110,7 @@ def test_launches_take_about_one_and_a_half_seconds_and_change_no_bit(launches):
     ("settings", "expected"),
     [
         ({"steps_per_launch": 1}, [1] * 12),
-        ({"steps_per_launch": 5}, [5, 5, 2]),
+        ({"steps_per_launch": 5}, [1, 5, 5, 1]),
         ({"LARGE": 0}, [1] * 12),
     ],
 )
@@ -148,7 +149,7 @@ def test_a_run_that_is_stopped_within_a_launch_resumes_bit_exactly(
             runner.train(TASK, config.replace(out=tmp_path / "run"))
     resumed = runner.train(TASK, runner.Config(resume=tmp_path / "run", steps_per_launch=7))
     assert "resumed at step 9 of 40" in capsys.readouterr().out
-    assert launches.steps == [1, 8, 7, 4, 7, 7, 6]
+    assert launches.steps == [1, 8, 1, 7, 3, 7, 7, 6]
     assert_close(runner.load_model(resumed), runner.load_model(whole), 0)
     assert lines(resumed.path) == lines(whole.path)
     assert json.loads((resumed.path / "config.json").read_text())["steps_per_launch"] == 7
@@ -184,14 +185,14 @@ def test_resident_images_of_any_shards_equal_those_that_are_sent(settings):
 
 
 @pytest.mark.slow
-def test_a_streams_next_block_is_sent_before_the_launch_has_ended(monkeypatch):
+def test_a_streams_next_block_is_sent_before_the_launch_has_ended(launches, monkeypatch):
     events, send, wait = [], loop.Blocks.send, fused.Looped.wait
     monkeypatch.setattr("gossip_jax.runner.trainer.steps.choice._LONG_STEPS", 4)
     monkeypatch.setattr(loop.Blocks, "send", lambda *given: events.append("send") or send(*given))
     monkeypatch.setattr(fused.Looped, "wait", lambda *given: events.append("wait") or wait(*given))
     task = dataclasses.replace(TASK, data=Dataset(Stream(is_divisible=True), X[:4]))
     trained(set_up(task, steps=8, eval_every=8, steps_per_launch=4))
-    assert events == ["send", "send", "wait", "wait"]
+    assert events == ["send", "wait", "send", "wait", "wait"]  # launches of 1, 3 and 4 steps
 
 
 @pytest.mark.slow_but_one

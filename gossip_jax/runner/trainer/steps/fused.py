@@ -35,7 +35,8 @@ class Looped(Compiled):
     end changes no bit of the result.
 
     Attributes:
-      length: the most steps in a launch; None for as many as take about 1.5 seconds.
+      length: the most steps in a launch, or None. A launch also ends after about 1.5 seconds, except
+        with several processes, whose clocks would disagree.
     """
 
     length: int | None = None
@@ -50,7 +51,9 @@ class Looped(Compiled):
     def _launch(
         self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
     ) -> tuple[WorkerState, Tally, int]:
-        indices = indices[: self.length or self._affordable]
+        indices = indices[: self.length]
+        if not self._placement.has_several_processes:
+            indices = indices[: self._affordable]
         self._running = self._running or (awake.seconds(), len(indices))
         bounds = self._number(indices.start), self._number(indices.stop)
         state, tally = self._run("steps", state, tally, *inputs, *bounds)
