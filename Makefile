@@ -43,8 +43,9 @@ setup: $(STAMP)-dev  ## creates .venv with the tools for development
 
 oracles: setup $(STAMP)-oracles  ## adds torch and transformers, which some slow tests compare with
 
+# Work stealing keeps the tests of a file in one process, where they share their compiled programs.
 test: $(STAMP)-test  ## the default tests
-	$(BIN)/python -m pytest -n 2 -m "not slow" --durations=15 $(PYTEST_FLAGS)
+	$(BIN)/python -m pytest -n 2 --dist worksteal -m "not slow" --durations=15 $(PYTEST_FLAGS)
 
 # Three at a time, since many of them wait for other processes.
 test-slow: setup $(STAMP)-docs  ## the slow tests, which include the wheel and the site
@@ -55,10 +56,10 @@ test-devices: $(STAMP)-test  ## compares protocols and trainer with their refere
 	$(BIN)/python -m pytest -m every_platform --real-devices $(PYTEST_FLAGS)
 
 test-newest: .venv-newest/.installed  ## the default tests on the newest Python, with its newest jax
-	.venv-newest/bin/python -m pytest -n 2 -m "not slow" $(PYTEST_FLAGS)
+	.venv-newest/bin/python -m pytest -n 2 --dist worksteal -m "not slow" $(PYTEST_FLAGS)
 
 test-lowest: .venv-lowest/.installed  ## the default tests at the lowest declared versions
-	.venv-lowest/bin/python -m pytest -n 2 -m "not slow" $(PYTEST_FLAGS)
+	.venv-lowest/bin/python -m pytest -n 2 --dist worksteal -m "not slow" $(PYTEST_FLAGS)
 
 gpu-compile: .venv-gpu/.installed  ## compiles for eight GPUs without one; Linux, Python 3.12 or newer, 6 GB
 	.venv-gpu/bin/python -m experiments.bench.gpu

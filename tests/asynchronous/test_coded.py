@@ -34,6 +34,7 @@ def model(seed, spread=1.0):
     return jax.tree.map(np.float32, values | {"frozen": shared.normal(size=4096)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spread", [1, 1e-3])
 def test_four_bits_keep_the_sum_and_estimate_a_difference_of_any_size(spread):
     a, b = model(0, spread), model(1, spread)

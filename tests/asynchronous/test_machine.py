@@ -300,7 +300,7 @@ def exchanges_of_the_healthy(seed, disturb):
     return sum(event.time > before and event.peer != "w2" for event in world.of_kind("apply"))
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "disturb",
     [

@@ -82,6 +82,7 @@ def test_a_member_that_hangs_is_left_out_after_the_timeout(is_final, caplog):
     assert "peer-1 is left out of the mean (timeout)" in caplog.text
 
 
+@pytest.mark.slow
 def test_workers_that_finish_at_different_times_leave_with_the_same_mean():
     group, joined, steps = LocalGroup(), threading.Barrier(3), (3, 30, 90)
 

@@ -109,6 +109,7 @@ def test_only_the_masked_floating_point_leaves_are_exchanged(mask):
     assert peers[0].stats.bytes_sent == 16
 
 
+@pytest.mark.slow
 def test_replicas_keep_their_own_shardings():
     def sharded(params, devices):
         mesh = Mesh(np.array(devices), ("x",))
@@ -131,6 +132,7 @@ def test_a_non_finite_replica_affects_no_peer(bad, caplog):
     assert "peer-1 has non-finite parameters" in caplog.text
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("wire_dtype", [None, "float16"])
 def test_an_array_that_has_blown_up_affects_no_peer(wire_dtype, caplog):
     healthy = model(0) | {"w": jnp.full((8, 5), -1e30)}  # a large constant hides nothing
@@ -221,6 +223,7 @@ def test_a_stale_replica_is_replaced_exactly_and_the_log_replays():
     assert_equal(asynchronous.replay(events, init, step, wire_dtype="bfloat16")["1"], model(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("donate", [(), 0])
 def test_a_loop_runs_at_most_one_step_ahead_of_its_device(donate):
     @functools.partial(jax.jit, donate_argnums=donate)

@@ -71,7 +71,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a[/b]", "x[bold]y", "na\udcffme"])
 def test_a_path_is_printed_verbatim(name, run_train, tmp_path):
     code, shown, _ = run_train("--out", name)
@@ -80,6 +80,7 @@ def test_a_path_is_printed_verbatim(name, run_train, tmp_path):
     assert (tmp_path / name / "result.json").exists()
 
 
+@pytest.mark.slow
 def test_a_diverged_run_is_reported(run_train, tmp_path):
     code, shown, _ = run_train("--learning-rate", "1e30", "--on-nan", "continue", "--out", "out")
     assert code == 0
@@ -114,6 +115,7 @@ def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, shallo
     assert warnings == ([says] if warns else [])
 
 
+@pytest.mark.slow
 def test_only_one_of_two_runs_can_use_the_same_directory(run_train, tmp_path):
     with lock_directory(tmp_path / "out"):
         code, _, message = run_train("--out", "out")
@@ -140,6 +142,7 @@ def test_a_file_system_without_locks_is_usable(number, tmp_path, monkeypatch):
         pass
 
 
+@pytest.mark.slow
 def test_without_a_name_the_results_go_to_a_new_directory(run_train, tmp_path):
     assert run_train()[0] == 0
     (out,) = (tmp_path / "runs").iterdir()
@@ -196,6 +199,7 @@ BAD_INPUT = {
 }
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(("arguments", "words"), BAD_INPUT.values(), ids=BAD_INPUT.keys())
 def test_bad_input_ends_in_a_message_and_writes_nothing(arguments, words, run_train, tmp_path):
     code, shown, message = run_train("--out", "out", *arguments)
@@ -206,6 +210,7 @@ def test_bad_input_ends_in_a_message_and_writes_nothing(arguments, words, run_tr
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_directory_that_holds_another_run_is_left_alone(run_train, tmp_path):
     assert run_train("--out", "out")[0] == 0
     before = contents(tmp_path / "out")

@@ -94,7 +94,7 @@ def test_a_hang_or_a_crash_ends_in_a_message(fault, flags, says, fork):
     assert "Traceback" not in process.output
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.every_platform
 @pytest.mark.parametrize(("workers", "steps"), [(3, Steps.LIGHT), (2, Steps.SINGLE), (4, Steps.MANY)])
 @pytest.mark.parametrize("protocol", agreement.PROTOCOLS)
@@ -105,7 +105,7 @@ def test_each_kind_of_step_agrees_with_numpy(protocol, workers, steps, monkeypat
     assert [one.is_light for one in kinds] == [steps is Steps.LIGHT]
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["all_reduce", "diloco"])
 def test_a_wrong_sum_is_found(protocol, monkeypatch):
     for name in ("psum", "pmean"):

@@ -189,6 +189,7 @@ def test_reading_a_config_never_imports_its_task(run):
     assert not Path("imported").exists()
 
 
+@pytest.mark.slow
 def test_changed_frozen_parameters_are_reported(run, tasks, exported):
     assert "frozen parameters differ" in exported(run, "--task", f"{tasks}:with_other_body")[2]
     setup = set_up(config := RunDirectory(run).read_config(), config.load())

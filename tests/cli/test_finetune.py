@@ -233,6 +233,7 @@ def configured(command, monkeypatch):
     return configure
 
 
+@pytest.mark.slow
 def test_epochs_are_passes_of_all_workers_together(configured):
     config, printed = configured(*CHATS, "--epochs", 2.5, "--batch-size", 4)
     num_sequences = config.load().train.num_sequences
@@ -256,7 +257,7 @@ def store(config, run, **provenance):
     (run / "config.json").write_text(json.dumps(to_stored(config.checked()) | provenance))
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(("other", "factor"), [(None, 1), ("other", 1), ("other", 3), ("other", 0.5)])
 def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes(
     other, factor, configured, monkeypatch, tmp_path
@@ -281,6 +282,7 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
         assert resumed["steps"] == math.ceil(epochs * max(factor, 1) * size / len(workers))
 
 
+@pytest.mark.slow
 def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes(configured, tmp_path):
     config, _ = configured(*ONE_PASS)
     checksums = dict(enumerate(["other"] * 2 + [config.load().about["sha256"]] * 2))
@@ -291,12 +293,14 @@ def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes
     assert passes_in(configured("--resume", "run", "--epochs", 2)[1]) == 2
 
 
+@pytest.mark.slow
 def test_two_machines_with_one_id_are_told_so(command, monkeypatch):
     monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([Data(1, "other", 9, "twin")], None))
     code, _, error = command(*ONE_PASS, *SECOND_OF_TWO)
     assert (code, error) == (2, "error: two processes have --process-id 1\n")
 
 
+@pytest.mark.slow
 def test_poor_settings_are_warned_of_and_good_ones_stored(configured, tmp_path):
     chats.write_lines(tmp_path / "held.jsonl", chats.questions(99, 100))
     given = ["model", "--text-file", "chats.jsonl", "--eval-file", "held.jsonl", *TEMPLATE]
@@ -413,6 +417,7 @@ def as_in_0_6_0(config, configured, tmp_path):
     return configured("--resume", "run")[0]
 
 
+@pytest.mark.slow
 def test_muon_scales_by_outputs_over_inputs_but_a_run_of_0_6_0_keeps_its_own(configured, tmp_path):
     def factors(config):
         """Of weights whose first axis is nine times as long as their second."""
@@ -428,6 +433,7 @@ def test_muon_scales_by_outputs_over_inputs_but_a_run_of_0_6_0_keeps_its_own(con
     assert factors(as_in_0_6_0(config, configured, tmp_path)) == pytest.approx([1, 1, 1], rel=1e-4)
 
 
+@pytest.mark.slow
 def test_a_stale_quantization_config_is_ignored_but_not_in_a_run_of_0_6_0(configured, tmp_path, capsys):
     tiny_llama.write(tmp_path / "stale", quantization_config=NF4)
     config, printed = configured("stale", "--text-file", "text.txt", *SMALL, "--base-bits", 4)
@@ -438,6 +444,7 @@ def test_a_stale_quantization_config_is_ignored_but_not_in_a_run_of_0_6_0(config
     assert "--base-bits has had no effect" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_padded_csv_gives_the_clean_tokens_but_a_run_of_0_5_0_keeps_its_own(configured, tmp_path):
     rows = [("prompt", "completion"), *((f"peer {n}?", "the model") for n in range(99))]
     configs = []

@@ -201,6 +201,7 @@ def test_500_damaged_tables_are_refused_or_valid():
     assert refused > 100
 
 
+@pytest.mark.slow
 def test_300_damaged_records_are_refused(tmp_path):
     root = Path(__file__).parents[2] / "results" / "runs"
     whole = min(root.rglob("*.json"), key=lambda path: path.stat().st_size).read_bytes()

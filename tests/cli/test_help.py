@@ -63,6 +63,7 @@ def test_a_default_is_the_declared_one_unless_the_text_states_it(help_of):
     assert re.search(r"--workers INT.* Default: 2\.\n", help_of("finetune", "--help", columns=5000))
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("columns", [80, 120])
 @pytest.mark.parametrize("command", cli.COMMANDS)
 def test_text_fills_the_terminal_and_is_never_wider(command, columns, help_of):
@@ -82,6 +83,7 @@ def test_the_short_help_fits_a_screen_and_the_long_one_explains_the_protocols(co
         assert re.search(rf"^  {name} +{re.escape(spec.summary)}$", long, re.MULTILINE)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("module", [train, finetune])
 def test_the_examples_parse_as_they_are_printed(module, help_of, monkeypatch):
     monkeypatch.setattr(_auto_workers.hardware, "probe", lambda: ("cpu", 1))

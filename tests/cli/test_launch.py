@@ -55,6 +55,7 @@ def test_the_processes_outlive_the_reader_of_the_output(tmp_path):
     assert (done.stdout, done.stderr) == ("[0] 1\n", "")
 
 
+@pytest.mark.slow
 def test_a_failure_ends_all_processes_and_its_message_comes_last(capfd, monkeypatch):
     monkeypatch.setattr(launcher, "_GRACE_PERIOD", 0.5)
     fails = python("import sys; print('error: no disk', file=sys.stderr); sys.exit(7)")
@@ -82,6 +83,7 @@ if trainer:
 """
 
 
+@pytest.mark.slow
 def test_a_straggler_is_suspended_for_its_share_of_the_time(monkeypatch):
     waits = []
 
@@ -147,6 +149,7 @@ def test_the_others_continue_without_a_killed_process(ends_later, capfd):
     ]
 
 
+@pytest.mark.slow
 def test_if_the_others_stop_the_killed_process_is_reported_with_its_signal(
     ends_later, capfd, monkeypatch
 ):
@@ -155,6 +158,7 @@ def test_if_the_others_stop_the_killed_process_is_reported_with_its_signal(
     assert capfd.readouterr().err == "error: process 2 was killed by SIGKILL\n"
 
 
+@pytest.mark.slow
 def test_the_first_failure_is_the_one_that_was_not_due_to_another(ends_later):
     lost = ends(PEER_LOST)
     assert launcher.run([lost, ends_later(5)]) == 5

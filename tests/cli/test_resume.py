@@ -110,6 +110,7 @@ def stopped(unbroken, tmp_path):
     return copy
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     "epoch", [0, pytest.param(1, marks=pytest.mark.slow), 3, pytest.param(4, marks=pytest.mark.slow)]
 )
@@ -225,7 +226,7 @@ def test_a_config_without_later_settings_resumes(stopped, train_cli):
 HOW_OFTEN = ("checkpoint_every", "checkpoint_seconds")
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "flags"),
     [
@@ -249,6 +250,7 @@ def test_a_finished_run_needs_more_epochs_to_resume(stopped, unbroken, train_cli
     assert "has finished; give it more --epochs than 4 to continue it" in message
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_run_is_refused_and_the_difference_named(stopped, train_cli):
     out = stopped(2)
     config = json.loads((out / "config.json").read_text())
@@ -320,6 +322,7 @@ def test_a_second_interrupt_does_not_wait(fork, tmp_path):
     assert metrics_of(out) == []
 
 
+@pytest.mark.slow
 def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
     class Received:
         received = signal.SIGINT

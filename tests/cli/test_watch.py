@@ -41,6 +41,7 @@ def make_run(metrics="", name="a", **settings):
     return path
 
 
+@pytest.mark.slow
 def test_a_finished_run_shows_its_last_metrics(trained, watched):
     flags = ("--width", "8", "--epochs", "3", "--backend", "vmap", "--checkpoint-every", "1")
     run = trained(Path("runs/a"), *flags)

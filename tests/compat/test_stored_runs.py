@@ -155,7 +155,7 @@ def test_a_finished_run_is_read(version, stored):
     assert record.provenance[0]["versions"]["gossip_jax"] == version
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_stored_model_gives_its_test_score(version, stored):
     directory = RunDirectory(stored(version, "elastic_gossip"))

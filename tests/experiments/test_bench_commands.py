@@ -33,6 +33,7 @@ def test_a_row_of_the_thesis_is_timed_beside_pytorch():
     assert "PyTorch, processes" in str(tables.thesis(rows))
 
 
+@pytest.mark.slow
 def test_peak_memory_is_that_of_the_command_and_not_of_its_parent(tmp_path):
     peak, held = tmp_path / "peak", bytearray(200_000_000)
     command = [sys.executable, "-c", commands._WITH_PEAK, str(peak), "true"]

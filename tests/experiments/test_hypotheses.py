@@ -73,6 +73,7 @@ def test_judging_after_every_run_keeps_the_false_positive_rate(num_rows, rng):
     assert decided <= 50  # of 1000; with two looks, these runs have more
 
 
+@pytest.mark.slow
 def test_the_prediction_interval_has_its_stated_coverage(rng):
     runs = rng.normal(0.98, 0.001, (2000, 5))
     within = [
@@ -83,6 +84,7 @@ def test_the_prediction_interval_has_its_stated_coverage(rng):
     assert abs(sum(within) - 1800) < 4 * 13.4
 
 
+@pytest.mark.slow
 def test_the_bound_on_the_difference_of_two_runs_has_its_stated_coverage(rng):
     """Rows have means of their own, and unequal numbers of seeds; two more runs are of one of them."""
     number = 2000

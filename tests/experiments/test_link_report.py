@@ -207,6 +207,7 @@ def test_the_fifth_claim_is_decided_by_the_measurements(gossip, verdict, tmp_pat
     assert finding.verdict is verdict
 
 
+@pytest.mark.slow
 def test_the_report_has_the_section(records, tmp_path, monkeypatch):
     for number, one in enumerate(records):
         link_records.write(tmp_path / "network" / f"{number}.json", one)
@@ -244,7 +245,7 @@ def all_runs(**settings: Any) -> list[Config]:
 
 
 @pytest.mark.parametrize("protocol", sorted(SPECS, key=lambda name: name != "elastic_gossip"))
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_protocol_runs_once_per_p_only_if_its_rounds_depend_on_p(protocol):
     runs = all_runs(protocols=(protocol,), p=(0.5, 0.25))
     key = gj.keys.run_key(0)

@@ -55,6 +55,7 @@ def of_process(owner: int) -> list[str]:
     return [line.split()[0] for line in listed.splitlines() if f"-{owner}-" in line]
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_workers_reach_each_other_over_links_that_count_what_they_send():
     with network(3, "100mbit") as names:

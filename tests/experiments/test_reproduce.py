@@ -20,6 +20,7 @@ def planned(tmp_path, *tables: str, **options) -> list[list[PlannedRun]]:
     return list(reproduce.stages(chosen, wanted))
 
 
+@pytest.mark.slow
 def test_one_seed_of_each_table_comes_first_and_then_the_rows_of_claims(tmp_path):
     one_seed, first, undecided, all_seeds = planned(tmp_path, *MNIST)
     assert [run.label for run in one_seed[:20]] == [
@@ -46,6 +47,7 @@ def test_one_seed_of_each_table_comes_first_and_then_the_rows_of_claims(tmp_path
     assert len(all_seeds) == 5 * 36
 
 
+@pytest.mark.slow
 def test_a_grid_is_tried_before_the_other_seeds(tmp_path):
     table = named_tables.load("topologies")
     one_seed, *_, all_seeds = planned(tmp_path, table.name)
@@ -75,6 +77,7 @@ def test_a_claim_that_is_decided_asks_for_no_more_seeds(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_cifar10_comes_after_mnist_within_each_seed_and_before_the_next_seed(tmp_path):
     stages = planned(tmp_path)
     for stage in stages:
@@ -84,12 +87,14 @@ def test_cifar10_comes_after_mnist_within_each_seed_and_before_the_next_seed(tmp
     assert len({run.seed for run in stages[-1]}) == 5
 
 
+@pytest.mark.slow
 def test_no_run_is_planned_twice(tmp_path):
     *_, runs = planned(tmp_path, seeds=2)
     assert len(runs) == 2 * (34 + 9)  # the distinct rows of the MNIST tables, and CIFAR-10's
     assert len({(run.group, run.name, run.config.training.seed) for run in runs}) == len(runs)
 
 
+@pytest.mark.slow
 def test_seeds_that_train_together_follow_each_other(tmp_path):
     *_, runs = planned(tmp_path, seeds=5, seeds_at_once=2)
     later = [run.config.training.seed for run in runs if run.config.training.seed > 0]

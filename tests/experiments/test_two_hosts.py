@@ -28,6 +28,7 @@ def test_two_hosts_learn_and_their_measurement_is_reused(monkeypatch, tmp_path):
     assert runs.run(tmp_path, arguments, rate="100mbit").loss() == measured.loss()
 
 
+@pytest.mark.slow
 def test_finetune_accepts_the_recipes_and_one_host_gets_equal_time(monkeypatch, tmp_path):
     def at_two_steps_a_second(out, arguments, *_, **__):
         steps = finetune._parse(shlex.split(arguments)[1:], finetune.Options()).training.steps

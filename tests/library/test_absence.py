@@ -16,7 +16,7 @@ NUM_WORKERS, KEY = 4, gj.keys.run_key(2)
 ELASTIC = next(case for case in PAIRWISE if case.conserves_sum)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2, 5])
 def test_masking_removes_exactly_the_contacts_of_inactive_workers(num_workers, rng):
     peers = np.stack([random_peers(rng, num_workers) for _ in range(20)])
@@ -47,6 +47,7 @@ def test_masks_accumulate():
     np.testing.assert_array_equal(found, gj.mixing_matrix(absence.mask_workers(round, one | other)))
 
 
+@pytest.mark.slow
 def test_absences_are_drawn_at_their_rate_and_independently():
     rate, num_updates = 0.3, 20_000
     absent = np.asarray(absence.draw_absences(KEY, 1, num_updates, NUM_WORKERS, rate))
@@ -73,6 +74,7 @@ def test_all_workers_are_active_after_the_last_masked_step():
     np.testing.assert_array_equal([made(jnp.zeros(2), step) for step in (5, 6)], [[1, 0], [1, 1]])
 
 
+@pytest.mark.slow
 def test_absences_are_independent_of_epoch_boundaries_and_rounds():
     whole = absence.draw_absences(KEY, 1, 10, NUM_WORKERS, 0.5)
     parts = [absence.draw_absences(KEY, first, 5, NUM_WORKERS, 0.5) for first in (1, 6)]
@@ -132,7 +134,7 @@ def test_an_epoch_without_inactive_workers_equals_a_plain_epoch():
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_dropout_conserves_the_sum_over_workers(backend, rng):
     """Without local updates, only Elastic Gossip's exchanges between active workers remain."""
 
@@ -154,6 +156,7 @@ def test_dropout_conserves_the_sum_over_workers(backend, rng):
         np.testing.assert_allclose(moved[name].sum(axis=0), before.sum(axis=0), rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_step_wrapper_sees_statically_silent_rounds():
     """Even for the smallest model; otherwise a straggler could never catch up."""
     told = []
@@ -174,6 +177,7 @@ def test_a_step_wrapper_sees_statically_silent_rounds():
     assert range(1) in told
 
 
+@pytest.mark.slow
 def test_an_inactive_worker_computes_nothing_in_a_silent_round():
     """So a straggler with its own device catches up."""
     computed, absent = [], np.array([[False, True, False, True]])

@@ -136,7 +136,7 @@ def update(case: Case, backend: Any = "vmap", theta=None, round: Any = SILENT, w
     return jax.eval_shape(gj.place(3, backend).map(one_worker), theta)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("case", NEED_ROUND, ids=lambda case: case.name)
 def test_an_update_needs_params_and_a_round_of_as_many_workers_as_the_axis(case, backend):
@@ -169,6 +169,7 @@ def test_a_missing_round_is_reported(case):
             )
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("dtype", [jnp.int32, jnp.bool_, jnp.complex64])
 @pytest.mark.parametrize(
     "case", [case for case in CASES if case.name != "no_communication"], ids=lambda case: case.name

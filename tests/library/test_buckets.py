@@ -113,7 +113,7 @@ def test_packed_means_and_gathers_equal_the_unpacked_ones(placement, monkeypatch
 
 
 @pytest.mark.parametrize("axis_type", [jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_packed_metrics_and_gather_equal_the_unpacked_ones(axis_type, monkeypatch, rng):
     mesh = jax.make_mesh((W,), ("workers",), axis_types=(axis_type,), devices=jax.devices()[:W])
     workers, values = gj.place(mesh=mesh), mixed_tree(rng)

@@ -151,7 +151,7 @@ def one_update(optimizer):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_exchanges_stay_conditional_with_per_worker_step_counters(backend):
     """Also if the local optimizer has a counter of its own."""
     schedule = optax.linear_schedule(0.1, 0.0, 10)
@@ -244,6 +244,7 @@ def test_every_protocol_runs_under_a_bare_shard_map(case, further):
     assert jax.eval_shape(step, params, state)
 
 
+@pytest.mark.slow
 def test_flax_applies_gradients_without_knowing_of_rounds(params, grads):
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.3), DRAW, KEY)
 
@@ -363,6 +364,7 @@ def test_two_models_are_exchanged_as_one():
     }
 
 
+@pytest.mark.slow
 def test_parameters_without_an_update_are_named():
     """Equinox uses None for frozen layers, and optimizers pass it through."""
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.5), DRAW)
@@ -435,6 +437,7 @@ def test_nested_optimizers_draw_independent_rounds():
             np.testing.assert_allclose(both(jnp.arange(8.0).reshape(2, 4)), want)
 
 
+@pytest.mark.slow
 def test_nested_optimizers_do_not_undo_each_other():
     """They would if both levels always communicated at the same steps."""
     draw = gj.uniform_peers(2, p=1 / 8)
@@ -458,7 +461,7 @@ PAIRS = gj.graphs.from_edges(4, [(0, 1), (2, 3)])
 
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("is_placed", [True, False])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_step_whose_optimizer_state_is_placed_is_compiled_once(backend, is_placed, caplog):
     """As in the README: parameters and optimizer state are replicated alike."""
     optimizer = gj.decentralise(optax.sgd(0.1, momentum=0.5), gj.elastic_gossip(0.3), DRAW)

@@ -149,7 +149,7 @@ VARIANTS = {
 }
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("shape", [(2, 2), (4,)])
 def test_protocol_options_and_schedules_lower_on_explicit_axes(variant, shape):

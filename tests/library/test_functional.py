@@ -106,7 +106,7 @@ def test_on_equal_rounds_each_function_equals_its_protocol(size, rng):
     ("size", "draw", "schedule"),
     [(5, draw_pairing, gj.pairing), (4, draw_pairing, gj.pairing), (3, draw_peers, gj.uniform_peers)],
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_draw_has_the_distribution_of_its_schedule(size, draw, schedule):
     def frequencies(peers):
         def contacts(peer):
@@ -122,7 +122,7 @@ def test_a_draw_has_the_distribution_of_its_schedule(size, draw, schedule):
 
 
 @pytest.mark.parametrize("size", [5, 1, 2])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_partners_are_mutual_and_only_an_odd_worker_is_left_out(size):
     partner, active = draws(lambda key: draw_pairing(key, size, jax.random.uniform(key)), 100)
     is_alone = partner == np.arange(size)
@@ -134,7 +134,7 @@ def test_partners_are_mutual_and_only_an_odd_worker_is_left_out(size):
 
 @pytest.mark.parametrize("dtype", [jnp.bfloat16, jnp.float32])
 @pytest.mark.parametrize("mapped", [shard_map, pmap, vmap])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_pair_applies_elastic_update_and_the_others_keep_their_bits_beside_nan(mapped, dtype):
     params = np.array([[1, 2], [np.nan, 5], [-0.0, -np.inf], [5, -6], [-0.0, 1e-40]]).astype(dtype)
     found = np.asarray(mapped(elastic_exchange, (0, None, None, None))(params, PARTNER, ACTIVE, 0.25))
@@ -155,7 +155,7 @@ def test_shard_map_accepts_parameters_that_start_replicated(rule):
 
 
 @pytest.mark.parametrize("mapped", [vmap, pmap, shard_map])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_derivatives_through_a_scan_equal_those_of_the_formula(mapped, rng):
     rounds = draws(draw_pairing, 3, 5, 0.5)
 
@@ -194,7 +194,7 @@ def test_derivatives_with_several_peers_are_the_same_under_vmap_and_pmap(rng):
 
 
 @pytest.mark.parametrize("rule", RULES)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_round_runs_only_the_collectives_that_one_of_its_runs_needs(rule, collectives_run):
     params = np.ones((5, 2), "f4")
     program = pmap(RULES[rule], (0, None, None)).lower(params, PARTNER, ACTIVE).compile().as_text()
@@ -229,6 +229,7 @@ def test_the_number_of_ppermutes_is_the_number_of_devices():
         assert str(program).count("ppermute") == size
 
 
+@pytest.mark.slow
 def test_under_vmap_the_program_does_not_grow_with_the_workers_and_draws_one_round():
     def program(size):
         def step(params, count):
@@ -243,6 +244,7 @@ def test_under_vmap_the_program_does_not_grow_with_the_workers_and_draws_one_rou
     assert "256x256xui32" not in many
 
 
+@pytest.mark.slow
 def test_a_draw_for_another_axis_keeps_each_workers_key():
     keys = jax.random.split(jax.random.key(0), 5)
     partner, _ = vmap(lambda key: draw_peers(key, 5, 0.5, "chips"))(keys)

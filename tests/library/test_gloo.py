@@ -36,7 +36,7 @@ def moved(case, num_workers, params, updates, peers):
     [*((case, 5) for case in PAIRWISE), (PAIRWISE[0], 2), (PAIRWISE[0], 4)],
     ids=lambda value: getattr(value, "name", value),
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_pairwise_sum_swaps_replicas_bit_exactly(case, num_workers, rng, request):
     """Including values that a floating-point sum would change: inf, NaN, very different magnitudes."""
     params = {

@@ -78,7 +78,7 @@ def test_the_step_for_gpus_gives_the_same_result(variant, placement, as_for_gpus
 
 
 @pytest.mark.parametrize("mapping", ["vmap", "shard_map"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_the_step_for_gpus_has_a_reverse_mode_derivative(mapping, as_for_gpus):
     as_for_gpus()
     optimizer = gj.decentralise(optax.sgd(1.0), gj.elastic_gossip(0.25))

@@ -381,6 +381,7 @@ def test_errors_say_what_is_allowed():
         gj.graphs.complete(4, "swaps")  # pyright: ignore[reportArgumentType]
 
 
+@pytest.mark.slow
 def test_a_subgraph_drops_edges_from_removed_workers():
     """In a ring of four, workers 0 and 2 have no neighbour once 1 and 3 are removed."""
     left = gj.graphs.ring(4).subgraph([0, 2])
@@ -389,12 +390,14 @@ def test_a_subgraph_drops_edges_from_removed_workers():
     assert not gj.graphs.matcha(left, 1.0).graph.receives.any()
 
 
+@pytest.mark.slow
 def test_matcha_with_all_matchings_has_the_spectral_gap_of_its_graph():
     whole, half = (gj.graphs.matcha(gj.graphs.chain(8), budget) for budget in (1.0, 0.5))
     assert whole.gap == pytest.approx(gj.graphs.spectral_gap(whole.graph), abs=1e-6)
     assert half.gap < whole.gap / 2
 
 
+@pytest.mark.slow
 def test_matcha_favours_a_bridge_and_contracts_by_its_reported_norm():
     """Checked by enumerating all possible rounds."""
     graph = gj.graphs.from_edges(6, [(0, 1), (1, 2), (2, 0), (3, 4), (4, 5), (5, 3), (2, 3)])

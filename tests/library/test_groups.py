@@ -46,7 +46,7 @@ def leaves_of(rng, shapes):
 
 @pytest.mark.parametrize("platform", ["cpu", "gpu"])
 @pytest.mark.parametrize("name", PROTOCOLS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkeypatch):
     monkeypatch.setattr(axis, "_platform", lambda: platform)
     monkeypatch.setattr(_groups, "_PARTS", 1)  # as many as the shallow model fills

@@ -10,7 +10,7 @@ from jax.sharding import AxisType
 from gossip_jax import metrics
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_size", [1, 3, 10, 22, 23, 24, 500])
 def test_every_example_is_scored_once_whatever_the_batch_size(batch_size, rng):
     inputs, kernel = rng.normal(size=(23, 4)), rng.normal(size=(4, 3))
@@ -24,6 +24,7 @@ def test_every_example_is_scored_once_whatever_the_batch_size(batch_size, rng):
     assert 0 < want < 23
 
 
+@pytest.mark.slow
 def test_labels_may_be_of_any_integer_type():
     """Datasets use uint8, which JAX's strict promotion would not compare with int32."""
     for dtype in (jnp.uint8, jnp.int16, jnp.int32):

@@ -218,6 +218,7 @@ def test_an_inactive_workers_replica_reaches_no_neighbour(where, rng):
             np.testing.assert_allclose(found[[0, 2, 3]], want[[0, 2, 3]], rtol=0, atol=2e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_elastic_gossip_is_symmetric_on_a_graph_and_refuses_directed_routes(backend, rng):
     """Using one direction of a ring uses both: the workers of a pair move by opposite amounts."""
@@ -236,6 +237,7 @@ def test_elastic_gossip_is_symmetric_on_a_graph_and_refuses_directed_routes(back
         move(theta, 0 * theta, gj.schedules.static(graphs.exponential(5))(KEY, 1))
 
 
+@pytest.mark.slow
 def test_elastic_gossip_refuses_a_rate_at_which_replicas_diverge(rng):
     """The bound follows from the largest eigenvalue of the Laplacian of a round's contacts."""
     rates = [
@@ -281,6 +283,7 @@ def test_gossiping_sgd_goes_one_way_on_a_graph(where, rng):
         communicate(gj.gossiping_sgd("pull"), place)(theta, 0 * theta, both)
 
 
+@pytest.mark.slow
 def test_elastic_gossip_at_half_rate_on_a_full_matching_is_one_peer_dpsgd(rng):
     """https://arxiv.org/abs/1705.09056 with weights ½ on a perfect matching."""
     theta, updates = rng.uniform(-1, 1, (2, 4, 8)).astype(np.float32)

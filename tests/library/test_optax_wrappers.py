@@ -44,6 +44,7 @@ def grads(rng) -> np.ndarray:
     return rng.uniform(-1, 1, (len(PEERS), NUM_WORKERS, 3)).astype(np.float32)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_apply_if_finite_around_the_local_optimizer_skips_a_nonfinite_update(backend, params, grads):
     """A worker with a non-finite gradient skips its local update, and still takes part in gossip.
@@ -82,7 +83,7 @@ def test_gradient_tracking_recovers_from_a_nonfinite_gradient(rng):
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_multi_steps_around_the_local_optimizer_gossips_at_each_micro_step(backend, params, grads):
     local = optax.MultiSteps(optax.sgd(RATE), every_k_schedule=2).gradient_transformation()
     updates = np.zeros_like(grads)
@@ -122,7 +123,7 @@ def test_inject_hyperparams_passes_the_moving_rate_as_an_array(backend, params, 
 
 
 @pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_inject_hyperparams_lets_the_moving_rate_follow_a_schedule(backend, params, grads):
     schedule = optax.linear_schedule(0.4, 0.1, len(PEERS) - 1)
     gossip = optax.inject_hyperparams(gj.elastic_gossip)(alpha=schedule)
@@ -182,6 +183,7 @@ def test_a_moving_rate_can_be_swept_inside_jit(params):
         np.testing.assert_allclose(replicas, want, rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_probability_of_contact_can_be_swept_inside_jit():
     rates = jnp.array([0.0, 0.4, 1.0])
     key = gj.keys.run_key(0)

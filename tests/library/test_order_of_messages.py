@@ -32,6 +32,7 @@ def test_no_two_conditionals_with_collectives_can_run_concurrently(case):
     assert all(len(side_by_side) == 1 for side_by_side in found)
 
 
+@pytest.mark.slow
 def test_no_two_loops_with_collectives_can_run_concurrently():
     """All workers send to the other device, in eight hops; each part of a replica could get a loop."""
     halves = gj.Graph("halves", [np.arange(16) ^ 8], np.full((1, 16), 0.5))
@@ -49,7 +50,7 @@ def test_no_two_loops_with_collectives_can_run_concurrently():
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, rng):
     """As on a GPU or TPU. Leaves are small here, so that a CPU does keep the order."""
     values = {name: rng.normal(size=(W, 2, 3)).astype(np.float32) for name in "abcd"}

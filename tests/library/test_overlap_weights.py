@@ -21,7 +21,7 @@ def exchanged(protocol, replicas, weights, devices=1):
     return np.asarray(workers.map(exchange, (0, None))(np.float32(replicas), np.float32(weights)))
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "precision"), [("bfloat16", 2**-8), ("float16", 2**-11)])
 @pytest.mark.parametrize(("weights", "devices"), [((4, 1), 1), ((7, 3, 1), 3), ((9, 5, 4, 3, 2, 1), 2)])
 def test_narrow_local_sgd_takes_the_weighted_mean_and_keeps_equal_entries(

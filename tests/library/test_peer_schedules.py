@@ -90,7 +90,7 @@ def test_uniform_peers_has_the_documented_distribution(num_workers, p):
     )
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("p", [0.6, 1.0])
 def test_weighted_peers_are_drawn_in_proportion_and_those_of_weight_zero_never(p):
     assert_drawn_from(
@@ -106,7 +106,7 @@ def test_pairing_has_the_documented_distribution(num_workers, p):
 
 
 @pytest.mark.parametrize(("num_workers", "count"), [(4, 3), (5, 15), (6, 15), (7, 105), (8, 105)])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_pairing_draws_every_perfect_matching_equally_often(num_workers, count):
     seen = Counter(map(tuple, sample(gj.pairing(num_workers, p=1.0)).tolist()))
     assert len(seen) == count  # (W - 1)!! for an even W, and W!! for an odd one
@@ -115,7 +115,7 @@ def test_pairing_draws_every_perfect_matching_equally_often(num_workers, count):
 
 @pytest.mark.parametrize("num_workers", [5, 8])
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(make_schedule, num_workers):
     """For a W too large to test the distribution of whole rounds."""
     p = 1 / 32
@@ -131,7 +131,7 @@ def test_workers_initiate_with_probability_p_and_pick_peers_uniformly(make_sched
         assert stats.chisquare(np.delete(counts, worker)).pvalue > ERROR
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
 def test_consecutive_rounds_and_runs_of_other_seeds_are_independent(make_schedule):
     peers = sample(make_schedule(3, p=0.5))
@@ -143,6 +143,7 @@ def test_consecutive_rounds_and_runs_of_other_seeds_are_independent(make_schedul
         assert stats.chisquare(table.ravel(), expected.ravel(), ddof=4).pvalue > ERROR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
 def test_contacts_happen_only_at_multiples_of_the_period(make_schedule):
     peers = sample(make_schedule(4, p=1.0, period=3), num_rounds=9)
@@ -152,7 +153,7 @@ def test_contacts_happen_only_at_multiples_of_the_period(make_schedule):
 
 @pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_p_of_zero_is_silent_and_so_is_one_worker(make_schedule, num_workers):
     assert (sample(make_schedule(num_workers, p=0.0), 500) == -1).all()
     assert (sample(make_schedule(1, p=1.0), 500) == -1).all()
@@ -203,6 +204,7 @@ def test_contact_probability_matches_the_distribution(num_workers, p):
         np.testing.assert_allclose(draw.contact_probability(), want, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1e308, 5e-324])
 def test_only_the_ratios_of_weights_matter(scale):
     weights = np.array([[0, 1, 1], [1, 1, 0], [1, 1, 1]], float)
@@ -227,7 +229,7 @@ GOLDEN_WEIGHTED = [[-1, 3, 1, 0], [2, 2, 1, 2], [-1, -1, 1, -1], [-1, 3, 1, 0]]
 GOLDEN_PAIRING = [[-1, 2, 1, 4, 3], [4, 3, -1, 1, 0], [-1, -1, 4, -1, -1], [-1, -1, 0, 4, 3]]
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
 def test_draws_are_the_same_with_64_bit_types_enabled(make_schedule):
     draw = make_schedule(5, p=0.5)

@@ -55,7 +55,7 @@ def test_eight_workers_on_four_devices_match_one_device(case, rng):
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_only_workers_on_different_devices_send_replicas(case):
     """Checked in the compiled program, so that the counted bytes are right."""
     place = gj.place(8, devices=jax.devices()[:4])
@@ -260,6 +260,7 @@ def test_scatter_keeps_the_sharding_within_a_worker():
     assert found["whole"].sharding.spec == PartitionSpec("workers")
 
 
+@pytest.mark.slow
 def test_a_mesh_can_have_several_workers_a_device():
     mesh = jax.make_mesh((2, 2), ("data", "workers"), axis_types=(AxisType.Auto,) * 2)
     place = gj.place(4, mesh=mesh)
@@ -335,6 +336,7 @@ def test_a_mesh_that_cannot_hold_the_workers_is_refused():
             gj.place(**arguments)
 
 
+@pytest.mark.slow
 def test_worker_index_is_right_in_every_placement():
     for place in (
         gj.place(8, "vmap"),

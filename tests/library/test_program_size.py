@@ -49,7 +49,7 @@ def tree(num_workers: int) -> Any:
 
 
 @pytest.mark.parametrize("name", DRAWS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_compiled_program_has_each_route_once_for_each_message(name):
     draw = DRAWS[name](8)
     placed: Any = gj.place(8, "pmap").map(update, AXES)
@@ -63,7 +63,7 @@ def test_a_compiled_program_has_each_route_once_for_each_message(name):
 @pytest.mark.parametrize(
     ("name", "routes"), [("peers over matchings", 15), ("pairing", 15), ("a ring, all at once", 2)]
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_sixteen_workers_compile_to_one_exchange_per_route(name, routes):
     """Lowered for sixteen abstract devices; by default the routes of K_16 are matchings."""
     mesh = AbstractMesh((16,), ("workers",), axis_types=(AxisType.Auto,))
@@ -84,6 +84,7 @@ def test_sixteen_workers_compile_to_one_exchange_per_route(name, routes):
     assert permutes == MESSAGES * routes
 
 
+@pytest.mark.slow
 def test_many_workers_on_few_devices_compile_to_one_exchange_per_device_permutation():
     """Not one for each route and each worker of a device."""
     found = []
@@ -98,6 +99,7 @@ def test_many_workers_on_few_devices_compile_to_one_exchange_per_device_permutat
     assert max(found) <= MESSAGES * math.factorial(4)
 
 
+@pytest.mark.slow
 def test_program_size_under_vmap_is_independent_of_the_number_of_workers():
     """Under vmap the graph is data, and a source is looked up by its index."""
     few, many = (num_operations(number) for number in (4, 64))

@@ -66,7 +66,7 @@ def sample(draw: gj.CommunicationSchedule, num_rounds: int = SAMPLES) -> gj.Roun
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=pytest.mark.slow) if n in REPEATED else n for n in DRAWS]
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_routes_and_contacts_match_their_probabilities_and_static_bounds(name):
     draw = DRAWS[name]()
     drawn = sample(draw)
@@ -87,6 +87,7 @@ def test_routes_and_contacts_match_their_probabilities_and_static_bounds(name):
     np.testing.assert_array_equal(contacts, contacts.swapaxes(1, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in DRAWS if DRAWS[name]().period > 1])
 def test_between_periods_no_route_is_in_use(name):
     draw = DRAWS[name]()
@@ -125,7 +126,7 @@ def test_random_turn_draws_turns_uniformly_and_independently(p):
     assert found.pvalue > ERROR
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [9, 10])
 def test_pairing_of_many_workers_draws_the_compiled_matchings_uniformly(num_workers):
     """So all pairs are equally frequent, also for an odd number of workers."""
@@ -136,6 +137,7 @@ def test_pairing_of_many_workers_draws_the_compiled_matchings_uniformly(num_work
     assert stats.chisquare([*seen.values()]).pvalue > ERROR
 
 
+@pytest.mark.slow
 def test_pairing_among_all_draws_every_perfect_matching_of_ten_equally_often():
     seen = collections.Counter(
         map(tuple, np.asarray(sample(gj.pairing(10, 1.0, among="all")).peer).tolist())
@@ -177,7 +179,7 @@ def test_a_round_of_a_compiled_pairing_is_one_exchange_and_in_no_loop(among):
 
 
 @pytest.mark.parametrize("name", ["every", "in turn, base", "at random, base", "pairing of nine"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_route_schedule_gives_the_same_bits_eagerly_jitted_vmapped_and_in_x64(name):
     draw, key = DRAWS[name](), gj.keys.run_key(7)
     together = jax.vmap(draw, (None, 0))(key, jnp.arange(1, 7))

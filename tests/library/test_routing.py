@@ -57,13 +57,14 @@ def test_three_workers_receive_from_the_one_before(backend, by, rng):
 @pytest.mark.parametrize(
     ("num_workers", "num_devices", "by"), [(4, 2, 1), (6, 3, 1), (6, 2, 2), (6, 3, 5)]
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_workers_that_share_devices_receive_from_the_one_before(num_workers, num_devices, by, rng):
     place = gj.place(num_workers, devices=jax.devices()[:num_devices])
     assert place.workers_per_device == num_workers // num_devices
     check_shift(num_workers, by, place, rng)
 
 
+@pytest.mark.slow
 def test_three_workers_receive_from_the_one_before_over_gloo(rng, monkeypatch):
     """The path of several processes, forced in one: test_backends_agree.py has real ones."""
     monkeypatch.setattr(_transport, "_has_several_processes", lambda: True)

@@ -51,6 +51,7 @@ def test_runs_on_a_mesh_axis_may_each_have_their_own_p(protocol, size, rng):
     np.testing.assert_allclose(on_mesh(train, check_vma=False)(params, p), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_with_a_constant_key_a_further_mesh_axis_costs_no_collective():
     optimizer = gj.decentralise(optax.sgd(0.1), gj.elastic_gossip(0.25), gj.pairing(W, 0.1))
 
@@ -62,6 +63,7 @@ def test_with_a_constant_key_a_further_mesh_axis_costs_no_collective():
     assert not hlo.collectives(hlo.unconditional(lowered.compile().as_text()))
 
 
+@pytest.mark.slow
 def test_under_a_vmap_over_runs_only_the_routes_that_one_of_them_uses_are_run(collectives_run):
     def exchange(params, peer):
         return gj.elastic_gossip(0.25).update(0 * params, (), params, round=gj.Round(peer))[0]

@@ -75,6 +75,7 @@ def test_round_fields_have_their_annotated_shapes(rounds):
     assert all(isinstance(value, hints[name]) for name, value in found.items())
 
 
+@pytest.mark.slow
 def test_matcha_results_have_their_annotated_shapes():
     hints, found = get_type_hints(Matcha), gj.graphs.matcha(CHAIN, 0.5)
     assert all(isinstance(value, hints[name]) for name, value in found._asdict().items())

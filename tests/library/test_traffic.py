@@ -121,7 +121,7 @@ def test_with_matching_routes_a_contact_costs_its_whole_matching():
     assert matchings.bytes_sent.tolist() == [BYTES] * 4
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "draw",
     [

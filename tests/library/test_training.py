@@ -50,6 +50,7 @@ def recorded_epochs(case: Any, backend: Any, epochs: int, num_updates: int = 5, 
     return state, (inputs, ids), losses
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("case", mostly_slow(CASES, "all_reduce", "elastic_gossip"))
 def test_an_epoch_equals_a_loop_of_steps(case):
     """Compares two epochs with a Python loop over the batches that they recorded."""
@@ -77,7 +78,7 @@ def test_an_epoch_equals_a_loop_of_steps(case):
     np.testing.assert_allclose(losses, want, rtol=1e-6)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_an_epoch_samples_without_replacement_and_reshuffles_for_each_worker(backend):
     state, _, _ = recorded_epochs(ALONE, backend, epochs=2)
@@ -91,12 +92,14 @@ def test_an_epoch_samples_without_replacement_and_reshuffles_for_each_worker(bac
     assert len(set(noise.ravel())) == NUM_WORKERS * 10, "each worker and update has a key of its own"
 
 
+@pytest.mark.slow
 def test_examples_left_over_in_one_epoch_are_used_in_another():
     state, _, _ = recorded_epochs(ALONE, "vmap", epochs=4)
     for worker in np.asarray(state.model_state[0]):
         assert set(worker.ravel()) == set(range(toy.EXAMPLES))
 
 
+@pytest.mark.slow
 def test_rounds_are_independent_of_epoch_boundaries():
     whole = training.draw_rounds(DRAW, KEY, 1, 10)
     first, second = training.draw_rounds(DRAW, KEY, 1, 4), training.draw_rounds(DRAW, KEY, 5, 6)
@@ -197,6 +200,7 @@ def test_runs_in_lockstep_equal_separate_runs():
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-6), of_one, one)
 
 
+@pytest.mark.slow
 def test_a_protocol_that_refuses_silent_rounds_trains_in_lockstep():
     optimizer = gj.decentralise(optax.sgd(0.1), gj.exact_diffusion())
     epoch = training.train_epoch(toy.loss, optimizer, 4, lockstep="runs")
@@ -257,6 +261,7 @@ def test_specialising_a_step_per_route_gives_the_same_result(backend):
         assert (found[0].params["hidden"] != params["hidden"]).any()
 
 
+@pytest.mark.slow
 def test_a_step_specialised_per_route_contains_each_route_once():
     """Each route is in its own branch, without a further conditional around the collective."""
     optimizer = optax.chain(optax.sgd(0.05), gj.dpsgd())

@@ -80,6 +80,7 @@ def test_all_arguments_can_be_shared(backend):
     assert function(jnp.int32(2), jnp.int32(1)).tolist() == [1, 3, 5]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_keys_can_be_shared_and_stacked(backend):
     placement = gj.place(3, backend)
@@ -92,6 +93,7 @@ def test_keys_can_be_shared_and_stacked(backend):
         np.testing.assert_allclose(draw(*keys), want, rtol=1e-6)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_a_gathered_copy_is_freed_independently_of_the_array(backend):
     """Otherwise a run would hold its state twice between a checkpoint and the next epoch."""
@@ -176,6 +178,7 @@ def test_compilation_follows_the_placements_devices_not_the_default_backend(back
     assert all(found)
 
 
+@pytest.mark.slow
 def test_pmap_runs_under_jax_pmap_and_gives_the_results_of_map(monkeypatch):
     calls, real = [], jax.pmap
     monkeypatch.setattr(jax, "pmap", lambda *args, **kwargs: calls.append(1) or real(*args, **kwargs))

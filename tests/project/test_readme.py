@@ -56,6 +56,7 @@ def test_the_round_is_the_one_that_the_plain_functions_document():
     assert textwrap.indent(ROUND, "    ") in source
 
 
+@pytest.mark.slow
 def test_the_round_moves_a_pair_together_and_then_applies_the_updates():
     def step(params):
         names = {"jax": jax, "optax": optax, **vars(functional), "shared_key": jax.random.key(0)}

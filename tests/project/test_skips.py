@@ -13,7 +13,7 @@ OF_A_MODULE = "import pytest\npytest.importorskip('an_absent_package')"
 OF_A_TPU = "import pytest\ndef test(): pytest.skip('needs libtpu')"
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "flags", "named"),
     [

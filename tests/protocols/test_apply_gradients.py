@@ -18,6 +18,7 @@ W = 4
 MOMENTUM = optax.sgd(0.1, momentum=0.9, nesterov=True)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("variant", cases.variants("elastic_gossip", "diloco"))
 @pytest.mark.every_platform
 def test_apply_gradients_equals_update(variant, rng, monkeypatch):
@@ -35,7 +36,7 @@ def test_apply_gradients_equals_update(variant, rng, monkeypatch):
     "variant", ["diloco", "local_sgd", "diloco, compressed", "noloco", "sparse_loco"]
 )
 @pytest.mark.parametrize("apply", [True, False])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.every_platform
 def test_synchronising_in_parts_gives_the_same_result(variant, apply, rng, monkeypatch):
     params = {"a": np.ones((W, 3), "f"), "b": np.ones((W, 2, 3), "f")}
@@ -92,7 +93,7 @@ def test_a_step_may_widen_the_state(monkeypatch):
 
 @pytest.mark.parametrize("apply", [True, False])
 @pytest.mark.parametrize("backend", cases.BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.every_platform
 def test_periodic_averaging_has_a_reverse_mode_derivative(backend, apply):
     optimizer = gj.decentralise(optax.sgd(1.0), gj.local_sgd(1, wire_dtype="bfloat16"))
@@ -165,7 +166,7 @@ def bare_passes(backend):
     ],
 )
 @pytest.mark.parametrize("looped_size", [0, 2**30], ids=["with loops", "without"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_silent_step_writes_no_more_arrays_than_the_bare_optimizer(name, looped_size, monkeypatch):
     monkeypatch.setattr(_in_place, "_MIN_LOOPED_SIZE", looped_size)
     optimizer = cases.optimizer_of(name, MOMENTUM, W)

@@ -163,6 +163,7 @@ def test_counting_traffic_refuses_unknown_options():
         SPECS["gossip_pga"].count(rounds, jnp.zeros(256), period=8)
 
 
+@pytest.mark.slow
 def test_counted_traffic_follows_the_given_options():
     rounds = gj.training.draw_rounds(gj.schedules.static(gj.graphs.ring(4)), gj.keys.run_key(0), 1, 500)
     found = SPECS["choco"].count(

@@ -88,7 +88,7 @@ def test_under_fsdp_each_device_compresses_and_sends_its_own_part(name, compress
 
 
 @pytest.mark.parametrize("compressor", [sign(), top_k(1.0), quantise_std(2)], ids=lambda c: c.name)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_choco_keeps_its_state_finite_with_a_frozen_mask(compressor):
     lowest = np.finfo(np.float32).min
     params = jnp.array([[0.0, 1.0, lowest, lowest, -np.inf]] * 2)

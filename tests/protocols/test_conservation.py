@@ -45,7 +45,7 @@ def test_the_sum_is_conserved_with_more_routes_than_workers(rng):
     np.testing.assert_allclose(moved.sum(axis=0), theta.sum(axis=0), rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_mix_adds_the_weighted_differences_for_any_weights(backend, rng):
     """The primitive behind the protocols, against one line of NumPy; also on directed routes."""

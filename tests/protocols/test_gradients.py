@@ -78,7 +78,7 @@ def test_derivatives_of_elastic_gossip_are_those_of_its_matrix(where, wire_dtype
 
 
 @pytest.mark.parametrize("backend", ["vmap", "pmap"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_the_gradient_through_a_pairwise_exchange_reaches_both_workers(backend):
     """A stop-gradient on the message would give [0.75, 0] instead of [0.75, 0.25]."""
     move = moving(communicate(gj.elastic_gossip(ALPHA), gj.place(2, backend)), gj.Round([1, -1]))

@@ -44,6 +44,7 @@ def test_corrections_sum_to_zero(name, rng):
     np.testing.assert_allclose(correction.sum(axis=0), 0, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [gj.gradient_tracking, gj.exact_diffusion])
 def test_corrections_sum_to_zero_with_bfloat16_parameters(make, rng):
     """Rounded to bfloat16, they would drift away, and the parameters with them."""
@@ -67,6 +68,7 @@ def test_random_sparsification_is_independent_of_the_threefry_setting(rng):
     assert (moved[1] & ~moved[0]).any(), "at each update others"
 
 
+@pytest.mark.slow
 def test_choco_pulls_towards_the_neighbours_public_copies(rng):
     start, gradients = values(rng, 5)
     rounds = drawn(ring(5))
@@ -95,7 +97,7 @@ def test_an_initial_learning_rate_of_zero_is_harmless(case, rng):
     np.testing.assert_allclose(found[3], start, rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "draw"),
     [
@@ -132,6 +134,7 @@ def test_unsuitable_mixing_weights_are_refused(rng):
         run(gj.gradient_tracking(), away, start, gradients)
 
 
+@pytest.mark.slow
 def test_gradient_tracking_conserves_the_sum_under_worker_dropout(rng):
     apart, absent = rng.normal(size=(4, 13)), rng.random((UPDATES, 4)) < 0.3
     rounds = absence.mask_workers(drawn(ring(4)), absent)
@@ -152,6 +155,7 @@ def test_protocols_that_wrap_the_optimizer_refuse_to_be_chained():
             protocol.update({}, protocol.init({}), {}, round=None)
 
 
+@pytest.mark.slow
 def test_push_sum_converges_to_the_mean_of_the_active_workers(rng):
     """Inactive workers neither send nor receive, so no mass is lost to them."""
     start, rounds = rng.normal(size=(5, 13)), drawn(gj.schedules.static(graphs.exponential(5)), 40)
@@ -168,7 +172,7 @@ def test_push_sum_converges_to_the_mean_of_the_active_workers(rng):
     assert np.abs(weight[there] - 1).max() > 0.01
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [lambda protocol: protocol, gj.delayed])
 def test_a_gosgd_worker_with_zero_weight_trains_alone(late, rng):
     """Until another worker picks it: then it adopts the replica that it receives."""
@@ -180,7 +184,7 @@ def test_a_gosgd_worker_with_zero_weight_trains_alone(late, rng):
     np.testing.assert_allclose(found[-1][0], found[-1][1], rtol=1e-6)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [gj.push_sum, gj.gosgd])
 def test_mass_is_conserved_if_a_pair_occurs_in_several_turns(make, rng):
     """Base graphs have such pairs, unless W is a power of two."""
@@ -201,6 +205,7 @@ def test_a_pair_that_occurs_in_several_turns_averages_in_each(rng):
             np.testing.assert_allclose(after[[*pair]], [before[[*pair]].mean(axis=0)] * 2, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_the_last_two_workers_of_a_ring_both_move(rng):
     """Each receives from the other on a separate route."""
     start, rounds = rng.normal(size=(2, 13)), drawn(gj.schedules.round_robin(graphs.ring(3)), 1)
@@ -265,6 +270,7 @@ def test_outer_parameters_accumulate_steps_below_bfloat16_resolution(make):
     assert ends[1] == pytest.approx(ends[0], rel=0.03)
 
 
+@pytest.mark.slow
 def test_slowly_changing_state_has_more_precision_than_bfloat16():
     """The momentum of constant gradients, u / (1 - β), and a centre close to its workers."""
     momentum = optax.chain(optax.sgd(1.0), gj.quasi_global_momentum(beta=0.9))

@@ -57,7 +57,7 @@ ACCUMULATORS = {
 
 @pytest.mark.parametrize("name", ACCUMULATORS)
 @pytest.mark.parametrize("backend", cases.BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_accumulating_before_the_all_reduce_gives_the_same_result(name, backend, rng):
     params, grads = np.zeros((W, 3), "f"), rng.normal(size=(W, 6, 3)).astype("f")
     if name == "skipping":
@@ -89,7 +89,7 @@ def test_only_the_last_micro_step_communicates(protocol):
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
 @pytest.mark.parametrize("apply", [True, False])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_slowmo_reads_its_schedule_by_optimizer_step(apply, is_wrapped):
     schedule, k = optax.cosine_decay_schedule(0.1, 12), 2
     protocol = gj.slowmo(2 * k, beta=0.7, learning_rate=schedule)

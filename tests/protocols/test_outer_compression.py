@@ -18,7 +18,7 @@ def rounded(values, dtype):
 
 @pytest.mark.parametrize("where", cases.PLACEMENTS[::-1])
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_diloco_averages_rounded_outer_gradients(where, dtype, rng):
     grads = rng.normal(size=(W, 1, 7)).astype("f")
     optimizer = gj.decentralise(optax.sgd(1.0), gj.diloco(optax.sgd(1.0), 1, wire_dtype=dtype))
@@ -40,7 +40,7 @@ def test_local_sgd_keeps_progress_below_the_wire_precision():
     "make", [gj.diloco, lambda *args, **kwargs: gj.streaming_diloco(*args, fragments=1, **kwargs)]
 )
 @pytest.mark.parametrize("backend", cases.BACKENDS)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_error_feedback_sends_later_what_compression_left_out(make, backend, rng):
     grads = rng.normal(size=(W, 4, 8)).astype("f")
     protocol = make(optax.sgd(1.0), 1, compressor=gj.compression.top_k(0.25))

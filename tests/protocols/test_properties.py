@@ -212,6 +212,7 @@ def test_schedules_draw_valid_rounds(make_schedule, num_workers, p, period, seed
     np.testing.assert_array_equal(again.peer, peer)
 
 
+@pytest.mark.slow
 @given(st.sampled_from([1, 2, 3, 5, 8]).flatmap(rounds))
 def test_contacts_are_symmetric_and_irreflexive(peer):
     contact, picked = contacts(peer), np.asarray(gj.initiated(gj.Round(peer)))

@@ -131,6 +131,7 @@ def test_updates_may_have_another_dtype_than_the_parameters(case, backend, num_w
     check(case, backend, num_workers, dtype, rng)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_parameters_without_leaves_pass_through(case):
     update = gj.place(3, "vmap").map(case.one_update(), in_axes=AXES)
@@ -212,6 +213,7 @@ def test_the_reference_agrees_with_worked_examples():
         assert center.tolist() == ([5.5] if name == "easgd" else [1.0])  # 1 + ½ (-1 + 3 + 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_nan_spreads_to_the_picked_worker_by_push_but_not_by_pull(backend):
     """Gossiping SGD is one-way, although each contact sends a replica in both directions."""

@@ -59,13 +59,14 @@ def distances(protocol, step_size: float, updates: int = 6000) -> np.ndarray:
         return np.asarray(jax.jit(jax.vmap(train, axis_name="workers"))(curvature, linear)).max(axis=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EXACT)
 def test_exact_protocols_reach_the_optimum_at_a_constant_step_size(name):
     assert distances(EXACT[name](), 0.1)[-1] < 1e-6
 
 
 @pytest.mark.parametrize("name", BIASED)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_the_bias_of_inexact_protocols_falls_with_the_step_size(name):
     large, small = (distances(BIASED[name](), step_size)[-1] for step_size in (0.1, 0.025))
     assert large > 1e-2

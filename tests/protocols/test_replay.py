@@ -87,7 +87,7 @@ def assert_replayed(params: Any, trace: dict[str, Any], rows: slice | int) -> No
 
 
 @pytest.mark.parametrize("backend", BARE)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_each_step_of_a_trace_is_replayed(trace, backend):
     optimizer = optimizer_of(trace["meta"])
     step = bare(backend, step_of(optimizer), trace["meta"]["num_workers"])
@@ -100,7 +100,7 @@ def test_each_step_of_a_trace_is_replayed(trace, backend):
 
 
 @pytest.mark.parametrize("backend", BARE)
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_a_trace_is_replayed_inside_one_scan_over_its_rounds(trace, backend):
     optimizer = optimizer_of(trace["meta"])
     step = step_of(optimizer)

@@ -62,7 +62,7 @@ def test_nothing_is_exchanged_outside_a_conditional(case, backend, num_workers):
     assert exchanges_outside_conditionals(program, backend) == []
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "num_workers"),
     [("pmap", 4), *(pytest.param("pmap", number, marks=pytest.mark.slow) for number in (5, 8))],
@@ -121,7 +121,7 @@ def test_nothing_is_exchanged_outside_a_conditional_of_an_epoch(case, backend):
     assert [i for i in unconditional(program) if i.opcode == "conditional"]
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_silent_rounds_send_nothing_with_a_per_worker_moving_rate(backend):
     """Whether to communicate depends only on the round, not on per-worker state."""
@@ -168,6 +168,7 @@ def test_the_checker_detects_an_exchange_outside_a_conditional(backend):
     assert exchanges_outside_conditionals(program, backend)
 
 
+@pytest.mark.slow
 def test_a_stacked_round_does_not_turn_cond_into_select():
     """Under vmap, a per-worker predicate would run all branches."""
     case = PAIRWISE[0]

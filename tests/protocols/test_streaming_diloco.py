@@ -158,6 +158,7 @@ def test_an_orbax_checkpoint_in_the_old_layout_is_upgraded(tmp_path):
     assert jax.tree.map(np.sum, optax.tree.get(state, "trace")) == {"a": 6, "b": 8}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.9, None])
 def test_an_old_state_of_stacked_layers_continues_exactly_or_is_refused(momentum):
     """Version 0.2.0 had the head in fragment 0 and all layers in fragment 2."""

@@ -50,6 +50,7 @@ def error_of_one_exchange(params, bits=4):
     return relative_error(2 * found["kernel"][0], params["kernel"][1] - params["kernel"][0])
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("ratio", [1, 1e-1, 1e-3])
 @pytest.mark.parametrize("kind", ["normal", "heavy tails", "sparse", "one column"])
 @pytest.mark.parametrize("scale", [1, 1e-20, 1e20])
@@ -67,7 +68,7 @@ def test_four_bits_give_the_difference_within_30_percent(kind, ratio, scale, rng
 
 
 @pytest.mark.parametrize(("bits", "most"), [(3, 0.5), (5, 0.17), (6, 0.1), (7, 0.055), (8, 0.03)])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_each_further_bit_nearly_halves_the_error(bits, most, rng):
     assert error_of_one_exchange(replicas(rng), bits) <= most
 
@@ -92,6 +93,7 @@ def test_equal_leaves_and_masks_stay_bit_equal_beside_others_that_move(rng):
         assert moves["bias"][0].all()
 
 
+@pytest.mark.slow
 def test_a_nan_reaches_only_the_partners(rng):
     params = replicas(rng)
     params["kernel"][1, 5, 5] = np.nan
@@ -114,7 +116,7 @@ def with_fsdp(params, mesh):
 @pytest.mark.parametrize(
     "where", ["jax.pmap", "two a device", "gloo", "gpu", "check_vma", "Auto", "Explicit"]
 )
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_every_placement_gives_the_result_of_one_device(where, rng, monkeypatch):
     params = replicas(rng)
     params["kernel"] = params["kernel"].astype(jnp.bfloat16 if where == "gloo" else np.float32)
@@ -157,7 +159,7 @@ def bytes_of_permutes(lowered):
 
 
 @pytest.mark.parametrize("bits", [4, 3])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_the_counted_bytes_are_those_of_the_program(bits, rng):
     params, round = jax.tree.map(lambda leaf: leaf[:2], replicas(rng)), gj.Round([1, -1])
     counted = SPEC.count(round, jax.tree.map(lambda leaf: leaf[0], params), wire_bits=bits).busiest
@@ -206,6 +208,7 @@ def test_four_bits_send_seven_times_fewer_bytes_on_a_network_interface():
     assert ratio >= 7
 
 
+@pytest.mark.slow
 def test_a_silent_step_runs_nothing_more_than_without_wire_bits(rng):
     def always_run(bits):
         program = on_one_device(bits).lower(replicas(rng), ROUND).compile().as_text()
@@ -214,6 +217,7 @@ def test_a_silent_step_runs_nothing_more_than_without_wire_bits(rng):
     assert always_run(4) == always_run(None)
 
 
+@pytest.mark.slow
 def test_what_cannot_work_is_refused_by_name(rng):
     for bits in (2, 9, 4.0, "4", True):
         with pytest.raises(ValueError, match="wire_bits must be a whole number from 3 to 8"):

@@ -66,7 +66,7 @@ def test_elastic_gossip_conserves_the_sum_to_the_precision_of_the_parameters(bac
         assert (moved != theta).any() == (peer >= 0).any()
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("name", PROTOCOLS)
 def test_the_exchange_is_computed_from_the_rounded_replicas(name, backend, rng):
@@ -90,6 +90,7 @@ def test_equal_replicas_stay_bit_identical(name, rng):
         np.testing.assert_array_equal(move(theta, gj.Round(peer)), theta)
 
 
+@pytest.mark.slow
 def test_all_messages_have_the_width_of_the_wire_dtype():
     """Including small leaves, which are packed together, and a leaf that is already narrow."""
     move = communicate(gj.elastic_gossip(0.5, wire_dtype="bfloat16"), "pmap", 4)
@@ -170,6 +171,7 @@ def test_the_maximum_of_each_dtype_stays_finite_in_every_wire_dtype(own, other):
     assert 0.99 * min(float(jnp.finfo(kind).max) for kind in (own, other)) < sent[0] < jnp.inf
 
 
+@pytest.mark.slow
 def test_infinity_and_nan_are_preserved_on_the_wire():
     theta = np.array([[np.inf, -np.inf, np.nan], [1, 1, 1]], np.float32)
     for wire_dtype in ("bfloat16", "float16"):

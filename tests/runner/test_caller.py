@@ -182,6 +182,7 @@ def test_auto_workers_are_counted_in_this_process(tmp_path, monkeypatch):
         assert (settings["workers"], settings["batch_size"]) == (3, 129)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("settings", "message"),
     [

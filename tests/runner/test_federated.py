@@ -91,6 +91,7 @@ def test_a_loss_that_compares_names_is_refused():
         sites_of([9, 5], loss=lambda w, batch: w * (batch["site"] == "site 0"))
 
 
+@pytest.mark.slow
 def test_validation_takes_no_whole_site():
     setup = sites_of([1, 1, 1, 1, 1, 7], validation_examples=6)
     assert [own.tolist() for own in setup.shards["x"]] == [[one] for one in range(6)]
@@ -99,6 +100,7 @@ def test_validation_takes_no_whole_site():
         sites_of([1, 1, 1])
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("protocol", "last_row", "is_named"),
     [

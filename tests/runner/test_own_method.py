@@ -63,6 +63,7 @@ def test_a_periodic_factory_needs_no_graph_and_may_overlap():
     assert runner.train(config=config, quiet=True).record.result.exchanges == 2
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("old", "new", "settings", "message"),
     [

@@ -206,6 +206,7 @@ def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
         runner.train(task, Config(resume=tmp_path / "parts", steps=12))
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

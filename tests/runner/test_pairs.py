@@ -255,6 +255,7 @@ def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
     life.train()
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("pair", pairs.REFUSED, ids=pairs.name_of)
 def test_a_pair_that_does_not_fit_is_refused_before_training_by_both_names(pair):
     settings = pairs.settings_of(dict(pair))

@@ -49,6 +49,7 @@ def test_it_takes_every_flag_of_the_command_with_its_default():
             assert declared[field.name.removeprefix("num_")].default == field.default
 
 
+@pytest.mark.slow
 def test_a_table_with_an_object_gives_the_commands_results_as_data_frames(tmp_path, called):
     rows = {f"p {p}": {"p": p} for p in np.array([0.25, 0.5])}
     results = run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, out=tmp_path / "python")
@@ -160,6 +161,7 @@ def test_a_failed_run_raises_after_the_others_have_finished(tmp_path):
     assert [*runner.load_results(tmp_path).runs["row"]] == ["A"]
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("source", "arguments", "message"),
     [

@@ -115,6 +115,7 @@ def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
     assert bits == [4, 4]
 
 
+@pytest.mark.slow
 def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps():
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
     setup = set_up(config.replace(backend="vmap"), config.checked().load())

@@ -58,6 +58,7 @@ def moves_in_axis(optimizer: Any, round: Any) -> jax.Array:
     return change["weight"]
 
 
+@pytest.mark.slow
 def test_a_protocols_own_randomness_depends_on_the_seed():
     choice = {"protocol": "choco", "compressor": "random_k", "fraction": 0.5, "gamma": 0.5}
     config = Config(**choice, workers=2).checked()
@@ -128,6 +129,7 @@ def test_sgd_adds_weight_decay_to_the_gradient_before_momentum():
     np.testing.assert_array_equal(moves(made), moves(optax.chain(optax.add_decayed_weights(0.5), sgd)))
 
 
+@pytest.mark.slow
 def test_the_settings_determine_the_optimizer_of_a_run():
     made = local(optimizer="sgd", momentum=0.0, learning_rate=0.5, clip=1.5)
     # The gradient's norm is 6, so it is clipped to a quarter.
@@ -136,7 +138,7 @@ def test_the_settings_determine_the_optimizer_of_a_run():
 
 @pytest.mark.parametrize("name", sorted({*optimizers.OPTIMIZERS} - {"rprop"}))
 @pytest.mark.filterwarnings("ignore")  # raised by optax
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_every_optimizer_accepts_a_learning_rate_schedule(name):
     made = local(optimizer=name, halve_after=(1,))
     before, after = (alone(made, gj.Round([-1], step=step)) for step in (10, 11))
@@ -152,6 +154,7 @@ def test_a_state_initialised_from_the_learning_rate_uses_that_of_the_run():
         assert rate in {float(leaf.max()) for leaf in jax.tree.leaves(state.opt_state)}
 
 
+@pytest.mark.slow
 def test_the_learning_rate_warms_up_and_decays_to_a_tenth():
     rate: Any = optimizers.schedule(2.0, warmup=4, num_updates=14)
     found = [float(rate(jnp.int32(update))) for update in (0, 3, 4, 9, 14, 20)]
@@ -161,6 +164,7 @@ def test_the_learning_rate_warms_up_and_decays_to_a_tenth():
     assert optimizers.schedule(2.0, 0, None) == 2.0
 
 
+@pytest.mark.slow
 def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
     falls, stays = (Config(schedule=kind, epochs=3).checked() for kind in ("cosine", "constant"))
     assert falls.compiled().training.epochs == 3

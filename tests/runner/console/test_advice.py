@@ -55,6 +55,7 @@ def test_disconnected_groups_match_the_components_of_the_rounds(graph, period, p
     assert set(groups_in_turn(draw.graph, period, pace)) == expected
 
 
+@pytest.mark.slow
 def test_a_run_that_lost_a_worker_warns_of_unequal_weights(digits):
     def said(**settings: Any) -> str | None:
         config = dataclasses.replace(SMALL, alpha=None, workers=4, peers="graph", **settings)
@@ -99,6 +100,7 @@ def test_a_run_warns_of_send_only_workers_between_the_steps_of_stragglers(digits
     assert said("ring", 1, 1, 10, 10) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["quasi_global_momentum", "gradient_tracking"])
 def test_a_run_warns_if_its_protocol_needs_more_frequent_exchanges(protocol, digits):
     def said(period: int, **settings: Any) -> str | None:

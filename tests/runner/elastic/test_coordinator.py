@@ -489,6 +489,7 @@ UNAUTHENTICATED = {
 }
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("sent", UNAUTHENTICATED.values(), ids=UNAUTHENTICATED.keys())
 def test_an_unauthenticated_connection_neither_joins_nor_stops_a_run(sent, server):
     with contextlib.ExitStack() as strangers:

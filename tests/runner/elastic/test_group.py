@@ -43,6 +43,7 @@ def enter_epoch(schedule: Any, theirs: Any = None) -> Any:
         return contributed[0]
 
 
+@pytest.mark.slow
 def test_processes_with_equal_schedules_train():
     theirs = enter_epoch((rounds(), NOBODY))
     assert enter_epoch((rounds(), NOBODY), theirs) == theirs

@@ -35,6 +35,7 @@ def test_a_missing_coordinator_is_named(instant):
         connect(port, 1)
 
 
+@pytest.mark.slow
 def test_a_server_that_is_no_coordinator_is_sent_nothing():
     with socket.create_server(("localhost", 0)) as server:
         with pytest.raises(ValueError, match=r"no answer from .*: timed out.* firewall admit port"):

@@ -56,6 +56,7 @@ def submit(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.slow
 def test_the_tasks_train_with_a_coordinator_that_runs_outside_srun(submit):
     options = submit()
     processes, config = options.processes.checked(), options.run.checked()

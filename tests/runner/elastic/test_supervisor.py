@@ -115,6 +115,7 @@ def standalone_coordinator(fork, port: int, monkeypatch) -> Forked:
     return coordinator
 
 
+@pytest.mark.slow
 def test_a_crashed_trainer_is_restarted_and_nothing_is_lost(fork):
     run = Run(fork, "", "crash once", "")
     assert [result(process) for process in run] == [(30, EPOCHS)] * 3
@@ -137,6 +138,7 @@ def test_a_plugin_that_holds_the_gil_is_not_a_hang(fork):
     assert "sent no heartbeat" not in run[0].output
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("victim", [0, 2])
 def test_the_others_continue_without_a_killed_process(victim, fork):
     """Process 0 is no exception: the coordinator outlives it."""
@@ -162,6 +164,7 @@ def test_a_suspended_process_is_lost_and_its_trainer_exits(fork):
     assert "lost the coordinator at localhost" in run[1].output
 
 
+@pytest.mark.slow
 def test_the_last_process_continues_alone(fork):
     run = Run(fork, *["until 1"] * 4)
     run[1].kill()
@@ -172,6 +175,7 @@ def test_the_last_process_continues_alone(fork):
     run[2].expect(r"\[2\] from \d+, that of 0")
 
 
+@pytest.mark.slow
 def test_a_restarted_process_rejoins(fork):
     run = Run(fork, *["until 3"] * 3)
     run[1].kill()
@@ -182,6 +186,7 @@ def test_a_restarted_process_rejoins(fork):
     run[1].expect(r"\[0, 1, 2\] from \d+, that of 0")
 
 
+@pytest.mark.slow
 def test_a_process_whose_trainers_keep_crashing_is_evicted(fork):
     assert Run(fork, "", "crash", "").codes() == [0, LEFT_BEHIND, 0]
 
@@ -224,6 +229,7 @@ def test_process_0_says_if_slurm_would_end_its_coordinator(fork, monkeypatch):
     run[0].expect("SLURM step of process 0.*launch --coordinator-only PORT")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_standalone", [True, False])
 def test_after_a_restart_of_the_coordinator_nothing_is_lost(is_standalone, fork, monkeypatch):
     port = free_port()
@@ -279,6 +285,7 @@ def test_all_reconnect_to_a_coordinator_that_was_suspended(fork, monkeypatch):
     assert (run.codes(), coordinator.wait()) == ([0, 0], 0)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
 def test_a_signal_reaches_the_trainer(number, fork):
     run = Run(fork, *["until 1"] * 2)
@@ -293,6 +300,7 @@ def test_a_snapshot_that_has_not_begun_is_not_waited_for(fork):
     assert result(run[0]) == (0, EPOCHS)
 
 
+@pytest.mark.slow
 def test_a_signal_is_repeated_to_the_next_trainer(fork):
     run = Run(fork, *["deaf until 1"] * 3)
     run[0].signal(signal.SIGTERM)

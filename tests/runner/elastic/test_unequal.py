@@ -50,6 +50,7 @@ def test_the_most_devices_are_chosen_that_hold_equally_many_workers():
         layout.choose_devices(["abcd", "e"], (3, 2))
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("counts", ["4", "4 0", "5 -1", "2 1"])
 def test_wrong_workers_per_process_are_refused(counts, train_cli):
     flags = f"--coordinator localhost:1 --num-processes 2 --process-id 0 --workers-per-process {counts}"

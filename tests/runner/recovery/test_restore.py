@@ -48,6 +48,7 @@ def resumed(journal):
     return [int(row.flat[0]) for row in np.asarray(jax.tree.leaves(progress.state.params)[0])], said
 
 
+@pytest.mark.slow
 def test_a_run_resumes_from_the_newest_epoch_with_all_parts_of_one_origin(journal):
     for epoch, worker, origin in ((2, 0, "a"), (2, 1, "a"), (3, 0, "a"), (3, 1, "b"), (4, 0, "a")):
         write(journal, epoch, worker, origin)

@@ -28,7 +28,7 @@ KEY = gj.keys.run_key(3)
 
 @pytest.mark.parametrize("name", GRAPHS)
 @pytest.mark.parametrize("num_workers", [4, 8])
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
     graph = make_graph(name, num_workers)
     draw = gj.schedules.round_robin(graph) if name == "base" else gj.schedules.static(graph)
@@ -43,6 +43,7 @@ def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
     np.testing.assert_allclose(found, np.asarray(isolated)[:, left][:, :, left], atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("routes", ["pairs", "matchings"])
 def test_restricting_rounds_keeps_the_contacts_and_renumbers_them(routes):
     rounds = training.draw_rounds(gj.uniform_peers(5, 0.7, routes=routes), KEY, 1, 30)
@@ -143,6 +144,7 @@ def test_edges_that_are_no_longer_on_a_cycle_are_dropped(digits):
     assert of_type(progress.state, PushState).weight.tolist() == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("graph", "left", "replicas"),
     [

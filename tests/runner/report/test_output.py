@@ -79,6 +79,7 @@ def test_text_stays_text_in_latex(text, expected):
     assert escaping.latex(text) == expected
 
 
+@pytest.mark.slow
 def test_text_stays_text_in_plots(tmp_path):
     series = [Series(text, [1, 2], [1, number], "red") for number, text in enumerate(TEXTS)]
     figure = Figure(chart(Axis(TEXTS[0]), Axis(TEXTS[0]), [Panel(TEXTS[0], series)]), "", TEXTS[0])
@@ -146,6 +147,7 @@ def test_tables_with_the_name_of_another_page_get_a_page_of_their_own(tmp_path):
     assert [*pages] == ["REPORT", "provenance-2", "report-2", "readme-2", "T", "t-2", "provenance"]
 
 
+@pytest.mark.slow
 def test_only_files_whose_data_changed_are_written_again(tmp_path, monkeypatch):
     table = rows_of(tmp_path, "A.protocol = 'no_communication'")[0].table
 
@@ -200,6 +202,7 @@ def test_every_kind_of_file_is_replaced_if_it_is_unedited_and_else_set_aside(tmp
     assert capsys.readouterr().err.count("so it was kept as") == len(paths)
 
 
+@pytest.mark.slow
 def test_a_plot_under_another_name_is_the_users(tmp_path):
     plot = whole_report(tmp_path, 1)[1]
     copy = shutil.copyfile(plot, plot.with_name("as_submitted.png"))

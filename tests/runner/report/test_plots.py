@@ -36,6 +36,7 @@ def test_a_plot_has_labelled_axes_and_names_instead_of_codes(plot, found):
         assert not [name for name in names if re.search(r"[A-Z]{2}-\d", name)]
 
 
+@pytest.mark.slow
 def test_no_legend_of_the_projects_tables_needs_a_code():
     for table in filter(labels.abbreviations, tables.load_all()):
         names = labels.legend_names([RowRuns(table, row, Length(1), ()) for row in table.rows])
@@ -86,6 +87,7 @@ def test_own_methods_have_colors_of_their_own(tmp_path):
         assert len({one.color for one in plot(rows).panels[0].series}) == 3
 
 
+@pytest.mark.slow
 def test_no_two_rows_of_a_panel_of_the_projects_tables_share_a_color():
     for table in tables.load_all():
         rows = [RowRuns(table, row, Length(1), ()) for row in table.rows]
@@ -96,7 +98,7 @@ def test_no_two_rows_of_a_panel_of_the_projects_tables_share_a_color():
         assert len(drawn) == len(rows), table.name
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_share", "word"), [(True, "Test error"), (False, "Test accuracy")])
 def test_the_caption_against_bytes_names_what_is_plotted_and_stands_once(
     is_share, word, found, monkeypatch
@@ -150,6 +152,7 @@ def test_a_collapsed_run_does_not_stretch_the_axis(plot, accuracy, is_far, resul
     assert [name.startswith("no communication") for name in outside] == [True] * is_far
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("plot", "setting"),
     [

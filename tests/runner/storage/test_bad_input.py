@@ -57,6 +57,7 @@ def test_a_deeply_nested_config_is_refused(flags, depth, command):
     assert "nested deeper than the limit" in message
 
 
+@pytest.mark.slow
 def test_a_huge_file_is_refused_without_reading_all_of_it(command):
     with Path("config.json").open("wb") as file:
         file.truncate(10**11)  # sparse

@@ -100,7 +100,7 @@ def test_a_link_among_the_checkpoints_is_not_followed(finished, train_cli, tmp_p
     assert (tmp_path / "one").is_dir()
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [".lock", "config.json.partial"])
 def test_a_link_in_the_place_of_a_file_is_not_followed(name, finished, train_cli, tmp_path):
     mine = tmp_path / "mine"

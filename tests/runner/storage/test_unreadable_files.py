@@ -106,6 +106,7 @@ def test_an_unreadable_file_stops_resuming_and_changes_nothing(of, stopped, trai
     assert (stopped / "result.json").exists()
 
 
+@pytest.mark.slow
 def test_an_io_error_is_not_damage(stopped, train_cli):
     file = first_file(stopped)
     shutil.move(file, stopped.parent / "moved")
@@ -118,6 +119,7 @@ def test_an_io_error_is_not_damage(stopped, train_cli):
     assert contents(stopped) == before
 
 
+@pytest.mark.slow
 def test_an_unreadable_checkpoint_is_not_skipped(stopped, train_cli):
     """A damaged checkpoint also stays in place if the previous one is unreadable."""
     first_file(stopped).write_bytes(b"")
@@ -138,6 +140,7 @@ def mount(*arguments: str) -> None:
         pytest.skip("needs the right to mount a file system")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [
@@ -176,6 +179,7 @@ def test_unmounted_checkpoints_stop_resuming_until_they_are_back(how, stopped, t
     assert (stopped / "metrics.jsonl").read_bytes() == metrics
 
 
+@pytest.mark.slow
 def test_a_damaged_checkpoint_is_renamed_after_the_next_save(stopped, train_cli):
     first_file(stopped).write_bytes(b"torn")
     before = contents(stopped)
@@ -189,6 +193,7 @@ def test_a_damaged_checkpoint_is_renamed_after_the_next_save(stopped, train_cli)
     assert Checkpoints(stopped / "checkpoints").epochs()[-2:] == [2, 3]
 
 
+@pytest.mark.slow
 def test_resuming_changes_no_file_until_a_new_checkpoint_is_saved(stopped, train_cli, monkeypatch):
     for epoch in (2, 3):
         (stopped / "checkpoints" / str(epoch) / "arrays.bin").write_bytes(b"torn")

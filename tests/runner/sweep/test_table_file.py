@@ -110,11 +110,13 @@ def test_a_table_has_the_rows_of_the_thesis_in_order(name, published):
         assert row.published.aggregate == number(line["aggregate_accuracy"]), label
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(("table", "row"), all_rows(), ids=lambda value: getattr(value, "label", None))
 def test_a_row_has_the_set_up_of_the_thesis(table, row):
     assert {name: row.run(seed=0)[name] for name in SET_UP[table.group]} == SET_UP[table.group]
 
 
+@pytest.mark.slow
 def test_the_mnist_tables_share_their_equal_runs():
     mnist = [row for table, row in all_rows() if table.group == "mnist"]
     runs = {(row.config.data.dataset, row.name(row.run(seed=0))) for row in mnist}
@@ -122,7 +124,7 @@ def test_the_mnist_tables_share_their_equal_runs():
     assert (len(mnist), len(runs)) == (41, 34)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("length", LENGTHS, ids=str)
 def test_runs_have_the_same_name_exactly_if_they_have_the_same_settings(length):
     runs = [
@@ -134,6 +136,7 @@ def test_runs_have_the_same_name_exactly_if_they_have_the_same_settings(length):
         assert (name == other_name) == (settings == other_settings), (name, other_name)
 
 
+@pytest.mark.slow
 def test_a_run_name_depends_on_length_but_not_on_seed():
     for _, row in all_rows():
         names = [row.name(row.run(**{"seed": 0} | length)) for length in LENGTHS]

@@ -308,7 +308,7 @@ def test_shared_settings_apply_only_to_rows_that_use_them():
         )
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "protocols"),
     [

@@ -31,7 +31,7 @@ def assert_uniform(cells: np.ndarray, num_cells: int) -> None:
     assert stats.chisquare(counts).pvalue > 1e-6
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [0, 2, 4])
 @pytest.mark.parametrize("dtype", [np.uint8, np.float32])
 def test_images_are_cropped_and_flipped_as_drawn(dtype, padding, rng):
@@ -68,6 +68,7 @@ def test_the_draws_of_neighbouring_images_are_independent():
     assert_uniform(np.ravel_multi_index(tuple(pairs.T), (18, 18)), 18 * 18)
 
 
+@pytest.mark.slow
 def test_another_key_gives_other_draws():
     first, other = (draw(jax.random.key(seed), 1_000, 4) for seed in (0, 1))
     # Of 1,000 offsets of 81 and as many flips, equal keys share all and others 12 and 500 on average.
@@ -89,6 +90,7 @@ def test_augmenting_all_workers_at_once_equals_augmenting_each(transform, rng):
         np.testing.assert_array_equal(together[worker], alone)
 
 
+@pytest.mark.slow
 def test_a_tpu_gets_the_same_crops_without_a_gather(rng, monkeypatch):
     images, key = rng.integers(256, size=(16, 6, 5, 3), dtype=np.uint8), jax.random.key(0)
     expected = jax.jit(lambda: random_crop_and_flip(key, images))()

@@ -130,7 +130,7 @@ rule = Rule()
 """
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edit",
     [("7", "8"), ("0.5", "0.6"), ("11", "12"), ("(3)", "(4)"), ("= Kind.PULL", "= Kind.PUSH"), None],

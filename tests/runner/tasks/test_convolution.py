@@ -42,7 +42,7 @@ def test_the_gradients_of_convolve_are_those_that_jax_derives(size, stride, heig
         np.testing.assert_allclose(found, wanted, rtol=0, atol=2e-5)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "features", "stride"),
     [((7, 27, 30, 64), 96, 1), ((9, 4, 4, 512), 512, 1), ((5, 31, 28, 64), 128, 2)],

@@ -118,6 +118,7 @@ def looping(weight, batch):
     return jax.lax.while_loop(lambda value: value < 1, lambda value: value + 1, weight)
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize(
     ("parts", "message"),
     [

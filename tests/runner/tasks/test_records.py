@@ -106,6 +106,7 @@ def read(tmp_path):
     return read
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("kind", DATA)
 @pytest.mark.parametrize("name", CONTAINERS)
 def test_every_container_gives_the_records_of_json_lines(read, name, kind):

@@ -106,6 +106,7 @@ def test_the_shards_are_the_same_on_every_placement():
     np.testing.assert_array_equal(here.label_counts, there.label_counts)
 
 
+@pytest.mark.slow
 def test_a_run_keeps_the_label_counts_of_its_workers_and_plots_them(train_cli):
     options = "--width 8 --epochs 1 --backend vmap --shards by_label --out run"
     code, _, said = train_cli(*options.split())

@@ -40,6 +40,7 @@ def test_a_sharded_run_that_is_resumed_equals_an_unsharded_one(tmp_path, protoco
         np.testing.assert_allclose(sharded.scores[name], expected, rtol=1e-5)
 
 
+@pytest.mark.slow
 def test_each_device_holds_one_shard_of_state_and_frozen_weights():
     config = SETTINGS.replace(task="task", task_object=TASK, devices_per_worker=4).checked()
     setup = set_up(config, config.load())

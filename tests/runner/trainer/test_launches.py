@@ -195,7 +195,7 @@ def test_a_streams_next_block_is_sent_before_the_launch_has_ended(launches, monk
     assert events == ["send", "wait", "send", "wait", "wait"]  # launches of 1, 3 and 4 steps
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "protocol"), [*itertools.product(("pmap", "vmap"), ("all_reduce", "elastic_gossip"))]
 )

@@ -85,6 +85,7 @@ def test_the_state_of_an_overlapped_exchange_is_counted():
     assert host.needed == 2 * capacity.num_bytes(setup.worker_state)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("shallow_mlp")
 def test_a_large_replica_is_averaged_in_parts_with_the_same_result(monkeypatch):
     setup, rng = small_run(), np.random.default_rng(0)
@@ -124,7 +125,7 @@ def test_an_evaluation_that_does_not_fit_is_refused_before_training_with_a_remed
     assert 3_000_000 < sum(needed) <= 4_000_000
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch_size", "expected"), [(2, 0), (200, 1)])
 def test_a_pause_releases_freed_memory_if_the_activations_are_large(batch_size, expected, monkeypatch):
     """The state is small in both runs."""

@@ -225,6 +225,7 @@ def test_the_variant_and_the_peer_rule_reach_the_protocol(first, second, digits)
     assert distances[0] != distances[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("falls", "expected"),
     [

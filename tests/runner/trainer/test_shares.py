@@ -43,6 +43,7 @@ def streaming(example):
     )
 
 
+@pytest.mark.slow
 def test_the_next_interval_is_read_during_the_steps():
     has_stepped, waits = threading.Event(), []
 
@@ -56,6 +57,7 @@ def test_the_next_interval_is_read_during_the_steps():
     assert waits == [True, True]
 
 
+@pytest.mark.slow
 def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(monkeypatch):
     now, has_ended, votes = [0.0], threading.Event(), []
     take_steps, vote = Loop._take_steps, Polls.vote
@@ -86,6 +88,7 @@ def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(mon
     assert (progress.seconds, votes) == (10, [0, 10])
 
 
+@pytest.mark.slow
 def test_the_training_time_is_that_of_the_slowest_process(monkeypatch):
     setup = set_up(streaming(lambda worker, step: 0), **TWO)
 
@@ -96,6 +99,7 @@ def test_the_training_time_is_that_of_the_slowest_process(monkeypatch):
     assert Loop([setup]).train([initial_progress(setup)])[0].seconds == 1e6
 
 
+@pytest.mark.slow
 def test_after_a_signal_nothing_is_read_ahead():
     read = []
     setup = set_up(streaming(lambda worker, step: read.append(step) or 0), **TWO, shares=(2, 1))
@@ -105,6 +109,7 @@ def test_after_a_signal_nothing_is_read_ahead():
     assert read.count(9) == 1
 
 
+@pytest.mark.slow
 def test_workers_in_intervals_of_different_shapes_name_the_stream():
     setup = set_up(streaming(lambda worker, step: np.ones(step)), **TWO, shares=(2, 1))
     with pytest.raises(ValueError, match=r"stream gives batches of the shapes .* --shares"):
@@ -159,6 +164,7 @@ def test_a_warning_says_what_the_slow_workers_data_counts_and_what_stays_unread(
     assert "a schedule inside the task's optimizer" in said(own, steps=40, shares=(4, 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weights", [(1, 8, 8, 8), (8, 1, 1, 1), (9, 1, 3, 2)])
 def test_no_weights_make_an_accepted_moving_rate_diverge(weights):
     star = gj.graphs.from_edges(4, [(0, 1), (0, 2), (0, 3)])

@@ -173,6 +173,7 @@ def test_adam_updates_a_device_without_temporary_copies():
     assert programs_of(setup)["silent"].memory_analysis().temp_size_in_bytes < size
 
 
+@pytest.mark.slow
 def test_scoring_the_initial_model_builds_no_second_optimizer_state(monkeypatch):
     setup = set_up()
     monkeypatch.setattr(setup.program, "init", None)
@@ -318,6 +319,7 @@ def test_pieces_of_a_stream_with_other_shapes_are_not_joined():
     np.testing.assert_array_equal(streams._spilled(X[:2], [X[2:4]])[np.array([3, 0])], X[[3, 0]])
 
 
+@pytest.mark.slow
 def test_steps_are_reported_with_their_loss():
     seen, setup = [], set_up()
     Loop([setup], Hooks(on_step=lambda *now: seen.append(now))).train([initial_progress(setup)])

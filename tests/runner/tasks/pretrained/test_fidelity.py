@@ -150,6 +150,7 @@ FILES = {
 }
 
 
+@pytest.mark.slow_but_one
 @pytest.mark.parametrize("name", FILES)
 def test_thirty_records_as_tools_save_them_give_the_clean_files_tokens(name, tmp_path):
     task = finetuning(tmp_path / "model")

@@ -34,7 +34,7 @@ def base(tiny_model):
     return Pretrained(str(tiny_model))
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", RECORDED)
 def test_logits_equal_those_recorded_from_transformers(tmp_path, variant):
     base = Pretrained(str(tiny_llama.write(tmp_path, variant, shards=3)))

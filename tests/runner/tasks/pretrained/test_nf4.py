@@ -53,7 +53,7 @@ def test_each_entry_takes_the_nearest_level_of_its_block(shape, rng):
     np.testing.assert_array_equal(jax.jit(nf4.widen, static_argnums=2)(*quantised, shape), found)
 
 
-@pytest.mark.slow_but_one
+@pytest.mark.slow
 @pytest.mark.parametrize("is_saved", [False, True])
 def test_a_merged_export_has_the_loss_that_was_trained(is_saved, tiny_model, tmp_path, capsys):
     task = finetuning(partly_quantised(tmp_path / "model") if is_saved else tiny_model, base_bits=4)
