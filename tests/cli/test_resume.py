@@ -273,7 +273,7 @@ def test_a_directory_without_a_run_is_refused(train_cli, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "code"),
-    [(signal.SIGINT, 130), pytest.param(signal.SIGTERM, 143, marks=pytest.mark.slow)],
+    [(signal.SIGINT, 130), (signal.SIGTERM, 143)],
 )
 def test_a_signal_saves_and_prints_the_resume_command(number, code, train_cli, tmp_path):
     out = tmp_path / "a run"

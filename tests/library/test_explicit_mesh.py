@@ -68,9 +68,7 @@ def test_every_protocol_traces_on_explicit_axes_and_keeps_the_shardings(name, nu
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [n if n == "sparse_loco" else pytest.param(n, marks=pytest.mark.slow) for n in SPECS]
-)
+@pytest.mark.parametrize("name", [*SPECS])
 def test_place_and_stacked_give_the_updates_of_vmap(name):
     mesh, expected = mesh_2x2(), expected_updates(name, 2)
     with jax.set_mesh(mesh):

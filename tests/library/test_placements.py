@@ -17,8 +17,6 @@ from gossip_jax import exchange, rounds, traffic, workers
 from tests.support.cases import AXES, CASES, communicate
 from tests.support.hlo import collectives, computations
 
-REPEATED = ("no_communication", "gossiping_sgd_pull", "dpsgd_atc")
-
 
 def values(rng: np.random.Generator, num_workers: int) -> Any:
     shapes = {"large": (200, 201), "small": (3, 4)}
@@ -36,7 +34,7 @@ def sent(program: str) -> list[Any]:
 
 @pytest.mark.parametrize(
     "case",
-    [pytest.param(c, marks=pytest.mark.slow) if c.name in REPEATED else c for c in CASES],
+    CASES,
     ids=lambda case: case.name,
 )
 @pytest.mark.slow

@@ -23,14 +23,6 @@ from tests.support.hlo import collectives, computations, turns
 ERROR = 1e-6
 SAMPLES = 20_000
 
-REPEATED = (
-    "uniform, weighted",
-    "uniform, rare",
-    "pairing, even",
-    "pairing, matchings",
-    "pairing, all",
-    "at random",
-)
 DRAWS = {
     "uniform, pairs": lambda: gj.uniform_peers(5, 0.4),
     "uniform, matchings": lambda: gj.uniform_peers(6, 0.2, routes="matchings"),
@@ -63,9 +55,7 @@ def sample(draw: gj.CommunicationSchedule, num_rounds: int = SAMPLES) -> gj.Roun
     return jax.jit(jax.vmap(draw, (None, 0)))(gj.keys.run_key(0), steps)
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=pytest.mark.slow) if n in REPEATED else n for n in DRAWS]
-)
+@pytest.mark.parametrize("name", [*DRAWS])
 @pytest.mark.slow
 def test_routes_and_contacts_match_their_probabilities_and_static_bounds(name):
     draw = DRAWS[name]()

@@ -27,7 +27,7 @@ RING = gj.schedules.static(gj.graphs.ring(2))
     ("trace", "options"),
     [
         ("sparseloco_tiles_2bit_unmodified", {"tile": 4, "value_bits": 2}),
-        pytest.param("sparseloco_unmodified", {"chunk": 16}, marks=pytest.mark.slow),
+        ("sparseloco_unmodified", {"chunk": 16}),
     ],
 )
 @pytest.mark.slow

@@ -63,8 +63,8 @@ def moving(move: Any, round: gj.Round) -> Any:
     [
         *((where, None) for where in (*PLACEMENTS, "over gloo", "two a device, over gloo")),
         *((where, "bfloat16") for where in ("vmap", "pmap")),
-        pytest.param("over gloo", "bfloat16", marks=pytest.mark.slow),
-        pytest.param("two a device", "float16", marks=pytest.mark.slow),
+        ("over gloo", "bfloat16"),
+        ("two a device", "float16"),
     ],
 )
 @pytest.mark.slow

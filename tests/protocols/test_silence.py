@@ -65,7 +65,7 @@ def test_nothing_is_exchanged_outside_a_conditional(case, backend, num_workers):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "num_workers"),
-    [("pmap", 4), *(pytest.param("pmap", number, marks=pytest.mark.slow) for number in (5, 8))],
+    [("pmap", 4), ("pmap", 5), ("pmap", 8)],
 )
 @pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
 def test_each_collective_swaps_one_pair_or_one_matching(case, backend, num_workers):

@@ -70,9 +70,9 @@ def digits():
     [
         {"protocol": "elastic_gossip", "p": 0.5},
         {"protocol": "push_sum", "graph": "exponential"},
-        pytest.param({"protocol": "gosgd", "p": 0.5, "drop_rate": 0.2}, marks=pytest.mark.slow),
-        pytest.param({"protocol": "dpsgd", "graph": "ring"}, marks=pytest.mark.slow),
-        pytest.param({"protocol": "noloco", "delayed": False}, marks=pytest.mark.slow),
+        {"protocol": "gosgd", "p": 0.5, "drop_rate": 0.2},
+        {"protocol": "dpsgd", "graph": "ring"},
+        {"protocol": "noloco", "delayed": False},
     ],
     ids=lambda settings: settings["protocol"],
 )

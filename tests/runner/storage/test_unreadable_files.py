@@ -82,10 +82,10 @@ def first_file(out: Path) -> Path:
     "of",
     [
         lambda out: out / "checkpoints",
-        pytest.param(lambda out: out / "checkpoints" / "3", marks=pytest.mark.slow),
-        pytest.param(lambda out: out / "checkpoints" / "3" / "xxh128.json", marks=pytest.mark.slow),
+        lambda out: out / "checkpoints" / "3",
+        lambda out: out / "checkpoints" / "3" / "xxh128.json",
         first_file,
-        pytest.param(lambda out: out / "config.json", marks=pytest.mark.slow),
+        lambda out: out / "config.json",
     ],
     ids=["all", "checkpoint", "checksums", "arrays", "config"],
 )
@@ -145,8 +145,8 @@ def mount(*arguments: str) -> None:
     "how",
     [
         "unmounted",
-        pytest.param("dangling", marks=pytest.mark.slow),
-        pytest.param("gone", marks=pytest.mark.slow),
+        "dangling",
+        "gone",
     ],
 )
 def test_unmounted_checkpoints_stop_resuming_until_they_are_back(how, stopped, train_cli):

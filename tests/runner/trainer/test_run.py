@@ -103,7 +103,7 @@ def test_dropout_works_in_training_only():
 
 
 # One of each kind: the oracles' tests take every protocol to every backend.
-@pytest.mark.parametrize("protocol", ["elastic_gossip", pytest.param("diloco", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("protocol", ["elastic_gossip", "diloco"])
 @pytest.mark.slow
 def test_a_run_is_the_same_on_every_backend(protocol, digits):
     config = dataclasses.replace(SMALL, protocol=protocol, p=0.25, period=2)
