@@ -124,6 +124,8 @@ def _expectations(table: Table, ours: _Scores, published: _Scores, seeds: str) -
         "Expectations",
         ("expectation", "difference", "thesis", "ours", "outcome"),
         tuple(lines),
+        "The expectations come from the thesis's results, and were fixed before our runs of these "
+        "rows, except for EG-4-0.031. "
         "An expectation is met if the difference in worker 0's test accuracy, in percentage points, is "
         f"positive. This is an observation from {seeds}, and no test of significance.",
     )

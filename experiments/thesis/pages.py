@@ -37,8 +37,8 @@ a comparison *holds* if the confidence interval of the difference lies wholly ab
 bound, and *does not hold* if it lies wholly below. Claim 6 says that two rows differ: it holds if
 the interval excludes 0, and does not hold if the interval includes 0 and lies within the bound.
 Otherwise, and with a single seed, a comparison is *undecided*. It is *not run* if one of its rows
-has no run of the thesis's length. A claim holds if all of its comparisons hold, and does not hold
-if one of them does not.
+has no run with the thesis's model and length. A claim holds if all of its comparisons hold, and
+does not hold if one of them does not.
 
 - The intervals of a claim have {CONFIDENCE:.0%} confidence together (Bonferroni). They allow for
   judging the claim after each new run: an undecided claim gets more seeds, up to five.
