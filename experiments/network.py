@@ -24,7 +24,7 @@ from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
-from gossip_jax.runner.util import cache, xla
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
 
@@ -153,7 +153,6 @@ class Options:
 
 def main() -> None:
     """Runs the command line: exits with 2 on bad input, with 130 or 143 on an interrupt."""
-    xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.network")
     console = make_console()
     signal.signal(signal.SIGTERM, _terminate)  # so that `network` cleans up

@@ -22,7 +22,7 @@ from gossip_jax.runner.sweep.planned_run import PlannedRun, distinct
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.sweep.table_file import Source
-from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import make_console, reported
 
 _FIRST_SEEDS = 3  # of the rows that a hypothesis needs
@@ -57,7 +57,6 @@ class Options(SweepOptions):
 
 def main() -> None:
     """Runs the command. Exits with 2 on bad input, and with 130 or 143 after a signal."""
-    xla.configure()
     options = tyro.cli(Options, prog="python -m experiments.reproduce")
     deadline = time.monotonic() + 60 * options.minutes
     console = make_console()

@@ -55,7 +55,7 @@ from gossip_jax.schedules import CommunicationSchedule, pairing, uniform_peers
 from gossip_jax.stacked import stacked
 from gossip_jax.workers import IdleDevicesWarning, Mapped, Placement, place
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 # Short names of the schedules. They are defined here so that type checkers and `import *` see them.
 Draw = CommunicationSchedule

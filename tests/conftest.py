@@ -43,7 +43,6 @@ import pytest
 
 from gossip_jax.runner.util import xla
 
-xla.configure()
 jax.config.update("jax_num_cpu_devices", 8)
 _CACHE = Path(__file__).parents[1] / ".pytest_cache"
 _COMPILATION_CACHE = _CACHE / "jax"

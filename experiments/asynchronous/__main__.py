@@ -17,7 +17,6 @@ from experiments.asynchronous.cluster import ray_cluster
 from experiments.links import namespaces
 from gossip_jax.runner import Config
 from gossip_jax.runner.tasks.shards import Shards
-from gossip_jax.runner.util import xla
 
 _HOSTS = "GOSSIP_JAX_STUDY_HOSTS"  # names the namespaces, for the process that runs inside one
 
@@ -60,7 +59,6 @@ def main() -> int:
     study = tyro.cli(Study)
     if study.name in ("rates-ray", "faults") and _HOSTS not in os.environ:
         return _run_in_cluster(3 if study.name == "faults" else 1)
-    xla.configure()
     mnist = Config(dataset="mnist", steps=2000, eval_every=200, width=study.width, shards=study.shards)
     mnist = mnist.replace(p=study.p)
     jax.config.update("jax_num_cpu_devices", 4)

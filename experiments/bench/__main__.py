@@ -35,7 +35,7 @@ from gossip_jax.limits import checked_workers
 from gossip_jax.runner.config import ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.storage.provenance import describe_environment
-from gossip_jax.runner.util import strict_json, xla
+from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import (
     flag,
     make_console,
@@ -142,7 +142,6 @@ class Bench:
 
 def main() -> None:
     """Runs the command. Exits with 2 on bad input, and with 130 on an interrupt."""
-    xla.configure()
     bench = tyro.cli(Bench, prog="python -m experiments.bench")
     console = make_console()
     jax.config.update("jax_enable_compilation_cache", False)  # compile times are measured

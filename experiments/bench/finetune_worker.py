@@ -62,7 +62,6 @@ def _ours(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     from gossip_jax.runner.tasks.pretrained.task import Finetuning
     from gossip_jax.runner.util import memory, xla
 
-    xla.configure()
     memory.reuse_freed_blocks(_LARGEST_KEPT)
     config = FinetuneConfig(
         context=job.context, remat=job.remat, sample_tokens=0, base_bits=job.base_bits

@@ -33,7 +33,7 @@ from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress, set_up
 from gossip_jax.runner.trainer.state import Progress
-from gossip_jax.runner.util import cache, memory, numerics, xla
+from gossip_jax.runner.util import cache, memory, numerics
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported
 from gossip_jax.traffic import Traffic
 
@@ -75,7 +75,6 @@ class Job:
 
 def main() -> None:
     """Runs the command line."""
-    xla.configure()
     make_console()  # from here on, a Ctrl-C is reported to the other processes
     job, process = Job(**json.loads(sys.argv[1])), int(sys.argv[2])
     memory.reuse_freed_blocks()

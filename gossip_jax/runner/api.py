@@ -20,7 +20,6 @@ from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util import sums, xla
 from gossip_jax.runner.util.interrupts import CallersInterrupts
 from gossip_jax.spec import Protocol, Spec
 
@@ -199,12 +198,10 @@ def load_model(
       ValueError: there is no usable checkpoint, no such worker, or the task cannot be loaded.
       OSError: a file cannot be read.
     """
-    xla.configure()  # this may be the first use of JAX
     directory = None if task_dir is None else Path(os.path.expanduser(task_dir))
     with python_terms.in_errors():
         model = TrainedModel(Path(os.path.expanduser(run)), worker, best, task=task, task_dir=directory)
-        doubt = sums.correct()
         variables = model.variables(frozen)
-    for warning in filter(None, (doubt, *model.warnings)):
+    for warning in model.warnings:
         warnings.warn(python_terms.reworded(warning), stacklevel=2)
     return variables

@@ -16,7 +16,7 @@ from gossip_jax.runner.console import python_terms
 from gossip_jax.runner.console.cell import Cell
 from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.tasks.sources import is_library
-from gossip_jax.runner.util import memory, progress, sums, xla
+from gossip_jax.runner.util import memory, progress, xla
 from gossip_jax.runner.util.cli import require_devices
 
 _CELL_WIDTH = 100  # characters
@@ -38,7 +38,6 @@ class _Console(Console):
 @contextlib.contextmanager
 def call(quiet: bool) -> Iterator[Console]:
     """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
-    xla.configure()
     loading.forget_edited()
     own.forget_graphs()
     try:
@@ -73,9 +72,6 @@ def free_memory() -> None:
 def start_devices(console: Console) -> None:
     """Has JAX create its devices, unless it has. Raises ValueError if there are none."""
     require_devices(lambda text: console.print(text, soft_wrap=True))
-    if warning := sums.correct():
-        console.print(f"warning: {warning}", soft_wrap=True)
-        warn_if_quiet(console, [warning])
 
 
 def warn_if_quiet(console: Console, doubts: Iterable[str]) -> None:

@@ -12,7 +12,6 @@ import tyro
 from gossip_jax import cli
 from gossip_jax.cli import _auto_workers, _flags, finetune, train
 from gossip_jax.protocols import SPECS
-from tests.compat.api_snapshot import choices, flags_of
 
 
 @pytest.fixture
@@ -30,21 +29,27 @@ def options_of(command):
     return importlib.import_module(f"gossip_jax.cli.{command}").Options
 
 
+def choices(takes):
+    """The words that a flag takes, and the kinds of value."""
+    return set(re.findall(r"[\w.-]+", takes.replace("...", ""))) - {"None"}
+
+
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("command", cli.COMMANDS)
-def test_the_help_lists_the_flags_and_values_that_the_parser_takes(command, monkeypatch):
+def test_the_help_lists_the_flags_and_values_that_the_parser_takes(command, monkeypatch, help_of):
     monkeypatch.setenv("COLUMNS", "5000")
     out = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True)  # so that tyro draws boxes
     with contextlib.redirect_stdout(out), pytest.raises(SystemExit):
         tyro.cli(options_of(command), args=["--help"], config=(tyro.conf.OmitArgPrefixes,))
     shown = re.sub(r"\x1b\[[0-9;]*m", "", out.buffer.getvalue().decode())
     parsed = {
-        flag: choices(takes) - {"None"}
+        flag: choices(takes)
         for names, takes in re.findall(r"│ (-[\w-]+(?:, --[\w-]+)*)((?: [^\s│]+)*)", shown)
         for flag in names.split(", ")
     }
-    listed = flags_of(f"gossip-jax {command}")
-    assert {flag: choices(takes) - {"None"} for flag, takes in listed.items()} == parsed
+    ours = help_of(command, "--help", columns=5000)
+    listed = re.findall(r"^  (-{1,2}[a-z][\w.-]*(?:, --[\w.-]+)*)(?: (\S+(?: \S+)*))?", ours, re.M)
+    assert {flag: choices(takes) for names, takes in listed for flag in names.split(", ")} == parsed
 
 
 @pytest.mark.parametrize("command", cli.COMMANDS)

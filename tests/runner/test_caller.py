@@ -6,8 +6,6 @@ import gc
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,8 +19,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.console.python_terms import reworded
-from gossip_jax.runner.util import cli, sums, xla
-from tests.support.commands import ROOT
+from gossip_jax.runner.util import cli, xla
 from tests.support.regression import TASK, configured
 
 pytestmark = pytest.mark.frees_memory
@@ -105,50 +102,6 @@ def test_the_packages_own_functions_do_not_collect_a_program_for_each_shape():
         gj.metrics.mean_replica(np.zeros((2, size), np.float32))
     xla.forget_programs()
     assert not held() - before
-
-
-USED_FIRST = """
-import os, sys, tempfile, jax, jax.numpy as jnp
-{first}
-from gossip_jax import runner
-from gossip_jax.runner.util import xla
-from tests.support.regression import TASK, configured
-{then}
-total = jax.jit(lambda column: jnp.sum(jnp.broadcast_to(column, (2, 1024, 1024))))
-ones = jnp.ones((1024, 1))
-assert not xla.MAY_SUM_WRONGLY or "ynn_fusion" not in total.lower(ones).compile().as_text()
-assert {{float(total(ones)) for _ in range(50)}} == {{2.0**21}}
-"""
-
-
-@slow
-@pytest.mark.parametrize(
-    ("first", "then"),
-    [
-        ("jax.devices()", "runner.train(TASK, configured(out=sys.argv[1]), quiet=True)"),
-        (
-            "jnp.ones(3).sum(); "
-            "os.environ['XLA_FLAGS'] = '--xla_cpu_experimental_ynn_fusion_type=-reduce'",
-            "runner.table({'rows': {'A': {'batch_size': 8, 'epochs': 1}}}, TASK, out=sys.argv[1])",
-        ),
-    ],
-)
-def test_sums_are_correct_after_jax_was_used_first(first, then, tmp_path):
-    script = USED_FIRST.format(first=first, then=then)
-    command = [sys.executable, "-W", "error::UserWarning", "-c", script, tmp_path]
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"XLA_FLAGS": ""}, check=True)
-
-
-@slow
-def test_if_sums_cannot_be_corrected_the_run_warns_and_records_no_flag(tmp_path, monkeypatch):
-    faulty = lambda: True  # noqa: E731
-    faulty.cache_clear = lambda: None
-    monkeypatch.setenv("XLA_FLAGS", os.environ["XLA_FLAGS"])
-    monkeypatch.setattr(xla, "MAY_SUM_WRONGLY", True)
-    monkeypatch.setattr(sums, "_uses_faulty_kernel", faulty)
-    monkeypatch.setattr(sums, "_add_option_to_all_compilations", lambda: None)
-    with pytest.warns(UserWarning, match="sums incorrectly"):
-        assert "ynn" not in train(tmp_path).record.provenance[0]["xla_flags"]
 
 
 def test_default_folders_differ_within_one_second(monkeypatch):

@@ -20,7 +20,7 @@ from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util import cache, extras, xla
+from gossip_jax.runner.util import cache, extras
 from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
@@ -191,7 +191,6 @@ def _load(config: Config, about: dict[str, Any], needed: resources.Resources) ->
         jax.config.update("jax_platforms", "cpu")
     if 0 < needed.get("GPU", 0) < 1:  # the first worker would take three quarters of the memory
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-    xla.configure()
     if config.output.cache:
         cache.use()
     return LocalTraining.load(config, about)

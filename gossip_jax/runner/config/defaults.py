@@ -49,6 +49,7 @@ _IDLE_WITH = {
 }
 
 _MAX_DEFAULT_EVAL_EVERY = 500
+_BUILT_IN_TEXT_BYTES = 200_000
 
 
 def undescribed(config: "Config") -> list[str]:
@@ -81,6 +82,8 @@ def filled(config: "Config") -> "Config":
     if config.data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS):
         defaults["task_dir"] = Path.cwd()
     data = config.data
+    if data.text_file is None:
+        defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
     if "task_dir" in task.reads or any(
         p and not p.is_absolute() for p in (data.text_file, data.data_dir)
     ):

@@ -107,8 +107,9 @@ class DataConfig:
     legacy_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=PLACE)
     """Read --text-file as version 0.3 did, so that its runs continue on the same bytes."""
 
-    text_bytes: int = field(default=200_000, metadata=RESULT | ADDED)
-    """Bytes of text to train on, sampled from the whole text. A shorter text is used whole."""
+    text_bytes: int | None = field(default=None, metadata=RESULT | added(200_000))
+    """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
+    200,000 of a built-in text."""
 
     augment: bool = field(default=False, metadata=COMPILED)
     """Augment training images with random crops (4 pixels of padding) and horizontal flips."""

@@ -45,7 +45,7 @@ class Setup(NamedTuple):
     """The present workers: all W, unless processes were lost. State and scores have a row for
     each, in this order; rounds, traffic and `Progress.isolated` cover all W."""
     key: Array
-    draw: gj.Draw
+    draw: gj.CommunicationSchedule
     program: Program
     shards: Any  # see `Partition`
     batch: Any  # the shapes of one worker's batch

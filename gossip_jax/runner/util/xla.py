@@ -19,22 +19,12 @@ import jaxlib.version
 Options = dict[str, Any]  # JAX declares no integer values, but XLA takes them
 _T = TypeVar("_T")
 
-MAY_SUM_WRONGLY = (0, 10, 2) <= jaxlib.version.__version_info__ < (0, 12)
-"""Whether this jaxlib computes some multi-threaded reductions on CPU incorrectly by default."""
-FUSION_TYPE = "xla_cpu_experimental_ynn_fusion_type"
-
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _SCHEDULER = "xla_cpu_scheduler_type"
 _KNOWS_ALL_FLAGS = (0, 12, 1)  # the latest jaxlib with which they were tested
 _PROGRAMS_KEPT = 2  # of one function, by `forget_programs`
 
 _quick_jits: list[Any] = []
-
-
-def configure() -> None:
-    """Adds the flags that correct results need to `XLA_FLAGS`. Call it before JAX creates devices."""
-    if MAY_SUM_WRONGLY:
-        add_flag(FUSION_TYPE, "-reduce")
 
 
 def cores() -> int | None:

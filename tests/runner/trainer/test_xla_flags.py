@@ -10,8 +10,6 @@ import pytest
 from gossip_jax.runner.util import xla
 
 PROBE = """
-from gossip_jax.runner.util import xla
-xla.configure()
 import jax, jax.numpy as jnp
 total = jax.jit(lambda column: jnp.sum(jnp.broadcast_to(column, (2, 1024, 1024))))
 print({float(total(jnp.ones((1024, 1)))) for _ in range(50)})
@@ -20,7 +18,7 @@ print({float(total(jnp.ones((1024, 1)))) for _ in range(50)})
 
 @pytest.mark.slow
 def test_multithreaded_sums_are_correct():
-    """Without the flag that `configure` adds, about a third of these sums are wrong in jax 0.10.2."""
+    """About a third of these sums are wrong in jax 0.10.2, which the package therefore excludes."""
     environment = os.environ | {"XLA_FLAGS": ""}
     command = [sys.executable, "-c", PROBE]
     shown = subprocess.run(command, env=environment, check=True, capture_output=True, text=True)
@@ -32,17 +30,14 @@ def test_the_users_flags_are_kept_also_from_a_file(in_file, tmp_path, monkeypatc
     given = "--xla_backend_optimization_level=1 --xla_dump_to=dump"
     (tmp_path / "flags").write_text(given + "\n")
     monkeypatch.setenv("XLA_FLAGS", str(tmp_path / "flags") if in_file else given)
-    monkeypatch.setattr(xla, "MAY_SUM_WRONGLY", True)
-    xla.configure()
-    xla.configure()
-    assert os.environ["XLA_FLAGS"] == f"--xla_cpu_experimental_ynn_fusion_type=-reduce {given}"
+    xla.add_flag("xla_force_host_platform_device_count", 2)
+    xla.add_flag("xla_force_host_platform_device_count", 3)
+    assert os.environ["XLA_FLAGS"] == f"--xla_force_host_platform_device_count=2 {given}"
     assert "xla_backend_optimization_level" not in xla.compiler_options("cpu")
 
 
 def test_the_lower_optimization_level_applies_to_cpus_only(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "")
-    xla.configure()
-    assert "optimization_level" not in os.environ["XLA_FLAGS"]
     assert xla.compiler_options("cpu")["xla_backend_optimization_level"] == 2
     assert xla.compiler_options("gpu") == xla.compiler_options("tpu") == {}
 

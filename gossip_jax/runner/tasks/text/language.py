@@ -77,14 +77,15 @@ def _load_text(
     text_file: Path | None,
     text_encoding: str | None,
     text_field: str | None,
-    text_bytes: int,
+    text_bytes: int | None,
     context: int,
     legacy_reader: bool = False,
 ) -> Dataset:
     if text_file is None:
-        return windows.to_dataset(corpus.standard_library(), text_bytes, context)
-    text = corpus.from_path(text_file, text_encoding, text_field, legacy_reader)
-    return windows.to_dataset(text, text_bytes, context)
+        text = corpus.standard_library()
+    else:
+        text = corpus.from_path(text_file, text_encoding, text_field, legacy_reader)
+    return windows.to_dataset(text, text_bytes or text.size, context)
 
 
 def _load_shakespeare(data_dir: Path | None, text_bytes: int, context: int) -> Dataset:
