@@ -1,19 +1,15 @@
-"""Decentralised training in JAX: gossip protocols as optax gradient transformations.
-
-On CPU, jax 0.10.2 and 0.11 compute some sums incorrectly, in any program. Before JAX is first used, set
-`XLA_FLAGS=--xla_cpu_experimental_ynn_fusion_type=-reduce`. The commands and `runner` need no flag.
-"""
+"""Decentralised training in JAX: gossip protocols as optax gradient transformations."""
 
 from gossip_jax import (
     absence,
     compression,
-    draws,  # noqa: F401 - the old name of `schedules`
     functional,
     graphs,
     health,
     keys,
     limits,
     metrics,
+    migration,
     overlap,
     protocols,
     schedules,
@@ -57,18 +53,12 @@ from gossip_jax.workers import IdleDevicesWarning, Mapped, Placement, place
 
 __version__ = "0.9.0"
 
-# Short names of the schedules. They are defined here so that type checkers and `import *` see them.
-Draw = CommunicationSchedule
-every, in_turn = schedules.static, schedules.round_robin
-at_random, independently = schedules.random_turn, schedules.bernoulli
-
 __all__ = [
     "ChocoState",
     "CommunicationSchedule",
     "CompressedOuterState",
     "DecentralisedState",
     "DiffusionState",
-    "Draw",
     "ElasticAveragingState",
     "Graph",
     "IdleDevicesWarning",
@@ -87,7 +77,6 @@ __all__ = [
     "absence",
     "all_reduce",
     "apply_gradients",
-    "at_random",
     "choco",
     "compression",
     "decentralise",
@@ -96,7 +85,6 @@ __all__ = [
     "dpsgd",
     "elastic_averaging",
     "elastic_gossip",
-    "every",
     "exact_diffusion",
     "functional",
     "gosgd",
@@ -106,13 +94,12 @@ __all__ = [
     "graphs",
     "health",
     "in_contact",
-    "in_turn",
-    "independently",
     "initiated",
     "keys",
     "limits",
     "local_sgd",
     "metrics",
+    "migration",
     "mixing_matrix",
     "no_communication",
     "noloco",

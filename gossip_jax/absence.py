@@ -15,14 +15,11 @@ from jax.typing import ArrayLike
 from jaxtyping import Bool, Key
 
 from gossip_jax import axis, checks, exchange, keys, limits
-from gossip_jax._compat import _deprecated
 from gossip_jax._util._mesh import as_constant
 from gossip_jax._util._typing import Values, jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 
 def draw_absences(

@@ -16,11 +16,8 @@ from jax import Array, lax
 from jax.core import Tracer
 from jaxtyping import Int32
 
-from gossip_jax._compat import _deprecated
 from gossip_jax._util import _mesh
 from gossip_jax._util._typing import PyTree
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 AxisName = Any
 """The name of a worker axis, or a tuple of names of axes that are all across devices."""

@@ -9,10 +9,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
-from gossip_jax._compat import _deprecated
-
-__getattr__ = _deprecated.module_getattr(__name__)
-
 
 def at_least_one(owner: str, name: str, value: Any) -> int:
     """Returns `value` as an int; ValueError unless it is a whole number from 1 to 2^31 - 1."""

@@ -7,13 +7,10 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Bool, Int32
 
-from gossip_jax._compat import _deprecated
 from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax._util._typing import jitted
 from gossip_jax.rounds import Round
 from gossip_jax.training import Update
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 
 class Tracked(NamedTuple):

@@ -1,5 +1,6 @@
-"""Converts optimizer states that earlier versions stored."""
+"""Reads optimizer states and schedules that earlier versions stored."""
 
+import pickle
 import re
 from typing import Any
 
@@ -7,12 +8,42 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+__all__ = ["Unpickler", "upgrade_state"]
+
 Path = tuple[str, ...]
 """The names and indices on the way to a leaf, whatever containers they belong to."""
 
 # A state does not record its pattern, and its layout is released. So the last `init` for a model leaves
 # a note here, under the paths of the parameters.
 _HAS_OLD_FRAGMENTS: dict[tuple[Path, ...], bool] = {}
+
+_MOVED = {
+    "draws.peers:_CompiledPairing": "schedules.peers:_FactorisedPairing",
+    "draws.peers:_Pairing": "schedules.peers:_UniformPairing",
+    "draws.peers:_UniformPeers": "schedules.peers:_UniformPeers",
+    "draws.routes:_AtRandom": "schedules.routes:_RandomTurn",
+    "draws.routes:_Every": "schedules.routes:_Static",
+    "draws.routes:_InTurn": "schedules.routes:_RoundRobin",
+    "draws.routes:_Independently": "schedules.routes:_Bernoulli",
+    "health:Watched": "health:Tracked",
+    "_legacy:Watched": "health:Tracked",
+    "_compat._legacy:Watched": "health:Tracked",
+}
+"""The classes that pickles of earlier versions name, and where they are now, below `gossip_jax`."""
+
+
+class Unpickler(pickle.Unpickler):
+    """Loads a pickle that names classes of an earlier version: `Unpickler(file).load()`.
+
+    Like `pickle.load`, it runs the code that the file names, so use it only on files that you trust.
+    """
+
+    def find_class(self, module: str, name: str) -> Any:
+        """Returns the class that a pickle names, from the place that it has now."""
+        package, _, below = module.partition(".")
+        if package == "gossip_jax" and (moved := _MOVED.get(f"{below}:{name}")):
+            module, name = f"{package}.{moved}".split(":")
+        return super().find_class(module, name)
 
 
 def _note_fragments(params: Any, are_as_in_0_2_0: bool) -> None:

@@ -5,20 +5,16 @@ import numpy as np
 from jax import Array
 from jaxtyping import Float, Num
 
-from gossip_jax._compat import _deprecated
 from gossip_jax.graphs import measures
 from gossip_jax.rounds import (
     EVERY_ROUTE,
     Round,
     RouteIndex,
     contacts_on,
-    in_contact,  # noqa: F401  (released under this module too)
     over_stacked_rounds,
     peer_or_self,
     received,
 )
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 
 @over_stacked_rounds

@@ -14,12 +14,9 @@ from jax.typing import ArrayLike
 from jaxtyping import Bool, Int32
 
 from gossip_jax import axis
-from gossip_jax._compat import _deprecated
 from gossip_jax._util._typing import Values, jitted
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import complete
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 RouteIndex = ArrayLike | slice
 """The number of one route, or `EVERY_ROUTE`."""
@@ -28,7 +25,6 @@ EVERY_ROUTE = slice(None)
 _MAX_SEARCHED_ROUTES = 64  # with more, the route of each contact is looked up in a table
 
 
-@_deprecated.with_old_members
 @jax.tree_util.register_pytree_with_keys_class
 @dataclasses.dataclass(frozen=True, eq=False, init=False)
 class Round:
@@ -141,7 +137,7 @@ class Round:
 
     def __setstate__(self, fields: dict[str, Any]) -> None:
         """For pickle. Version 0.2.0 stored `inactive` as `away`."""
-        self._set(**_with_new_names(fields))
+        self._set(**{"inactive" if name == "away" else name: value for name, value in fields.items()})
 
     @property
     def num_workers(self) -> int:
@@ -161,7 +157,6 @@ class Round:
         """
         round = object.__new__(type(self))
         own = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        fields = _with_new_names(fields)
         if unknown := fields.keys() - own.keys():
             raise TypeError(f"Round: no field {', '.join(sorted(unknown))}; it has {', '.join(own)}")
         round._set(**own | fields)
@@ -181,11 +176,6 @@ class Round:
 
 
 _LEAVES = ("peer", "step", "routes", "inactive")
-
-
-def _with_new_names(fields: dict[str, Any]) -> dict[str, Any]:
-    old_names = _deprecated.OLD_NAMES[f"{__name__}:Round"]
-    return {old_names.get(name, name): value for name, value in fields.items()}
 
 
 def silent_round(num_workers: int, step: Values) -> Round:

@@ -11,7 +11,6 @@ from typing import Any, Literal
 
 import optax
 
-from gossip_jax._compat import _deprecated
 from gossip_jax._core._protocol import Protocol as Protocol
 from gossip_jax.delayed import InFlight, delayed
 from gossip_jax.rounds import Round
@@ -75,7 +74,6 @@ DELAYED = Option(
 )
 
 
-@_deprecated.with_old_members
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Spec:
     """The description of a protocol.

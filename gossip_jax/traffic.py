@@ -24,13 +24,10 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Bool, Float64
 
-from gossip_jax._compat import _deprecated
 from gossip_jax._util._typing import PyTree
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.rounds import Round, first_routes
 from gossip_jax.schedules import CommunicationSchedule
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 Direction = Literal["both", "pull", "push"]
 """Whether a worker that contacts a peer needs to swap with it, to receive, or to send."""

@@ -7,10 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 
 def at_least_float32(array: Array) -> Array:

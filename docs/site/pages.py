@@ -217,7 +217,7 @@ def _measures(name: str) -> str:
 _DOCUMENTED = {
     "Plain functions": "functional",
     "Optimizers": "decentralise.decentralise optimizer.apply_gradients decentralise.DecentralisedState "
-    "delayed.delayed InFlight stacked.stacked Protocol upgrade_state",
+    "delayed.delayed InFlight stacked.stacked Protocol upgrade_state migration.Unpickler",
     "Workers": "workers.place workers.Placement Mapped workers.IdleDevicesWarning axis.worker_index",
     "Rounds": "rounds.Round rounds.initiated rounds.in_contact mixing.mixing_matrix schedules",
     "Graphs": "graphs.Graph graphs.from_edges graphs.matcha graphs.spectral_gap "

@@ -96,7 +96,7 @@ def measure(name: str, repeats: int) -> list[Command]:
 
 def _run(arguments: list[str], folder: Path, out: str) -> tuple[float, float, int, str]:
     """Returns the total and the training seconds, the peak memory in bytes, and the time breakdown."""
-    command = [sys.executable, "-m", "experiments.train", *arguments, "--out", str(folder / out)]
+    command = [sys.executable, "-m", "gossip_jax", "train", *arguments, "--out", str(folder / out)]
     environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache")}
     environment.pop("JAX_COMPILATION_CACHE_DIR", None)  # that cache would not be cold
     done = run(command, environment)

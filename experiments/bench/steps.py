@@ -48,7 +48,7 @@ class Step(NamedTuple):
 class Rounds(NamedTuple):
     """What the rounds of a run are drawn from."""
 
-    draw: gj.Draw
+    draw: gj.CommunicationSchedule
     seed: int
 
 
@@ -106,7 +106,7 @@ def measure(
         config = configured(protocol, num_workers, backend, width, updates)
         programs[protocol] = program = protocol_program(config, dataset)
         fixed = 1 / config["period"] if config["period"] > 1 else None
-        draws: dict[float | None, gj.Draw] = {fixed: config.draw}
+        draws: dict[float | None, gj.CommunicationSchedule] = {fixed: config.draw}
         if config["period"] == 1 and config.depends_on_p:
             draws = {p: dataclasses.replace(config, p=p).draw for p in PROBABILITIES}
         for p, draw in draws.items():
@@ -217,7 +217,7 @@ def synthetic(num_examples: int) -> Dataset:
     )
 
 
-def typical_rounds(draw: gj.Draw, updates: int) -> Rounds:
+def typical_rounds(draw: gj.CommunicationSchedule, updates: int) -> Rounds:
     """Rounds whose number of exchanges is close to the expected one.
 
     Over a few steps, one random draw could be far from it.

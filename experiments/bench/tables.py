@@ -118,7 +118,7 @@ def commands(rows: Sequence[Command]) -> Grid:
         for row in rows
     ]
     return Grid(
-        f"experiments.train, {rows[0].name}",
+        f"gossip-jax train, {rows[0].name}",
         ("start", "s", "training s", "ratio", "peak MB"),
         tuple(lines),
         rows[-1].took,

@@ -63,8 +63,8 @@ def measure(num_workers: int, protocols: Sequence[ProtocolName] = ()) -> list[Co
         "no_communication": (gj.no_communication(), gj.uniform_peers(num_workers, 0.0)),
         "elastic_gossip, uniform": (gj.elastic_gossip(0.5), gj.uniform_peers(num_workers, 1 / 8)),
         "elastic_gossip, pairing": (gj.elastic_gossip(0.5), gj.pairing(num_workers, 1 / 8)),
-        "dpsgd, ring": (gj.dpsgd(), gj.every(ring)),
-        "dpsgd, one-peer exponential": (gj.dpsgd(), gj.in_turn(one_peer)),
+        "dpsgd, ring": (gj.dpsgd(), gj.schedules.static(ring)),
+        "dpsgd, one-peer exponential": (gj.dpsgd(), gj.schedules.round_robin(one_peer)),
     }
     sgd = optax.sgd(0.1)
     found = [
@@ -89,7 +89,9 @@ def _devices(num_workers: int) -> list[Any]:
         ) from error
 
 
-def _compiled(name: str, devices: list[Any], optimizer: Any, draw: gj.Draw) -> Compiled:
+def _compiled(
+    name: str, devices: list[Any], optimizer: Any, draw: gj.CommunicationSchedule
+) -> Compiled:
     placement = gj.place(len(devices), "shard_map", devices=devices)
     update = training.by_route(training.train_update(_loss, optimizer))
 

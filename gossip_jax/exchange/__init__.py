@@ -18,7 +18,6 @@ from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
 from gossip_jax import axis, wire
-from gossip_jax._compat import _deprecated
 from gossip_jax._util import _finite
 from gossip_jax._util._typing import jitted
 from gossip_jax.axis import AxisName
@@ -39,8 +38,6 @@ __all__ = [
     "weighted_neighbour_sum",
     "when",
 ]
-__all__ += list(_deprecated.OLD_NAMES[__name__])  # pyright: ignore[reportUnsupportedDunderAll]
-__getattr__ = _deprecated.module_getattr(__name__)
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""

@@ -8,11 +8,9 @@ import numpy as np
 from jaxtyping import Bool, Float64, Int, Int32
 
 from gossip_jax import limits
-from gossip_jax._compat import _deprecated
 from gossip_jax._util._typing import Values
 
 
-@_deprecated.with_old_members
 class Graph:
     """A communication graph of W workers, stored as E permutations of them. Static and hashable.
 

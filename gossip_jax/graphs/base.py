@@ -6,11 +6,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from gossip_jax import checks, limits
-from gossip_jax._compat import _deprecated
 from gossip_jax.graphs._graph import Graph, check_size
 from gossip_jax.graphs.complete import matchings
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 _Group = list[int]  # worker indices
 _Turn = list[tuple[_Group, float]]  # fully connected groups, each with the weight of its edges

@@ -6,10 +6,7 @@ import numpy as np
 from jaxtyping import Float, Float64
 
 from gossip_jax import limits
-from gossip_jax._compat import _deprecated
 from gossip_jax.graphs._graph import Graph
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 
 def mixing_matrices(graph: Graph, in_turn: bool = False) -> list[Float64[np.ndarray, "W W"]]:

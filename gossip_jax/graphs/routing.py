@@ -5,10 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax._compat import _deprecated
 from gossip_jax.graphs._graph import Graph
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 Permutation = tuple[tuple[int, int], ...]
 """The (source, receiver) devices of each message in a hop, ordered by source."""

@@ -78,7 +78,8 @@ def choco(
     Examples:
       >>> import optax
       >>> import gossip_jax as gj
-      >>> protocol, ring = choco(gj.compression.top_k(0.5), gamma=0.5), gj.every(gj.graphs.ring(2))
+      >>> protocol = choco(gj.compression.top_k(0.5), gamma=0.5)
+      >>> ring = gj.schedules.static(gj.graphs.ring(2))
       >>> optimizer = gj.decentralise(optax.sgd(0.1), protocol, ring)
       >>> params = jnp.array([[4.0, 1.0], [0.0, 0.0]])  # two workers
       >>> step = jax.jit(jax.vmap(optimizer.update, axis_name="workers"))

@@ -61,7 +61,7 @@ class _RouteSchedule:
 
 
 def static(graph: Graph, period: int = 1) -> CommunicationSchedule:
-    """Uses all routes of a graph at every τ-th step: a static topology, as in D-PSGD. Also `gj.every`.
+    """Uses all routes of a graph at every τ-th step: a static topology, as in D-PSGD.
 
     Args:
       graph: the graph.
@@ -81,7 +81,7 @@ def static(graph: Graph, period: int = 1) -> CommunicationSchedule:
     if not supports_all_routes(_checked_graph("static", graph)):
         raise ValueError(
             f"static: with all routes of {graph.name} at once, a worker would have no weight left for "
-            f"itself; use in_turn (schedules.round_robin)"
+            f"itself; use schedules.round_robin (--routes in_turn)"
         )
     return _Static(graph, checks.at_least_one("static", "period", period))
 
@@ -105,7 +105,7 @@ class _Static(_RouteSchedule):
 
 
 def round_robin(graph: Graph, period: int = 1) -> CommunicationSchedule:
-    """Cycles through a graph's turns, one at every τ-th step. Also `gj.in_turn`.
+    """Cycles through a graph's turns, one at every τ-th step.
 
     In most graphs a turn is a single route. With `graphs.exponential` and `graphs.hypercube` this gives
     the one-peer topologies. With `graphs.base_k` it gives the exact mean after one cycle.
@@ -141,7 +141,7 @@ class _RoundRobin(_RouteSchedule):
 
 
 def random_turn(graph: Graph, p: float, period: int = 1) -> CommunicationSchedule:
-    """With probability p at every τ-th step, uses one uniformly random turn. Also `gj.at_random`.
+    """With probability p at every τ-th step, uses one uniformly random turn.
 
     Args:
       graph: the graph.
@@ -183,7 +183,7 @@ class _RandomTurn(_RouteSchedule):
 
 
 def bernoulli(graph: Graph, probabilities: Values, period: int = 1) -> CommunicationSchedule:
-    """At every τ-th step, uses each route with its own probability (MATCHA). Also `gj.independently`.
+    """At every τ-th step, uses each route with its own probability (MATCHA).
 
     Args:
       graph: the graph, such as the one that `graphs.matcha` returns. The weights of `graphs.base_k`

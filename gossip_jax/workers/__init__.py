@@ -13,13 +13,10 @@ from jax.core import Tracer
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax import axis, limits
-from gossip_jax._compat import _deprecated
 from gossip_jax._util import _groups
 from gossip_jax._util._mesh import on_own_mesh
 from gossip_jax.workers import _explicit, _mapping, _shard_map
 from gossip_jax.workers._pmap import Pmapped
-
-__getattr__ = _deprecated.module_getattr(__name__)
 
 Backend = Literal["auto", "pmap", "vmap", "shard_map"]
 

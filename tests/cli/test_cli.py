@@ -270,7 +270,7 @@ def test_a_device_fault_is_not_reported_as_out_of_memory():
 @pytest.mark.slow
 def test_as_many_cpu_devices_are_created_as_the_backend_needs(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "JAX_NUM_CPU_DEVICES"}
-    arguments = [sys.executable, "-m", "experiments.train", *SMALL, "--backend", "pmap"]
+    arguments = [sys.executable, "-m", "gossip_jax", "train", *SMALL, "--backend", "pmap"]
     arguments += ["--workers", "3", "--batch-size", "30", "--out", str(tmp_path / "o")]
     done = subprocess.run(
         arguments, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=300
@@ -317,7 +317,7 @@ def test_mnist_with_the_thesis_settings_reaches_its_accuracy(shared, tmp_path):
     arguments = ["--dataset", "mnist", "--data-dir", str(shared / "data" / "tfds"), "--epochs", "1"]
     arguments += ["--checkpoint-every", "0", "--out", str(tmp_path / "run")]
     subprocess.run(
-        [sys.executable, "-m", "experiments.train", *arguments],
+        [sys.executable, "-m", "gossip_jax", "train", *arguments],
         cwd=ROOT,
         env=os.environ | {"XLA_FLAGS": ""},  # the tests' flags halve the training speed
         check=True,

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import axis, exchange, wire
+from gossip_jax import axis, exchange
 from gossip_jax._util import _groups
 from gossip_jax.compression import Compressor, _grouped, quantise, quantise_std, top_k
 from gossip_jax.compression._grouped import grouped
@@ -170,11 +170,3 @@ def test_parts_hold_every_leaf_once_and_are_bounded(rng):
         assert sorted(index for part in parts for index in part) == [*range(150)]
         assert len(parts) <= 10
         assert all(sum(leaves[index].size for index in part[:-1]) < 2 * size for part in parts)
-
-
-def test_the_released_functions_still_pack_and_cut():
-    leaves = [jnp.ones(9), jnp.arange(2.0), jnp.full((1, 2), 5.0)]
-    messages, unpack = wire.pack(leaves, 8)
-    assert [one.tolist() for one in messages] == [[1] * 9, [0, 1, 5, 5]]
-    assert [one.tolist() for one in unpack(messages)] == [one.tolist() for one in leaves]
-    assert wire.chunks(leaves, 8, 16) == [[1, 2], [0]]

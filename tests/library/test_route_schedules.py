@@ -200,7 +200,7 @@ GOLDEN_COMPILED = [[8, 7, 6, 5, -1, -1, -1, -1, 0], [3, 2, 1, 0, 8, -1, -1, 5, 4
 
 @pytest.mark.parametrize("graph", [gj.graphs.base_k(6), gj.graphs.base_k(3)])
 def test_a_time_varying_graph_cannot_use_all_routes_at_once(graph):
-    with pytest.raises(ValueError, match=r"with all routes of base.* at once.*use in_turn"):
+    with pytest.raises(ValueError, match=r"with all routes of base.* at once.*round_robin"):
         gj.schedules.static(graph)
 
 

@@ -15,7 +15,7 @@ PATIENCE = 400  # seconds, for processes that may share one core with much else
 def stop_train(*flags: str, signal: int, when: Callable[[], bool]) -> tuple[int, str, str]:
     """Starts a run and sends it a signal when it is ready; returns its exit code and output."""
     started = subprocess.Popen(
-        [sys.executable, "-m", "experiments.train", *flags],
+        [sys.executable, "-m", "gossip_jax", "train", *flags],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdout=subprocess.PIPE,

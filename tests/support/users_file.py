@@ -13,14 +13,16 @@ import optax
 import gossip_jax as gj
 
 # Communication schedules, with numbers, lists and arrays.
-draw: gj.Draw = gj.uniform_peers(num_workers=4, p=0.5)
-weighted: gj.Draw = gj.uniform_peers(3, p=0.5, weights=[[0, 1, 1], [1, 0, 3], [1, 1, 0]])
-matched: gj.Draw = gj.pairing(4, p=1.0, among="all")
+draw: gj.CommunicationSchedule = gj.uniform_peers(num_workers=4, p=0.5)
+weighted: gj.CommunicationSchedule = gj.uniform_peers(
+    3, p=0.5, weights=[[0, 1, 1], [1, 0, 3], [1, 1, 0]]
+)
+matched: gj.CommunicationSchedule = gj.pairing(4, p=1.0, among="all")
 ring: gj.Graph = gj.graphs.ring(4)
-one_peer: gj.Draw = gj.in_turn(gj.graphs.exponential(4))
-all_at_once: gj.Draw = gj.every(ring)
-some: gj.Draw = gj.at_random(ring, p=0.25)
-chosen: gj.Draw = gj.independently(gj.graphs.chain(4), [0.5, 1.0])
+one_peer: gj.CommunicationSchedule = gj.schedules.round_robin(gj.graphs.exponential(4))
+all_at_once: gj.CommunicationSchedule = gj.schedules.static(ring)
+some: gj.CommunicationSchedule = gj.schedules.random_turn(ring, p=0.25)
+chosen: gj.CommunicationSchedule = gj.schedules.bernoulli(gj.graphs.chain(4), [0.5, 1.0])
 own: gj.Graph = gj.Graph("own", sources=[[1, 0, 2], [0, 2, 1]], weights=np.full((2, 3), 0.25))
 edges: gj.Graph = gj.graphs.from_edges(4, [(0, 1), (1, 2), (2, 3)])
 graph, probabilities, norm = gj.graphs.matcha(gj.graphs.chain(4), 0.5)

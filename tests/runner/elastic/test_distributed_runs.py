@@ -189,7 +189,7 @@ def test_launch_gives_the_shards_and_result_of_one_process(
     monkeypatch.setattr(models, "MLP", MLP)  # as in the launched processes
     flags = "--workers 4 --width 8 --epochs 2 --p 0.5 --shards dirichlet --dirichlet-alpha 0.1"
     out = tmp_path / "two"
-    command = [sys.executable, "-m", "experiments.launch", "--processes", "2", "--", *flags.split()]
+    command = [sys.executable, "-m", "gossip_jax", "launch", "--processes", "2", "--", *flags.split()]
     done = subprocess.run(
         [*command, "--no-cache", "--peer-timeout", str(PATIENCE), "--out", out],
         cwd=ROOT,
