@@ -6,6 +6,7 @@ import os
 import secrets
 from pathlib import Path
 
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import user_cache
 
 SECRET_VARIABLE = "GOSSIP_JAX_SECRET"
@@ -21,6 +22,7 @@ def shared_secret() -> bytes:
         return os.fsencode(given)  # the same bytes in any locale
     path = user_cache() / "secret"
     try:
+        cache.private_root()
         if not path.exists():
             _create(path)
         if not (secret := path.read_bytes()):  # anybody could guess an empty one
@@ -35,7 +37,6 @@ def shared_secret() -> bytes:
 
 def _create(path: Path) -> None:
     """Creates the file atomically. If several processes do so at once, the first one wins."""
-    path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f"secret.{secrets.token_hex(8)}")
     with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as file:
         file.write(secrets.token_hex(32))

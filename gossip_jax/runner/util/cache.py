@@ -1,9 +1,10 @@
 """The user's cache of compiled programs and decoded datasets.
 
-It may be deleted at any time. If it cannot be written, nothing is cached.
+It may be deleted at any time. If it cannot be written, or kept from other users, nothing is cached.
 """
 
 import contextlib
+import errno
 import json
 import os
 import tempfile
@@ -18,19 +19,37 @@ from gossip_jax.runner.util.files import sync, user_cache
 
 Arrays = Mapping[str, np.ndarray]
 
-_place: Path | None = None  # None before `use`, or if the cache cannot be written
+_place: Path | None = None  # None before `use`, or if the cache cannot be used
+
+
+def private_root() -> Path:
+    """Returns the cache's folder, after creating it or closing it to other users.
+
+    It holds copies of private data, the shared secret, and programs that are run as they are found.
+
+    Raises:
+      OSError: it cannot be created, or it belongs to another user.
+    """
+    root = user_cache()
+    for folder in (root.parent, root):
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    status = root.stat()
+    if status.st_uid != os.geteuid():
+        raise PermissionError(errno.EPERM, f"{root} belongs to another user")
+    if status.st_mode & 0o077:  # as earlier releases made it
+        root.chmod(0o700)
+    return root
 
 
 def use() -> None:
     """Turns the cache on. A compilation cache that the user has configured is left as it is."""
     global _place
-    place = user_cache()
-    programs = place / "programs"
     try:
-        programs.mkdir(parents=True, exist_ok=True)
+        _place = private_root()
     except OSError:
         return
-    _place = place
+    if (programs := directory("programs")) is None:
+        return
     if jax.config.values["jax_compilation_cache_dir"] is not None:
         return
     jax.config.update("jax_compilation_cache_dir", str(programs))
@@ -47,7 +66,8 @@ def directory(name: str) -> Path | None:
     if _place is None:
         return None
     with contextlib.suppress(OSError):
-        (_place / name).mkdir(exist_ok=True)
+        for folder in (_place, _place / name):  # the cache may have been deleted since `use`
+            folder.mkdir(mode=0o700, exist_ok=True)
     return _place / name if os.access(_place / name, os.W_OK) else None
 
 
@@ -59,9 +79,9 @@ def arrays(name: str, source: object, make: Callable[[], Arrays]) -> Arrays:
       source: a JSON value that identifies the input. If it changes, the entry is made again.
       make: returns the arrays by name. Its exceptions propagate.
     """
-    if _place is None:
+    if (folder := directory("arrays")) is None:
         return make()
-    path = _place / "arrays" / name
+    path = folder / name
     with contextlib.suppress(OSError, ValueError, EOFError):
         return _read(path, source)
     made = make()
@@ -80,7 +100,6 @@ def _read(path: Path, source: object) -> Arrays:
 
 def _write(path: Path, source: object, made: Arrays) -> None:
     """Replaces an entry atomically, since other processes may read or write it meanwhile."""
-    path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=path.parent, ignore_cleanup_errors=True) as unfinished:
         new = Path(unfinished, "new")
         new.mkdir()

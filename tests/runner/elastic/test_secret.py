@@ -15,6 +15,7 @@ def test_the_secret_is_created_once_and_is_private(monkeypatch, tmp_path):
     assert secret.shared_secret() == found
     (path,) = (tmp_path / "gossip_jax").iterdir()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     monkeypatch.setenv(secret.SECRET_VARIABLE, "given\udcff")
     assert secret.shared_secret() == b"given\xff"
     monkeypatch.delenv(secret.SECRET_VARIABLE)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import threading
 
 import numpy as np
@@ -76,6 +77,25 @@ def test_an_unwritable_cache_is_skipped(monkeypatch, tmp_path):
     for _ in range(2):
         cache.arrays("numbers", 1, make)
     assert len(calls) == 2
+
+
+@pytest.mark.parametrize("history", ["new", "of an earlier release", "deleted while in use"])
+def test_only_its_owner_can_enter_the_cache(history, kept):
+    if history == "of an earlier release":
+        kept.chmod(0o755)
+        cache.use()
+    elif history == "deleted while in use":
+        shutil.rmtree(kept)
+    cache.arrays("numbers", 1, counted()[1])
+    assert (kept / "arrays" / "numbers").exists()
+    assert kept.stat().st_mode & 0o077 == 0
+
+
+def test_the_cache_of_another_user_is_not_used(kept, monkeypatch):
+    monkeypatch.setattr(cache, "_place", None)
+    monkeypatch.setattr(os, "geteuid", lambda: kept.stat().st_uid + 1)
+    cache.use()
+    assert cache.directory("tokens") is None
 
 
 def test_concurrent_writers_leave_one_complete_copy(kept):
