@@ -13,19 +13,24 @@
 # ## Install
 #
 # Upload the wheel `gossip_jax-VERSION-py3-none-any.whl` to the notebook's folder. The next cell
-# installs it, and upgrades the host's plugin for GPUs or TPUs together with JAX. If this session has
-# imported JAX already, restart it afterwards.
+# installs it. That may replace the host's JAX, so the cell also installs the matching plugin for the
+# host's GPUs or TPUs. If this session has imported JAX already, restart it afterwards.
 
 # %%
 import glob
+import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
 
-plugins = {"jax_cuda12_plugin": "cuda12", "jax_cuda13_plugin": "cuda13", "libtpu": "tpu"}
-extras = ",".join(["pandas", *(extra for module, extra in plugins.items() if find_spec(module))])
+pip = [sys.executable, "-m", "pip", "-q"]
+cuda = [name for name in ("cuda12", "cuda13") if find_spec(f"jax_{name}_plugin")]
+cuda = cuda or (["cuda12"] if shutil.which("nvidia-smi") else [])  # it runs on the drivers of both
+extras = ",".join(["pandas", *cuda[:1], *(["tpu"] if find_spec("libtpu") else [])])
 for wheel in glob.glob("gossip_jax-*.whl"):
-    subprocess.run([sys.executable, "-m", "pip", "install", "-q", f"./{wheel}[{extras}]"], check=True)
+    subprocess.run([*pip, "install", f"./{wheel}[{extras}]"], check=True)
+    for name in cuda[1:]:  # JAX cannot load two
+        subprocess.run([*pip, "uninstall", "-y", f"jax-{name}-plugin", f"jax-{name}-pjrt"], check=True)
 
 # %% [markdown]
 # ## Rows of the thesis
