@@ -5,12 +5,19 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from typing import Annotated
 
 import tyro
 
 from gossip_jax import checks
 from gossip_jax.runner.elastic import gpus, launcher
-from gossip_jax.runner.elastic.address import Address, free_port, listen
+from gossip_jax.runner.elastic.address import (
+    ALL_INTERFACES,
+    Address,
+    free_port,
+    listen,
+    listening_address,
+)
 from gossip_jax.runner.elastic.coordinator import serve
 from gossip_jax.runner.elastic.secret import shared_secret
 from gossip_jax.runner.elastic.straggler import check_slowdown
@@ -36,10 +43,14 @@ class Options:
     """Slow the last process down by this factor, including its communication, to see what a straggler
     costs. Linux only."""
 
-    coordinator_only: int | None = None
-    """Start only a coordinator, on this port. Pass its address as --coordinator to the processes on
-    other machines; the run then survives the loss of any of them, including process 0.
+    coordinator_only: Annotated[str | None, tyro.conf.arg(metavar="[HOST:]PORT")] = None
+    """Start only a coordinator, at this address, or at this port of all interfaces. Pass its address
+    as --coordinator to the processes on other machines; the run then survives the loss of any of them,
+    including process 0.
     """
+
+    trust_network: bool = False
+    """With --coordinator-only: allow addresses outside loopback and the private ranges."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -48,18 +59,28 @@ def main(arguments: Sequence[str] | None = None) -> None:
     own, train_arguments = _split(sys.argv[1:] if arguments is None else list(arguments))
     options = tyro.cli(Options, prog="gossip-jax launch", args=own)
     with reported(ValueError, OSError):
-        if (port := options.coordinator_only) is not None:
+        if options.coordinator_only is not None:
             if options.processes is not None or train_arguments:
                 raise ValueError(
                     "launch: --coordinator-only starts no training and takes no other flags"
                 )
             for number in WARNING_SIGNALS:  # the processes still need it to save their run
                 signal.signal(number, signal.SIG_IGN)
-            serve(listen(Address.parse(f"localhost:{port}")), shared_secret())
+            listener = listen(_standalone_address(options.coordinator_only, options.trust_network))
+            serve(listener, shared_secret(), trust_network=options.trust_network)
             return
         check_slowdown("launch", options.straggler)
         commands = _commands(options.processes, train_arguments)
     raise SystemExit(launcher.run(commands, straggler=options.straggler))
+
+
+def _standalone_address(given: str, trust_network: bool) -> Address:
+    if ":" not in given:
+        return Address(ALL_INTERFACES, Address.parse(f"localhost:{given}").port)
+    try:
+        return listening_address(Address.parse(given), trust_network)
+    except OSError as error:
+        raise OSError(f"launch: --coordinator-only {given}: {error.strerror}") from error
 
 
 def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[list[str]]:

@@ -15,6 +15,7 @@ import tyro
 
 from gossip_jax.cli import _auto_workers
 from gossip_jax.runner import frontend, resume
+from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config, portable
 from gossip_jax.runner.config.defaults import describe, undescribed
 from gossip_jax.runner.elastic import continuation, discovery, division
@@ -118,7 +119,8 @@ def run(
             return
         if processes.is_distributed and config.asynchrony.asynchronous:
             raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
-        frontend.connect(config)
+        if config.asynchrony.ray is not None:
+            pool.connect(config, processes.trust_network)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
         counts = workers_per_process(config, processes)
         config = config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
@@ -136,7 +138,10 @@ def run(
         """Returns the run's directory, if the supervisor is to export it."""
         group.division = config.training.workers_per_process
         is_launched = not group.spans_hosts and (processes.coordinator or "").startswith("localhost:")
-        flags = "" if is_scheduled or is_launched else continuation.flags(processes, group.hosts)
+        if is_scheduled or is_launched:
+            flags = "--trust-network" if processes.trust_network else ""
+        else:
+            flags = continuation.flags(processes, group.hosts)
         # Once one of its processes has finished, `launch` does not wait long for the others.
         defers_export = group.size > 1 and not is_launched
         is_left = _train(config, directory(proposal), group, flags, defers_export)

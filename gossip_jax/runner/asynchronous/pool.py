@@ -19,12 +19,15 @@ from gossip_jax.runner.asynchronous import resources
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.elastic import address
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import cache, extras
 from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
 _PENDING_SECONDS = 60.0  # between two reminders of workers that have not started
+
+_trust_network = False  # of the cluster to which this process is connected
 
 
 class Pool(Protocol):
@@ -43,16 +46,33 @@ class Pool(Protocol):
         ...
 
 
-def connect(config: Config) -> None:
+def connect(config: Config, trust_network: bool = False) -> None:
     """Connects this process to the cluster of `--ray`.
 
     Raises:
-      ValueError: Ray is not installed, or the address or the workers' resources are malformed.
+      ValueError: Ray is not installed, the address or the workers' resources are malformed, or a node
+        has a public address that is not trusted.
       ConnectionError: no cluster answers.
     """
+    global _trust_network
     resources.parse(config.asynchrony.worker_resources)
     extras.require("ray", "ray", "--ray")
+    _trust_network, head = trust_network, config.asynchrony.ray
+    if head == "auto":
+        head = os.environ.get("RAY_ADDRESS")
+    if not trust_network and (host := (head or "").rpartition(":")[0].strip("[]")):
+        with contextlib.suppress(OSError):  # `connect_to_ray` reports a name that does not resolve
+            _require_private("the Ray head node", host)
     connect_to_ray(config.asynchrony.ray, logging_level=logging.ERROR)
+    for node in import_ray().nodes():
+        if node["Alive"] and not trust_network:
+            _require_private(f"the Ray node {node['NodeManagerHostname']}", node["NodeManagerAddress"])
+
+
+def _require_private(owner: str, host: str) -> None:
+    """Ray chooses among the addresses of a name, so all must be private."""
+    if public := address.first_public(address.resolve(host, trust_network=True)):
+        raise address.UntrustedNetworkError(owner, public, "this command")
 
 
 def _epoch_ends(setup: Setup) -> Callable[[int], int]:
@@ -111,7 +131,8 @@ class RayPool:
             scheduling_strategy="SPREAD",
             enable_task_events=False,
         )
-        load = functools.partial(_load, setup.config, {} if setup.is_streamed else setup.about, needed)
+        about = {} if setup.is_streamed else setup.about
+        load = functools.partial(_load, setup.config, about, needed, _trust_network)
         group = RayGroup(f"run-{uuid.uuid4().hex}")
         self._actors = [actor.remote(index, load, group, _epoch_ends(setup)) for index in setup.workers]
         self._address, self._head_answered = setup.config.asynchrony.ray, time.monotonic()
@@ -184,8 +205,12 @@ def _exit_without_ray() -> None:
         os._exit(2)
 
 
-def _load(config: Config, about: dict[str, Any], needed: resources.Resources) -> LocalTraining:
+def _load(
+    config: Config, about: dict[str, Any], needed: resources.Resources, trust_network: bool
+) -> LocalTraining:
     """Sets up an actor's process like that of the command, and loads the task."""
+    if not trust_network:  # its node may have joined since `connect`
+        _require_private("its Ray node", import_ray().util.get_node_ip_address())
     accelerators = [needed[name] for name in resources.ACCELERATORS if name in needed]
     if accelerators and not any(accelerators):  # Ray would leave the node's accelerators visible
         jax.config.update("jax_platforms", "cpu")

@@ -2,10 +2,31 @@
 
 import contextlib
 import socket
-from ipaddress import IPv6Address, ip_address
+from collections.abc import Iterable
+from ipaddress import IPv6Address, ip_address, ip_network
 from typing import NamedTuple
 
 import psutil
+
+ALL_INTERFACES = ""
+
+# Not `is_private` of ipaddress, which includes reserved ranges, and lacks that of Tailscale.
+_PRIVATE_NETWORKS = [
+    *map(ip_network, ("127.0.0.0/8", "::1/128")),
+    *map(ip_network, ("169.254.0.0/16", "fe80::/10")),
+    *map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")),
+]
+
+
+class UntrustedNetworkError(ValueError):
+    """An address is outside the private ranges, and --trust-network is not given."""
+
+    def __init__(self, owner: str, host: str, command: str = "every process"):
+        super().__init__(
+            f"{owner} has the address {host}, which is not in a private network, and traffic is not "
+            f"encrypted: use the addresses of a private network or a VPN such as WireGuard, or give "
+            f"--trust-network to {command} if nobody else can read or reach this one"
+        )
 
 
 class Address(NamedTuple):
@@ -26,13 +47,60 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
+def first_public(hosts: Iterable[str]) -> str | None:
+    """Returns the first host that is not a loopback, link-local or private IP address."""
+    for host in hosts:
+        with contextlib.suppress(ValueError):  # a peer may send any text
+            host = plain(host)
+            if any(ip_address(host) in network for network in _PRIVATE_NETWORKS):
+                continue
+        return host
+    return None
+
+
+def require_private(owner: str, hosts: Iterable[str]) -> None:
+    """Raises UntrustedNetworkError if one of the owner's IP addresses is public."""
+    if public := first_public(hosts):
+        raise UntrustedNetworkError(owner, public)
+
+
+def resolve(host: str, trust_network: bool, owner: str = "the coordinator") -> list[str]:
+    """Returns the IP addresses of a host that may be used: its private ones, or all if trusted.
+
+    Raises:
+      UntrustedNetworkError: it has only public ones.
+      OSError: the name does not resolve.
+    """
+    found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+    hosts = [plain(socket.getnameinfo(one[4][:4], socket.NI_NUMERICHOST)[0]) for one in found]
+    if usable := [one for one in hosts if trust_network or not first_public([one])]:
+        return usable
+    raise UntrustedNetworkError(owner if host == hosts[0] else f"{owner} ({host})", hosts[0])
+
+
+def listening_address(coordinator: Address, trust_network: bool) -> Address:
+    """Returns where to listen so as to be found at the coordinator's address. Raises as `resolve`.
+
+    That is the address itself if this machine has it. Otherwise, as for the name of a service, the
+    connections may arrive at any interface.
+    """
+    own = [*filter(is_local, resolve(coordinator.host, trust_network))]
+    name = coordinator.host.partition(".")[0].lower()
+    if name != "localhost" and name == socket.gethostname().partition(".")[0].lower():
+        # Debian resolves the machine's own name to 127.0.1.1, but other machines do not.
+        own = [host for host in own if not ip_address(host).is_loopback]
+    host = min(own, key=lambda host: ip_address(host).version, default=ALL_INTERFACES)
+    return Address(host, coordinator.port)
+
+
 def listen(address: Address) -> socket.socket:
-    """Listens at the address's port, on all interfaces. Raises OSError if the port is in use."""
+    """Listens at an address, or at `ALL_INTERFACES`. Raises OSError if the port is in use."""
     try:
-        family = socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET
-        return socket.create_server(
-            ("", address.port), family=family, dualstack_ipv6=family == socket.AF_INET6
-        )
+        if address.host == ALL_INTERFACES and socket.has_dualstack_ipv6():
+            return socket.create_server(address, family=socket.AF_INET6, dualstack_ipv6=True)
+        if ":" in address.host:  # resolved, so that a link-local address keeps its interface
+            return socket.create_server(socket.getaddrinfo(*address)[0][4], family=socket.AF_INET6)
+        return socket.create_server(address)
     except OSError as error:
         raise OSError(
             f"port {address.port} cannot be used on this machine: {error.strerror}; choose another one"
@@ -96,5 +164,6 @@ def _interfaces() -> dict[str, list[str]]:
 
 def free_port() -> int:
     """Returns a port of this machine that is not in use."""
-    with socket.create_server(("", 0)) as listener:
-        return listener.getsockname()[1]
+    with socket.socket() as probe:
+        probe.bind((ALL_INTERFACES, 0))
+        return probe.getsockname()[1]

@@ -26,7 +26,7 @@ def flags(options: ProcessOptions, hosts: Mapping[int, str], has_coordinator: bo
     words = []
     for field in dataclasses.fields(changed):
         if (value := getattr(changed, field.name)) != field.default:
-            values = value if isinstance(value, tuple) else (value,)
+            values = value if isinstance(value, tuple) else () if value is True else (value,)
             words += [
                 flag(field.name),
                 *(f"{one:g}" if type(one) is float else str(one) for one in values),

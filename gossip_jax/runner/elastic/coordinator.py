@@ -13,6 +13,7 @@ import socket
 import time
 from typing import Any, NamedTuple
 
+from gossip_jax.runner.elastic.address import UntrustedNetworkError, first_public
 from gossip_jax.runner.elastic.authentication import Authenticator
 from gossip_jax.runner.elastic.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.runner.elastic.connection import Connection
@@ -51,7 +52,9 @@ _REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its `Devi
 _MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
 
 
-def serve(listener: socket.socket, secret: bytes, timeout: float = math.inf) -> None:
+def serve(
+    listener: socket.socket, secret: bytes, timeout: float = math.inf, trust_network: bool = False
+) -> None:
     """Coordinates one run, until its last process has disconnected.
 
     If all processes stop sending heartbeats, the network may be down. They then have their join timeout
@@ -62,10 +65,11 @@ def serve(listener: socket.socket, secret: bytes, timeout: float = math.inf) -> 
       secret: the shared secret.
       timeout: seconds to wait for the first process. If it is infinite, processes that were refused
         before they began to train, for example for different settings, can try again.
+      trust_network: whether processes may have public addresses. All of them must allow that too.
     """
     authenticator = Authenticator(listener, secret)
     while timeout:
-        timeout = _Coordinator(authenticator).run(timeout)
+        timeout = _Coordinator(authenticator, trust_network).run(timeout)
     authenticator.close()
 
 
@@ -123,8 +127,8 @@ class _Generation:
 class _Coordinator:
     """The state machine behind `serve`."""
 
-    def __init__(self, authenticator: Authenticator):
-        self._authenticator = authenticator
+    def __init__(self, authenticator: Authenticator, trust_network: bool):
+        self._authenticator, self._trust_network = authenticator, trust_network
         self._state = _State.GATHERING
         self._members: dict[int, _Member] = {}
         self._generation = _Generation()
@@ -173,10 +177,15 @@ class _Coordinator:
         for process, member in list(self._members.items()):
             self._poll_member(process, member.connection in readable, is_heartbeat_due)
         for connection, message in self._authenticator.poll(readable):
+            try:
+                route = connection.route
+            except OSError:  # it has disconnected already
+                connection.close()
+                continue
             if isinstance(message, Devices | Data):
-                self._send_inventory(connection, message)
+                self._send_inventory(connection, route, message)
             else:
-                self._admit(connection, message)
+                self._admit(connection, route, message)
         if self._state is _State.TRAINING:
             self._check_progress()
         elif self._state is _State.ENDING:
@@ -187,27 +196,42 @@ class _Coordinator:
 
     # Membership
 
-    def _send_inventory(self, connection: Connection, report: Devices | Data) -> None:
-        now = self._clock.now
-        recent = [one for one, expiry in self._reports.values() if now < expiry]
-        self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
-        connection.try_send(Inventory(recent, self._reference.settings if self._reference else None))
+    def _send_inventory(
+        self, connection: Connection, route: Route | None, report: Devices | Data
+    ) -> None:
+        if refusal := self._exposure(f"process {report.process}", [*(route or ())], is_trusting=True):
+            connection.try_send(Refused(refusal))
+        else:
+            now, settings = self._clock.now, self._reference.settings if self._reference else None
+            recent = [one for one, expiry in self._reports.values() if now < expiry]
+            self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
+            connection.try_send(Inventory(recent, settings))
         connection.close()
 
-    def _admit(self, connection: Connection, hello: Hello) -> None:
+    def _exposure(self, name: str, hosts: list[str], is_trusting: bool) -> str | None:
+        """Describes a public address of a newcomer or a member, unless all trust the network."""
+        members = self._members.values()
+        if self._trust_network and is_trusting and all(one.hello.trusts_network for one in members):
+            return None
+        for owner, own in [
+            (name, hosts),
+            *((one.hello.name, _hosts(one.hello, one.route)) for one in members),
+        ]:
+            if public := first_public(own):
+                command = "every process, and to a standalone coordinator,"
+                return str(UntrustedNetworkError(f"the connection of {owner}", public, command))
+        return None
+
+    def _admit(self, connection: Connection, route: Route | None, hello: Hello) -> None:
         process = hello.process
-        try:
-            route = connection.route
-        except OSError:  # it has disconnected already
-            connection.close()
-            return
         if process in self._members and self._members[process].hello.name == hello.name:
             self._lose(process, "it reconnected")  # it noticed first that its connection had broken
         if process in self._members:
             refusal = f"two processes have --process-id {process}: {hello.name} connected second"
         else:
             others = [member.hello for member in self._members.values()]
-            refusal = _mismatch([*others, hello]) or self._end_reason
+            exposure = self._exposure(hello.name, _hosts(hello, route), hello.trusts_network)
+            refusal = exposure or _mismatch([*others, hello]) or self._end_reason
         if refusal is None:
             if self._reference is None or hello.generation > self._reference.generation:
                 self._reference = hello
@@ -382,7 +406,6 @@ class _Coordinator:
                 joining=[process for process in processes if process not in holders],
                 has_trained=self._has_trained,
                 proposal=self._proposal,
-                host=endpoints[0].host if first.hello.host or first.hello.route else None,
                 port=port,
                 pool_rank=pool.index(process),
                 pool_size=len(pool),
@@ -453,6 +476,11 @@ class _Coordinator:
             self._num_missing = num_missing
             text = f"waiting for {num_missing} of {self._options.num_processes} processes"
             self._members[min(self._members)].connection.try_send(Notice(text))
+
+
+def _hosts(hello: Hello, route: Route | None) -> list[str]:
+    """Returns the addresses that a process's traffic may use, as it and the coordinator see them."""
+    return [*filter(None, [hello.host]), *(hello.route or ()), *(route or ())]
 
 
 def _endpoints(members: list[_Member]) -> list[Endpoint]:

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from gossip_jax.runner.elastic import hardware, transport
-from gossip_jax.runner.elastic.address import Address, free_port
+from gossip_jax.runner.elastic import address, hardware, transport
+from gossip_jax.runner.elastic.address import Address, UntrustedNetworkError, free_port
 from gossip_jax.runner.elastic.gpus import LOCAL_DEVICES_VARIABLE
 from gossip_jax.runner.elastic.options import AUTO, ProcessOptions
 from gossip_jax.runner.util import extras, plugins
@@ -32,8 +32,8 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     If processes share a host, this also sets JAX_LOCAL_DEVICE_IDS for the trainers.
 
     Raises:
-      ValueError: there is no cluster, a package that its detection needs is missing, or not all
-        processes started.
+      ValueError: there is no cluster, a package that its detection needs is missing, the cluster
+        has a public address that is not trusted, or not all processes started.
     """
     if options.coordinator != AUTO:
         return options
@@ -41,7 +41,7 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):  # it sees only its own
         os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(map(str, range(1 + visible.count(",")))))
-    cluster = _detect_in_child(method, options.join_timeout)
+    cluster = _detect_in_child(method, options.join_timeout, options.trust_network)
     on_lost = (
         "stop" if cluster.is_tpu else options.on_lost
     )  # a slice cannot start without all its hosts
@@ -50,8 +50,8 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     if cluster.process_id == 0 and on_lost == "continue":
         announce(
             f"a lost process can rejoin with --coordinator {cluster.coordinator} --num-processes "
-            f"{cluster.num_processes} --process-id I instead of auto"
-            + (f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else "")
+            f"{cluster.num_processes} --process-id I{' --trust-network' * options.trust_network} "
+            f"instead of auto" + (f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else "")
         )
     return dataclasses.replace(
         options,
@@ -77,7 +77,7 @@ def _detection_method() -> str | None:
     return None
 
 
-def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
+def _detect_in_child(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
     """Detection starts JAX's runtime, which a supervisor must not have."""
     reader, writer = os.pipe()
     child = os.fork()
@@ -85,7 +85,9 @@ def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
         try:
             os.close(reader)
             try:
-                answer: dict[str, Any] = _detect(method, timeout)._asdict()
+                answer: dict[str, Any] = _detect(method, timeout, trust_network)._asdict()
+            except UntrustedNetworkError as error:
+                answer = {"refusal": str(error)}
             except BaseException as error:
                 answer = {"error": brief(error)}
             os.write(writer, json.dumps(answer).encode())
@@ -101,6 +103,8 @@ def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
             f"s. To rejoin a run, give the --coordinator HOST:PORT that process 0 printed, with "
             f"--num-processes and --process-id"
         )
+    if "refusal" in answer:
+        raise ValueError(answer["refusal"])
     if "error" in answer:
         raise ValueError(
             f"train: --coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
@@ -110,9 +114,28 @@ def _detect_in_child(method: str | None, timeout: float) -> _Cluster:
     return _Cluster(**answer)
 
 
-def _detect(method: str | None, timeout: float) -> _Cluster:
+def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> None:
+    """Joins the cluster's processes. By itself, JAX would use any address, and all interfaces."""
+    clusters = importlib.import_module("jax._src.clusters").ClusterEnv  # it has no public name
+    given = os.environ.get("JAX_COORDINATOR_ADDRESS")
+    found, *_ = clusters.auto_detect_unset_distributed_params(given, None, None, None, method, timeout)
+    if found is None:
+        raise ValueError("JAX detects none")
+    service = Address.parse(found)
+    bound = address.listening_address(service, trust_network)
+    hosts = address.resolve(service.host, trust_network)
+    host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as the listener
+    jax.distributed.initialize(
+        str(Address(host, service.port)),
+        cluster_detection_method=method,
+        initialization_timeout=timeout,
+        coordinator_bind_address=str(Address(bound.host or "::", service.port)),
+    )
+
+
+def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
     with transport.without_proxy():
-        jax.distributed.initialize(cluster_detection_method=method, initialization_timeout=int(timeout))
+        _initialize_jax(method, int(timeout), trust_network)
     if method == "mpi4py":  # mpirun fails a job whose processes exit without this
         importlib.import_module("mpi4py.MPI").Finalize()
     host = socket.gethostname()
@@ -122,15 +145,16 @@ def _detect(method: str | None, timeout: float) -> _Cluster:
     state = importlib.import_module("jax._src.distributed").global_state
     is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
     process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
-    own = json.dumps([host, str(Address(reachable, free_port()))])
+    own = json.dumps([host, reachable, free_port()])
     state.client.key_value_set(f"gossip_jax/{process}", own)
     rows = [
         state.client.blocking_key_value_get(f"gossip_jax/{other}", int(1000 * timeout))
         for other in range(state.num_processes)
     ]
-    hosts, addresses = zip(*map(json.loads, rows), strict=True)
+    hosts, names, ports = zip(*map(json.loads, rows), strict=True)
+    coordinator = Address(names[0] if len({*names}) > 1 else "127.0.0.1", ports[0])
     chosen = jax.config.values["jax_cuda_visible_devices"]
     gpus = chosen if hosts.count(host) > 1 and chosen != "all" and hardware.uses_gpu() else None
-    cluster = _Cluster(addresses[0], process, state.num_processes, is_tpu, gpus)
+    cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)
     jax.distributed.shutdown()
     return cluster

@@ -107,6 +107,8 @@ class Data(_Message, frozen=True):
     name: str  # equal in processes that have the same data
     size: _Count
     sender: str  # tells apart processes that were given the same ID
+    context: _Count = 0  # the length of the sequences that `size` counts
+    context_is: Literal["fixed", "least", "most"] = "fixed"  # how it binds the run's context
 
 
 class Inventory(_Message, frozen=True):
@@ -142,6 +144,7 @@ class Hello(_Message, frozen=True, kw_only=True):
     join_timeout: _Seconds
     host: str | None  # that of --advertise-address
     route: Route | None  # to the coordinator; None if it is on the coordinator's machine
+    trusts_network: bool  # whether the run may use public addresses
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
     ready: Ready
 
@@ -210,8 +213,7 @@ class Start(_Message, frozen=True, kw_only=True):
     joining: list[_Count]  # the members without a snapshot from the last generation
     has_trained: bool  # whether an earlier generation began an epoch
     proposal: str
-    host: str | None  # of the first member, which runs JAX's coordination service
-    port: _Port  # of that service
+    port: _Port  # of JAX's coordination service, which the first member runs
     pool_rank: _Count  # the receiver's position among the processes of its GPU pool
     pool_size: _Count
     reason: str  # why there is a new generation

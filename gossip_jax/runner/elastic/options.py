@@ -5,7 +5,7 @@ import os
 from typing import Literal
 
 from gossip_jax import checks
-from gossip_jax.runner.elastic.address import Address, own_address
+from gossip_jax.runner.elastic.address import Address, own_address, require_private
 from gossip_jax.runner.util.cli import announce, flag
 
 AUTO = "auto"
@@ -68,6 +68,10 @@ class ProcessOptions:
     """Port of JAX's coordination service, which the first of the present processes runs. Give it if a
     firewall admits only some ports. Default: any free port."""
 
+    trust_network: bool = False
+    """Allow addresses outside loopback and the private ranges, also with --ray. Traffic is not
+    encrypted, so give it only if nobody else can read or reach that network."""
+
     def checked(self) -> "ProcessOptions":
         """Returns these options, completed from the environment of srun or mpirun.
 
@@ -95,7 +99,9 @@ class ProcessOptions:
             if getattr(self, name) is not None and self.coordinator is None:
                 raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
         if self.advertise_address is not None:
-            own_address(self.advertise_address)
+            host = own_address(self.advertise_address)
+            if not self.trust_network:
+                require_private("this process (--advertise-address)", [host])
         if self.jax_port is not None and not 0 < self.jax_port < 2**16:
             raise ValueError(f"train: --jax-port must be 1 to 65535; got {self.jax_port}")
 

@@ -1,11 +1,19 @@
 """Connects a supervisor to the coordinator, which process 0 starts if none is running."""
 
+import contextlib
 import os
 import signal
 import socket
 import time
 
-from gossip_jax.runner.elastic.address import Address, is_local, listen
+from gossip_jax.runner.elastic.address import (
+    Address,
+    is_local,
+    listen,
+    listening_address,
+    require_private,
+    resolve,
+)
 from gossip_jax.runner.elastic.authentication import authenticate
 from gossip_jax.runner.elastic.connection import Connection
 from gossip_jax.runner.elastic.coordinator import serve
@@ -17,7 +25,11 @@ from gossip_jax.runner.util.interrupts import stop_signals
 _RETRY_INTERVAL = 0.2  # seconds
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 
-_served: set[Address] = set()  # where this process has started a coordinator, maybe to count devices
+_served: dict[Address, Address] = {}
+"""Where this process finds each coordinator that it has started, maybe to count devices.
+
+The name that was given may not lead back to this host.
+"""
 
 
 class Rendezvous:
@@ -37,12 +49,11 @@ class Rendezvous:
         """Returns an authenticated connection.
 
         Raises:
-          ValueError: no coordinator answered within --join-timeout, or it has a different secret.
+          ValueError: no coordinator answered within --join-timeout, it has a different secret, or
+            either end has a public address that is not trusted.
           OSError: this process should start the coordinator, but the port is in use.
         """
-        options, address = self._options, self.address
-        if self._has_served:  # the given name may not lead back to this host
-            address = Address("localhost", address.port)
+        options, address = self._options, _served.get(self.address, self.address)
         began, has_announced = time.monotonic(), False
         # A coordinator on another host may be about to start. But the name of a service may also lead
         # back to this host, so process 0 does not wait for long.
@@ -56,7 +67,7 @@ class Rendezvous:
                 is_absent = isinstance(error, ConnectionRefusedError) and waited >= serve_after
                 if is_absent and self._may_serve:
                     self._fork_coordinator()
-                    address = Address("localhost", address.port)
+                    address = _served[self.address]
                     continue
                 # A machine that runs no coordinator yet refuses; a firewall usually stays silent.
                 question = "Is process 0 running there?"
@@ -80,22 +91,34 @@ class Rendezvous:
 
     def _connect_once(self, address: Address) -> Connection:
         timeout = self._options.peer_timeout
-        connection = Connection(socket.create_connection(address, timeout), timeout)
+        connection = Connection(self._open(address), timeout)
         try:
+            if not self._options.trust_network and (route := connection.route):
+                require_private("this process", [route.local])
             authenticate(connection, self._secret)
         except BaseException:
             connection.close()
             raise
         return connection
 
+    def _open(self, address: Address) -> socket.socket:
+        """Connects to the first usable IP address of a host that answers."""
+        *others, last = resolve(address.host, self._options.trust_network)
+        for host in others:
+            with contextlib.suppress(OSError):
+                return socket.create_connection((host, address.port), self._options.peer_timeout)
+        return socket.create_connection((last, address.port), self._options.peer_timeout)
+
     def _fork_coordinator(self) -> None:
         """Starts the coordinator as a daemon, which outlives this process."""
-        listener = listen(self.address)
+        options = self._options
+        bound = listening_address(self.address, options.trust_network)
+        listener = listen(bound)
         if os.fork():
             listener.close()
             if not self._has_served:
                 self._warn_if_confined()
-            _served.add(self.address)
+            _served[self.address] = Address(bound.host or "localhost", bound.port)
             return
         try:
             os.setsid()
@@ -106,13 +129,13 @@ class Rendezvous:
             null = os.open(os.devnull, os.O_RDWR)
             for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
                 os.dup2(null, stream)
-            serve(listener, self._secret, self._options.join_timeout)
+            serve(listener, self._secret, options.join_timeout, options.trust_network)
         finally:
             os._exit(0)
 
     def _warn_if_confined(self) -> None:
         """SLURM kills the daemons of a node's last task, and a container those of its main process."""
-        if self._options.on_lost == "stop" or self.address.host == "localhost":
+        if self._options.on_lost == "stop" or self.address.host in ("localhost", "127.0.0.1"):
             return
         if "SLURM_STEP_ID" in os.environ:
             confinement = "SLURM step"

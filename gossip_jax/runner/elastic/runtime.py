@@ -155,6 +155,7 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
         len(start.processes),
         start.processes.index(options.process_id or 0),
         cluster_detection_method="deactivate",
+        coordinator_bind_address=str(assignment.jax_address),
         initialization_timeout=int(options.join_timeout),
         # Longer than ours, so that the coordinator notices a loss before JAX aborts this trainer.
         heartbeat_timeout_seconds=int(2 * options.peer_timeout) + 10,

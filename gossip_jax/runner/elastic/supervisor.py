@@ -168,6 +168,7 @@ class Supervisor:
             join_timeout=options.join_timeout,
             host=own_address(options.advertise_address) if options.advertise_address else None,
             route=None,
+            trusts_network=options.trust_network,
             gpu_pool=self._gpu_pool.key if self._gpu_pool else None,
             ready=self._ready(),
         )
@@ -325,7 +326,7 @@ class Supervisor:
             self._coordinator.close()  # that connection must end with the supervisor
             self._restore_handlers()
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            address = Address(start.host or self._rendezvous.address.host, start.port)
+            address = _service_address(start, self._hello.process)
             client = HeartbeatClient(Connection(supervisor, self._options.peer_timeout))
             code = self._train(Assignment(start, address, self._gpu_pool, client, self._snapshots))
         except KeyboardInterrupt:
@@ -476,6 +477,14 @@ class Supervisor:
     def _restore_handlers(self) -> None:
         for number, handler in self._handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
+
+
+def _service_address(start: Start, process: int) -> Address:
+    """Returns where a process finds JAX's coordination service, which the first member runs."""
+    first, local = start.endpoints[0], start.with_coordinator
+    # Ports of the coordinator's machine may be forwarded from the address at which it was reached.
+    is_forwarded = start.processes[0] in local and process not in local
+    return Address(first.translated if first.translated and is_forwarded else first.host, start.port)
 
 
 def _describe(start: Start, num_processes: int) -> str | None:

@@ -7,7 +7,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.elastic.messages import Data, Devices, Inventory
+from gossip_jax.runner.elastic.messages import Data, Devices, Inventory, Refused
 from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.elastic.rendezvous import Rendezvous
 from gossip_jax.runner.elastic.secret import shared_secret
@@ -69,6 +69,8 @@ def _ask(rendezvous: Rendezvous, own: Devices | Data) -> Inventory:
             answer = connection.receive_one()
         except OSError:  # the caller asks again
             return Inventory([], None)
+    if isinstance(answer, Refused):
+        raise ValueError(answer.reason)
     if not isinstance(answer, Inventory):
         raise ValueError(f"the coordinator at {rendezvous.address} runs a different version")
     return answer

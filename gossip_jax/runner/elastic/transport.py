@@ -10,37 +10,25 @@ from typing import Any
 
 from gossip_jax.runner.elastic.address import interface_of
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.cli import announce
 
 _NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+_LOOPBACK = "127.0.0.1"
 _GLOO_TIMEOUT = 1_000_000  # seconds; gloo counts milliseconds in 32 bits
 
 
 def configure_gloo(host: str) -> None:
     """Makes gloo listen at this address, and wait for slow transfers. Call it before JAX has devices.
 
-    By itself, gloo takes the address that the machine's own name resolves to. JAX has no option for
-    that, so this wraps a private function of jaxlib, and only warns if that function has changed.
+    By itself, gloo takes the address that the machine's own name resolves to, which may be public.
+    JAX has no option for that, so this binds an argument of a private function of jaxlib.
     """
     # By default it gives up after 30 minutes, even if bytes still move. The coordinator finds hangs.
     xla.add_flag("xla_cpu_collective_timeout_seconds", _GLOO_TIMEOUT)
-    warning = (
-        f"warning: this version of JAX cannot be told its address, so this machine's own name must "
-        f"resolve to {host}, for example in /etc/hosts"
-    )
-    try:
-        private: Any = importlib.import_module("jaxlib._jax")
-        make = private.make_gloo_tcp_collectives
-    except (ImportError, AttributeError):
-        announce(warning)
-        return
+    private: Any = importlib.import_module("jaxlib._jax")
+    make = private.make_gloo_tcp_collectives
 
     def make_at_host(*arguments: Any, **keywords: Any) -> Any:
-        try:
-            return make(*arguments, **keywords | {"hostname": host})
-        except TypeError:
-            announce(warning)
-            return make(*arguments, **keywords)
+        return make(*arguments, **keywords | {"hostname": host})
 
     private.make_gloo_tcp_collectives = make_at_host
 
@@ -48,7 +36,8 @@ def configure_gloo(host: str) -> None:
 def configure_nccl(host: str) -> bool:
     """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
     address, chosen = ip_address(host), _nccl_variables()
-    if _NCCL_INTERFACE in chosen or address.is_loopback or not (interface := interface_of(host)):
+    interface = interface_of(_LOOPBACK if address.is_loopback else host)
+    if _NCCL_INTERFACE in chosen or not interface:
         return False
     os.environ[_NCCL_INTERFACE] = f"={interface}"  # without "=", eth1 would also match eth10
     if "NCCL_SOCKET_FAMILY" not in chosen:

@@ -116,17 +116,22 @@ def make_cpu_devices(number: int, exactly: bool = False) -> None:
 
 
 def require_devices(say: Say = announce) -> None:
-    """Warns if JAX fell back to the CPU although an accelerator plugin is installed.
+    """Creates JAX's devices, and warns if those are CPUs although an accelerator plugin is installed.
 
     Raises:
       ValueError: JAX finds no device of the platform that the environment asks for.
     """
+    if any("cuda" in name for name in plugins.installed()):
+        # XLA would abort if a GPU is 40 s late for the first exchange on a route, even in mid-run.
+        xla.add_flag("xla_gpu_first_collective_call_terminate_timeout_seconds", 3600)
     try:
-        jax.devices()
+        platform = jax.devices()[0].platform
     except (RuntimeError, AssertionError) as error:  # it asserts that there are GPUs
         named = os.environ.get("JAX_PLATFORMS", "")
         cause = plugins.failure() or brief(error)
         raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {cause}") from error
+    if platform == "gpu" and not jax.distributed.is_initialized():
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")  # it listens even for one process's GPUs
     if warning := next(_fallback_warnings(), None):
         say(f"warning: {warning}")
 

@@ -21,6 +21,7 @@ from gossip_jax.runner.elastic.messages import (
     AtBarrier,
     Cause,
     Crashed,
+    Devices,
     Endpoint,
     Evict,
     Failed,
@@ -62,6 +63,7 @@ def hello(process: int, of: int = 2, snapshots: Any = (), **changes: Any) -> Hel
         "join_timeout": 10,
         "host": None,
         "route": None,
+        "trusts_network": False,
         "gpu_pool": None,
         "ready": Ready(max(map(Position, snapshots), default=None), 1),
     }
@@ -104,11 +106,11 @@ class Server:
 
     resumed_at = -math.inf
 
-    def __init__(self, timeout: float):
+    def __init__(self, timeout: float, trust_network: bool = False):
         self.now, self.polls, self.peers = 0.0, 0, list[Peer]()
         listener = listen(Address("localhost", 0))
         self.address = Address("localhost", listener.getsockname()[1])
-        arguments = listener, SECRET, timeout
+        arguments = listener, SECRET, timeout, trust_network
         self.thread = threading.Thread(target=coordinator.serve, args=arguments, daemon=True)
 
     def new_clock(self) -> "Server":
@@ -143,8 +145,13 @@ class Server:
 
 
 @pytest.fixture
+def trusting():
+    """Gives --trust-network to the coordinator of `server`."""
+
+
+@pytest.fixture
 def server(request, monkeypatch):
-    server = Server(getattr(request, "param", 30))
+    server = Server(getattr(request, "param", 30), "trusting" in request.fixturenames)
     monkeypatch.setattr(coordinator, "Clock", server.new_clock)
     monkeypatch.setattr(coordinator, "HEARTBEAT_INTERVAL", 0.01)
     monkeypatch.setattr(authentication, "_HANDSHAKE_TIMEOUT", PATIENCE)
@@ -356,6 +363,45 @@ def test_a_process_gets_the_address_of_its_route_to_the_coordinator(
         monkeypatch.setattr(Connection, "route", seen)
         peers.append(server.connect(process, host=host, route=route))
     assert expect_all(peers, Start).endpoints == [Endpoint(*one) for one in expected]
+
+
+PUBLIC = "203.0.113.2"  # only named in messages
+
+
+@pytest.mark.parametrize("where", ["advertised", "its own view", "behind NAT"])
+def test_a_public_process_is_refused_unless_the_coordinator_trusts_it(where, server, monkeypatch):
+    first = server.connect(0, trusts_network=True)
+    monkeypatch.setattr(
+        Connection, "route", Route("10.0.0.1", PUBLIC) if where == "behind NAT" else None
+    )
+    given = {"advertised": {"host": PUBLIC}, "its own view": {"route": Route(PUBLIC, "10.0.0.1")}}
+    second = server.connect(1, trusts_network=True, **given.get(where, {}))
+    assert re.search(
+        f"process 1 .*{PUBLIC}.*--trust-network", expect_all([first, second], Refused).reason
+    )
+
+
+@pytest.mark.parametrize("trusts", [(True, True), (True, False), (False, True)])
+@pytest.mark.parametrize("public", [0, 1])
+def test_every_process_must_trust_a_public_address(public, trusts, trusting, server):
+    hosts = {public: PUBLIC}
+    peers = [server.connect(0, trusts_network=trusts[0], host=hosts.get(0))]
+    peers.append(server.connect(1, trusts_network=trusts[1], host=hosts.get(1, "10.0.0.2")))
+    if all(trusts):
+        expect_all(peers, Start)
+    else:
+        assert PUBLIC in peers[0].expect(Refused).reason
+
+
+def test_a_public_newcomer_learns_no_settings_and_ends_no_run(server, monkeypatch):
+    first = survivor(server)
+    monkeypatch.setattr(Connection, "route", Route("10.0.0.1", PUBLIC))
+    server.connect(1, trusts_network=True).expect(Refused)
+    server.peers.append(asking := Peer(server.address))
+    asking.send(Devices(1, 1, None))
+    asking.expect(Refused)
+    first.reach(2)
+    first.expect(Released)
 
 
 def test_a_process_without_heartbeats_is_lost(server):

@@ -196,14 +196,10 @@ def test_a_bad_address_or_port_is_refused(given, says):
         ProcessOptions(**options | given).checked()
 
 
-@pytest.mark.parametrize("change", ["signature", "removed"])
-def test_if_the_private_function_changes_gloo_keeps_its_default(change, monkeypatch, capsys):
-    monkeypatch.setattr(_jax, "make_gloo_tcp_collectives", lambda distributed_client: "default")
-    if change == "removed":
-        monkeypatch.delattr(_jax, "make_gloo_tcp_collectives")
+def test_gloo_gets_its_address_and_waits_for_slow_transfers(monkeypatch):
+    monkeypatch.setattr(_jax, "make_gloo_tcp_collectives", lambda hostname: hostname)
     transport.configure_gloo("127.0.0.2")
-    assert change == "removed" or _jax.make_gloo_tcp_collectives(distributed_client=0) == "default"
-    assert "own name must resolve to 127.0.0.2" in capsys.readouterr().out
+    assert _jax.make_gloo_tcp_collectives(hostname=None) == "127.0.0.2"
     assert "xla_cpu_collective_timeout_seconds" in xla.flags()
 
 

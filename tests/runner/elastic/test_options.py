@@ -125,7 +125,8 @@ def test_auto_agrees_on_a_coordinator_without_any_device(fork):
     port = free_port()
     tasks = [fork(resolve_as_slurm_task, task, port) for task in range(2)]
     addresses = {task.expect(rf"resolved {i} of 2 at (\S+:\d+)\.")[1] for i, task in enumerate(tasks)}
-    assert len(addresses) == 1
+    (address,) = addresses
+    assert address.startswith("127.0.0.1:")  # all tasks are on one host
 
 
 def test_the_survivors_command_names_the_lost_and_a_coordinator_that_is_left():
@@ -136,6 +137,11 @@ def test_the_survivors_command_names_the_lost_and_a_coordinator_that_is_left():
     hosts = {0: "fd00::1", 2: "fd00::3"}
     assert continuation.flags(options, hosts) == f"--coordinator head:7000 {rest.format(1)}"
     assert "'[fd00::1]:7000'" in continuation.flags(options, hosts, has_coordinator=False)
+
+
+def test_the_survivors_command_still_trusts_the_network():
+    flags = continuation.flags(ProcessOptions("head:7000", 1, 0, trust_network=True), {0: "10.0.0.1"})
+    assert flags.endswith("--process-id 0 --trust-network")
 
 
 @pytest.mark.parametrize("without", [(1,), (2,), (-1,)])
