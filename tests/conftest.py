@@ -50,6 +50,7 @@ _COMPILATION_CACHE = _CACHE / "jax"
 # temporary one, since a kill may leave truncated files.
 if "PYTEST_XDIST_WORKER" not in os.environ:
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(prefix="gossip_jax-tests-")
+    os.environ["XDG_STATE_HOME"] = os.path.join(os.environ["XDG_CACHE_HOME"], "state")
     atexit.register(shutil.rmtree, os.environ["XDG_CACHE_HOME"], ignore_errors=True)
     # JAX's own size limit would scan the whole cache at every write.
     if sum(file.stat().st_size for file in _COMPILATION_CACHE.glob("*")) > 2**30:

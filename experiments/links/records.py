@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
 from gossip_jax.runner.storage.records import require_equal
 from gossip_jax.runner.util import numerics, strict_json
 from gossip_jax.runner.util.files import write_atomically
@@ -57,11 +58,16 @@ class LinkRecord:
 
 def settings(config: Config, rate: str, accuracy: float, straggler: float) -> dict[str, Any]:
     """Returns all that determines a record. The run's length counts only with a cosine schedule."""
-    of_run = config.settings() | numerics.unusual()
+    of_run = _timed(config.settings()) | numerics.unusual()
     del of_run["validate_every"]
     if config.optimization.schedule != "cosine":
         del of_run["epochs"]
     return of_run | {"rate": rate, "accuracy": accuracy, "straggler": straggler}
+
+
+def _timed(of_run: dict[str, Any]) -> dict[str, Any]:
+    """Leaves out the settings with corrected defaults, which change nothing in this study's runs."""
+    return {name: value for name, value in of_run.items() if name not in BEFORE_0_9_0}
 
 
 def write(path: Path, record: LinkRecord) -> None:
@@ -76,7 +82,7 @@ def read(path: Path) -> LinkRecord:
         content = json.loads(path.read_bytes())
         if content.pop("format") != FORMAT:
             raise ValueError("another format")
-        content["settings"] = {"straggler": 1.0} | completed(content["settings"])
+        content["settings"] = {"straggler": 1.0} | _timed(completed(content["settings"]))
         return LinkRecord(**content)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(

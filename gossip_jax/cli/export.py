@@ -46,7 +46,8 @@ class Options:
     """After gossip-jax finetune: the type of the exported weights; auto is that of the pretrained
     model. Default: float32."""
     task: str | None = None
-    """The run's task as FILE.py:NAME or MODULE:NAME, if it was passed from Python or was renamed."""
+    """The run's task as FILE.py:NAME or MODULE:NAME, if it was passed from Python or was renamed, or
+    if you trust a run that you have not trained. Otherwise such a run gives only its arrays."""
     task_dir: Path | None = None
     """The directory in which the run's --task is looked up, if the file has moved; after
     gossip-jax finetune, where the directory in which the run was started is now."""

@@ -14,6 +14,7 @@ from rich.console import Console
 
 from gossip_jax.compression import Compressor
 from gossip_jax.runner import caller, frontend, resume
+from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.console import python_terms
 from gossip_jax.runner.storage import export
@@ -81,6 +82,7 @@ def train(
     protocol: Callable[..., Protocol] | Protocol | Spec | str | None = None,
     compressor: Callable[..., Compressor] | Compressor | str | None = None,
     graph: object = None,
+    trust_network: bool = False,
 ) -> FinishedRun:
     """Trains in this process and writes a run directory, as `gossip-jax train` does.
 
@@ -89,7 +91,7 @@ def train(
         task given by name can later be resumed or exported by the command line.
       config: the settings. With `resume`, those that were given override the stored ones. With
         `if_exists="resume"`, the same call starts the run in `out`, continues it, or returns it.
-      quiet: print nothing. A doubt about the result, such as an edited task, is then a Python warning.
+      quiet: print nothing. Warnings are then issued as Python's.
       callback: gets the `EpochMetrics` of each validation. If it returns True (also NumPy's or JAX's),
         the run ends there: it is saved and tested as if that had been its last epoch, and can be
         resumed. Any other result is ignored.
@@ -97,6 +99,7 @@ def train(
         name. An object must be passed again to resume.
       compressor: likewise.
       graph: likewise.
+      trust_network: with `ray`, allow nodes at public addresses, although traffic is not encrypted.
 
     Raises:
       ValueError: the settings, the task or the data are invalid.
@@ -106,7 +109,8 @@ def train(
     """
     methods = {"protocol": protocol, "compressor": compressor, "graph": graph}
     with caller.call(quiet) as console:
-        return _train(_settings(task, config or Config(), methods, console), console, callback)
+        config = _settings(task, config or Config(), methods, console)
+        return _train(config, console, callback, trust_network)
 
 
 def _settings(
@@ -148,16 +152,18 @@ def _with_auto_workers(config: Config, console: Console) -> Config:
     return frontend.with_workers(config, workers, rounds_batch, console.print)
 
 
-def _train(config: Config, console: Console, callback: frontend.Callback | None) -> FinishedRun:
+def _train(
+    config: Config, console: Console, callback: frontend.Callback | None, trust_network: bool
+) -> FinishedRun:
     frontend.make_devices(config)
     config = frontend.configure(config, console)
     caller.start_devices(console)
     out = frontend.directory_of(config)
     with contextlib.ExitStack() as held:
         if (record := frontend.finished(config, console)) is None:
-            frontend.connect(config)
+            if config.asynchrony.ray is not None:
+                pool.connect(config, trust_network)
             run = frontend.prepare(config, out, console, held)
-            caller.warn_if_quiet(console, run.journals[0].warnings())
             interrupts = held.enter_context(CallersInterrupts(console, resume.hint(out, config)))
             record = frontend.train(run, console, interrupts, callback=callback)
             frontend.show_result(config, record, out, console)
@@ -180,8 +186,8 @@ def load_model(
 
     For a built-in task, these are the Flax variables: `{"params": ...}`, and `"batch_stats"` if the
     model has them. For your own task it is `{"params": ...}`, with `"state"` and `"frozen"` if the task
-    has them. The task's file is imported to restore the types of its pytrees. If the task was passed
-    from Python and is not passed again, they are nested dicts and lists instead.
+    has them. The task's file is imported to restore the types of its pytrees, if you have trained the
+    run or name the task. Otherwise none of its code runs, and you get nested dicts and lists.
 
     A warning is issued if the checkpoint is not that of the run's last epoch, or if workers are missing
     from the mean.
@@ -191,7 +197,7 @@ def load_model(
       worker: return this worker's replica. Default: the mean replica, as the run scored it.
       best: use the checkpoint with the best validation score instead of the last one.
       frozen: include the frozen parameters. Checkpoints lack them, so the task's `frozen` is called.
-      task: the run's task, or its FILE.py:NAME, if it was passed from Python or was renamed.
+      task: the run's task, or its FILE.py:NAME, if it was passed from Python, renamed or not yours.
       task_dir: the directory in which to look up `--task`, if the file has moved.
 
     Raises:

@@ -5,7 +5,7 @@ import gc
 import sys
 import traceback
 import warnings
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import IO, Any, cast
 
 import jax
@@ -20,10 +20,11 @@ from gossip_jax.runner.util import memory, progress, xla
 from gossip_jax.runner.util.cli import require_devices
 
 _CELL_WIDTH = 100  # characters
+_WARNING = "warning: "
 
 
 class _Console(Console):
-    """Prints text literally, with Python's arguments in place of flags."""
+    """Prints text literally, with Python's arguments in place of flags. If quiet, it still warns."""
 
     def __init__(self, quiet: bool, cell: Cell | None):
         in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
@@ -31,7 +32,10 @@ class _Console(Console):
         super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
 
     def print(self, *objects: Any, **options: Any) -> None:
-        reworded = (python_terms.reworded(one) if isinstance(one, str) else one for one in objects)
+        reworded = [python_terms.reworded(one) if isinstance(one, str) else one for one in objects]
+        for one in reworded if self.quiet else ():
+            if isinstance(one, str) and one.startswith(_WARNING):
+                warnings.warn(one.removeprefix(_WARNING), stacklevel=2)
         super().print(*reworded, **options)
 
 
@@ -48,7 +52,7 @@ def call(quiet: bool) -> Iterator[Console]:
             def note(text: str) -> None:
                 if cell is not None:
                     console.print(text, soft_wrap=True)
-                elif not quiet or text.startswith("warning: "):  # as when a file is set aside
+                elif not quiet or text.startswith(_WARNING):  # as when a file is set aside
                     print(python_terms.reworded(text), file=sys.stderr, flush=True)
 
             held.enter_context(progress.redirected(note))
@@ -72,12 +76,6 @@ def free_memory() -> None:
 def start_devices(console: Console) -> None:
     """Has JAX create its devices, unless it has. Raises ValueError if there are none."""
     require_devices(lambda text: console.print(text, soft_wrap=True))
-
-
-def warn_if_quiet(console: Console, doubts: Iterable[str]) -> None:
-    """Issues the warnings that put a result in doubt as Python's, if the console has hidden them."""
-    for text in doubts if console.quiet else ():
-        warnings.warn(python_terms.reworded(text), stacklevel=4)
 
 
 def _clear_frames(raised: BaseException) -> None:

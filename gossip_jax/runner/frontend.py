@@ -14,7 +14,6 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from gossip_jax.runner import resume
-from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.groups import AsynchronousConfig
 from gossip_jax.runner.config.validation import check_ranges
@@ -100,12 +99,6 @@ def with_workers(config: Config, workers: int, rounds_batch: bool, say: Say) -> 
         size += -size % workers
         say(f"with {workers} workers, --batch-size is rounded up to {size}")
     return config.replace(workers=workers, batch_size=size)
-
-
-def connect(config: Config) -> None:
-    """Connects this process to the cluster of `--ray`, if there is one."""
-    if config.asynchrony.ray is not None:
-        pool.connect(config)
 
 
 def directory_of(config: Config) -> Path:

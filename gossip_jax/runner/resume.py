@@ -17,10 +17,11 @@ from gossip_jax.runner.config import (
     own,
     portable,
 )
+from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.cli import flag
 
-_KEPT_UNLESS_GIVEN = ("layerwise", "share_statistics", "legacy_reader", "workers_per_process")
+_KEPT_UNLESS_GIVEN = ("legacy_reader", "workers_per_process")
 """Their defaults depend on the release or on the devices with which a run began."""
 
 
@@ -57,6 +58,7 @@ def located(config: Config, given: Config) -> Config:
         _copy(source, out, may_exist)
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if given[name] == DEFAULTS[name])
+    kept |= defaults.kept(config.replace(**given.given()), stored.settings())
     return checked(stored, config.replace(resume=out, out=None, **kept))
 
 

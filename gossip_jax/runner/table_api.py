@@ -16,7 +16,7 @@ from gossip_jax.runner.report import single_runs, terminal
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import command, preflight, table_dict, table_file
+from gossip_jax.runner.sweep import command, table_dict, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.sweep import Plan
@@ -60,7 +60,7 @@ def table(
       task: a `Task` or "FILE.py:NAME". It replaces the task or dataset in the table's settings.
       seeds: the number of runs of each row, with the seeds 0, 1, ...
       out: the results folder. Default: "runs".
-      quiet: print nothing. A doubt about stored runs is then a Python warning.
+      quiet: print nothing. Warnings are then issued as Python's.
       rows: the labels of the rows to run. Default: all.
       epochs: train for this many instead of the table's. Such runs are stored and shown separately.
       steps: likewise.
@@ -122,10 +122,6 @@ def _table(
     options.make_devices(source.max_workers)
     caller.start_devices(console)
     results, outlook = train_table(source, options, console, is_call=True)
-    if console.quiet:
-        planned = _plan(source, options).expected()
-        finished = {run: record for run in planned if (record := run.record(options.out))}
-        caller.warn_if_quiet(console, preflight.doubts(finished, options.out, {}))
     outlook.require_success()
     return TableResults(results)
 

@@ -15,6 +15,7 @@ from safetensors.numpy import load_file
 from gossip_jax import runner
 from gossip_jax.cli import export
 from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.storage import trust
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
@@ -160,6 +161,7 @@ def test_load_model_restores_the_tasks_own_types(finished, tasks):
 
 def test_without_frozen_parameters_the_task_is_not_needed(run, tasks, exported, called):
     edit_config(run, task="mine.py:task", task_dir="/moved")
+    edit_config(run, signature=trust.sign(RunDirectory(run).read_config()))
     code, _, message = called(export.main, run, "--out", "model.safetensors")
     assert code == 2
     assert "--task-dir" in message
@@ -310,7 +312,7 @@ def test_a_built_in_model_needs_no_dataset_and_has_flax_collections(run, exporte
     tensors, metadata, _ = exported(run)
     assert {name: (tensor.dtype.name, tensor.tolist()) for name, tensor in tensors.items()} == {
         "params.Conv_0.kernel": ("bfloat16", [3, 4]),
-        "batch_stats.BatchNorm_0.var": ("float32", [0, 1]),
+        "batch_stats.BatchNorm_0.var": ("float32", [3, 4]),
     }
     assert json.loads(metadata["preprocessing"]) == {"white": 255}
-    assert runner.load_model(run)["batch_stats"]["BatchNorm_0"]["var"].tolist() == [0, 1]
+    assert runner.load_model(run)["batch_stats"]["BatchNorm_0"]["var"].tolist() == [3, 4]

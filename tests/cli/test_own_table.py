@@ -30,7 +30,7 @@ def line(slope: float = 3.0):
         init=lambda key: {"slope": jnp.zeros(())},
         loss=loss,
         score=lambda params, batch: {"cost/item": loss(params, batch)},
-        metrics=[Metric(name="cost/item", label="$5 *or* $6")],
+        metrics=[Metric(name="cost/item", label="$5 *or* $6", is_higher_better=False)],
         defaults={"learning_rate": 0.3, "momentum": 0.0},
     )
 """

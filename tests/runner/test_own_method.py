@@ -160,11 +160,6 @@ def test_the_guide_runs_as_written():
         ({}, {"protocol": "dpsgd", "graph": [(0, 1), (2, 3)]}, "2 parts"),
         ({"score": lambda w, x: {"loss": 0.0, "f1": 0.0}}, {}, "f1 is not recorded"),
         (
-            {"score": lambda w, x: {"acc": 0.0}, "metrics": [runner.Metric(name="acc")]},
-            {},
-            "is_higher_better",
-        ),
-        (
             {"groups": lambda x: np.arange(403).clip(0, 3)},
             {"shards": "by_group", "epochs": 1},
             "304 of all 403 stay unread",

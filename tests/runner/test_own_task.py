@@ -40,7 +40,7 @@ def line(start: float = 0.0, label: str = "distance"):
         init=lambda key: {"delta": jnp.full(3, start)},
         loss=loss,
         score=score,
-        metrics=[Metric(name="distance", label=label), Metric(name="loss")],
+        metrics=[Metric(name="distance", label=label, is_higher_better=False), Metric(name="loss")],
         defaults={"learning_rate": 0.05, "momentum": 0.5},
         eval_batch_size=32,
     )
@@ -216,7 +216,10 @@ def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
         ({"init": lambda key: jnp.zeros(3, int)}, "floating-point parameters"),
         ({"loss": lambda params, batch: batch[0] @ params}, "must return a scalar"),
         ({"loss": lambda params, batch, state: 0.0}, r"must return \(params, state\)"),
-        ({"metrics": [Metric(name="accuracy")]}, "for each of its metrics: accuracy"),
+        (
+            {"metrics": [Metric(name="accuracy", is_higher_better=True)]},
+            "for each of its metrics: accuracy",
+        ),
     ],
 )
 def test_mistakes_in_a_task_are_named(changes, message):

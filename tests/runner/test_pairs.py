@@ -153,7 +153,12 @@ class Life:
 
     def examples_of(self, worker, first_step):
         if self.data.stream is None:
-            return self.data.shards["id"][worker]
+            key = keys.derive(
+                keys.run_key(pairs.COMMON["seed"]), keys.Purpose.SHUFFLE, first_step, worker
+            )
+            return self.data.shards["id"][worker][
+                np.asarray(jax.random.permutation(key, EPOCH * BATCH))
+            ]
         return self.data.stream.batches(worker, W, first_step, EPOCH, BATCH, pairs.COMMON["seed"])[
             "id"
         ].ravel()
@@ -209,7 +214,7 @@ class Life:
             path.unlink()
         best = TrainedModel(RUN, best=True)
         self.assert_close(exact_arrays(best), expected[best.position.epoch].model)
-        rivals = [one for one in validated if one in saved or self.config["checkpoint_every"] == 1]
+        rivals = [one for one in validated if one in saved or self.config["checkpoint_every"] != 0]
         scores = {one: np.nan_to_num(expected[one].score, nan=np.inf) for one in rivals}
         self.assert_close(scores[best.position.epoch], min(scores.values()))
 
@@ -241,6 +246,7 @@ def in_an_empty_folder(monkeypatch, tmp_path):
         for number, case in enumerate(pairs.covering())
     ],
 )
+@pytest.mark.filterwarnings("ignore::UserWarning")  # advice on unusual settings
 def test_a_run_equals_numpy_through_its_whole_life(case, monkeypatch):
     settings = pairs.settings_of(case)
     life = Life(settings, monkeypatch)

@@ -1,13 +1,12 @@
 """The trainer's documented rules in NumPy, for the task of tests/runner/test_pairs.py.
 
-It never pauses. From the package it takes only what is random: rounds, absences, samples and shuffling.
+It never pauses. From the package it takes only what is random: rounds, absences and samples.
 """
 
 import copy
 import functools
 from typing import NamedTuple
 
-import jax
 import numpy as np
 
 import gossip_jax as gj
@@ -36,12 +35,6 @@ def is_poisoned(count, on_nan):
     return count == NAN_AFTER if on_nan == "restart" else count >= NAN_AFTER
 
 
-@functools.cache
-def shuffled(seed, first_step, worker):
-    key = keys.derive(keys.run_key(seed), keys.Purpose.SHUFFLE, first_step, worker)
-    return np.asarray(jax.random.permutation(key, EPOCH * BATCH)).reshape(EPOCH, BATCH)
-
-
 class Outcome(NamedTuple):
     params: np.ndarray  # [W, 9]
     copied: np.ndarray  # [W, 4]: what each copy would be if nothing were quantised
@@ -54,8 +47,8 @@ class Outcome(NamedTuple):
 
 class Trainer:
     def __init__(self, config, examples_of, has_nan, sizes):
-        """`examples_of(worker, first_step)` gives the IDs of an epoch's examples."""
-        self.config, self.examples_of, self.has_nan = config, examples_of, has_nan
+        """`examples_of(worker, first_step)` gives the IDs of an epoch's examples, in their order."""
+        self.config, self.examples_of, self.has_nan = config, functools.cache(examples_of), has_nan
         self.protocol, self.key = config["protocol"], keys.run_key(config["seed"])
         self.contacts = np.asarray(
             gj.in_contact(training.draw_rounds(config.draw, self.key, 1, EPOCH * EPOCHS))
@@ -130,8 +123,7 @@ class Trainer:
 
     def batch(self, worker):
         epoch, offset = divmod(self.read[worker] - 1, EPOCH)
-        order = shuffled(self.config["seed"], epoch * EPOCH + 1, worker)
-        return self.examples_of(worker, epoch * EPOCH + 1)[order[offset]]
+        return self.examples_of(worker, epoch * EPOCH + 1).reshape(EPOCH, BATCH)[offset]
 
     def updates(self, grads, takes):
         if clip := self.config["clip"]:

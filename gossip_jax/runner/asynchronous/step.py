@@ -78,9 +78,10 @@ class LocalTraining(NamedTuple):
         block, skipped = divmod(steps_done, _STEPS_PER_READ)
         for first in itertools.count(block * _STEPS_PER_READ + 1, _STEPS_PER_READ):
             examples = read_stream(self.stream, settings, worker, range(first, first + _STEPS_PER_READ))
-            rng = np.random.default_rng([settings.seed, worker, first])
-            order = rng.permutation(len(jax.tree.leaves(examples)[0])).reshape(_STEPS_PER_READ, -1)
-            for chosen in order[skipped:]:
+            order = np.arange(len(jax.tree.leaves(examples)[0]))
+            if settings.shuffle_intervals:
+                order = np.random.default_rng([settings.seed, worker, first]).permutation(len(order))
+            for chosen in order.reshape(_STEPS_PER_READ, -1)[skipped:]:
                 yield jax.tree.map(lambda leaf, chosen=chosen: leaf[chosen], examples)
             skipped = 0
 

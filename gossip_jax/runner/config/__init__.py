@@ -14,7 +14,7 @@ from gossip_jax.runner.config.groups import (
     ProtocolName,
     TrainingConfig,
 )
-from gossip_jax.runner.config.places import moved_task_args, portable
+from gossip_jax.runner.config.places import moved_task_args, portable, public
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.stored import KINDS, completed, from_stored, to_stored, typed
 
@@ -40,6 +40,7 @@ __all__ = [
     "names_of",
     "names_that_may_change",
     "portable",
+    "public",
     "to_stored",
     "typed",
 ]

@@ -10,6 +10,7 @@ from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.tasks.custom import OWN, TaskInfo
 from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
+from gossip_jax.runner.tasks.metric import with_directions
 from gossip_jax.runner.tasks.registry import TASKS
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ FALLBACKS: dict[str, Any] = {
     "schedule": "constant",
     "warmup": 0,
     "clip": 0.0,
+    "aggregate_statistics": "mean",
 }
 
 DEPENDS_ON = {
@@ -61,7 +63,8 @@ def undescribed(config: "Config") -> list[str]:
 def describe(config: "Config", name: str) -> dict[str, TaskInfo | ProtocolInfo]:
     """Imports one of `undescribed`, and returns the setting that describes it."""
     if name == "task":
-        return {"task_info": TaskInfo.of(config.task)}
+        info = TaskInfo.of(config.task)
+        return {"task_info": dataclasses.replace(info, metrics=with_directions(info.metrics))}
     return {"protocol_info": config.describe_protocol()}
 
 

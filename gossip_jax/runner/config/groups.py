@@ -107,6 +107,9 @@ class DataConfig:
     legacy_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=PLACE)
     """Read --text-file as version 0.3 did, so that its runs continue on the same bytes."""
 
+    partial_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT | added(True))
+    """Leave out of a user's files what version 0.8 did, so that its runs continue on the same data."""
+
     text_bytes: int | None = field(default=None, metadata=RESULT | added(200_000))
     """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
     200,000 of a built-in text."""
@@ -185,9 +188,14 @@ class TrainingConfig:
     are equal or it costs at most a tenth of the protocol's bytes (auto), or always. The last validation
     includes it, and so does every one on a single host."""
 
-    aggregate_statistics: Literal["rank0", "mean"] = field(default="rank0", metadata=RESULT | ADDED)
-    """Batch-norm statistics of the mean replica: those of worker 0, as in the thesis (rank0), or their
-    mean over workers, which --share-statistics implies."""
+    aggregate_statistics: tyro.conf.DisallowNone[Literal["rank0", "mean"] | None] = field(
+        default=None, metadata=RESULT | added("rank0")
+    )
+    """Model state of the mean replica, such as batch-norm statistics: the mean over workers, or that of
+    worker 0, as in the thesis (rank0). Default: mean."""
+
+    shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT | added(True))
+    """Shuffle all examples between two evaluations together, as runs begun before 0.9.0 do."""
 
     seed: int = field(default=0, metadata=RESULT)
     """Random seed. It gives the same rounds on every backend, and the same result up to rounding."""
@@ -384,6 +392,10 @@ class OutputConfig:
     """Resume the run in this directory, with its stored settings. You may raise --epochs or --steps,
     and change --on-nan, the devices, the paths of inputs, and the flags for checkpoints and logs."""
 
+    accept_changes: bool = field(default=False, metadata=PLACE | MAY_CHANGE | NOT_STORED)
+    """Continue a run although its code or data have changed, or cannot be compared with the earlier
+    ones. The run records that."""
+
     export: Path | None = field(default=None, metadata=PLACE | MAY_CHANGE | NOT_STORED)
     """At the end, write the mean replica to this path, as gossip-jax export does."""
 
@@ -393,8 +405,8 @@ class OutputConfig:
 
     checkpoint_every: int | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Epochs between checkpoints; 0 saves only after an interrupt or a lost process. Default: as
-    often as keeps writing below 5% of the run time. The last two and the best by validation are kept.
-    """
+    often as keeps writing below 5% of the run time. The last two are kept, and the best validation
+    always has one."""
 
     checkpoint_seconds: float | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """Seconds between checkpoints, also within an epoch. The last epoch is always saved."""

@@ -47,3 +47,18 @@ def moved_task_args(
         return f"{name}={there}" if there.exists() else argument
 
     return tuple(map(moved, arguments))
+
+
+def public(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the result of `Config.settings` for a file that others may get.
+
+    It names files without their folders, and a task's arguments without their values.
+    """
+    found = dict(settings)
+    for name in ("dataset", "text_file", "task", *own.SETTINGS):
+        if isinstance(found[name], str):
+            found[name] = Path(found[name]).name
+    found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
+    pairs = (one.partition("=") for one in found["protocol_args"])
+    found["protocol_args"] = [f"{name}={Path(text).name}" for name, _, text in pairs]
+    return found

@@ -1,6 +1,5 @@
 """Warnings about settings that are valid but unlikely to do what the user wants."""
 
-import re
 from collections.abc import Iterable, Sequence
 
 import jax
@@ -20,19 +19,6 @@ from gossip_jax.runner.trainer.setup import Setup, count_traffic
 
 _MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
 _SAMPLED_ROUNDS = 128
-_HIGHER_IS_BETTER = {
-    "accuracy",
-    "acc",
-    "auc",
-    "auroc",
-    "f1",
-    "precision",
-    "recall",
-    "bleu",
-    "iou",
-    "reward",
-}
-_REVERSING = {"loss", "error", "neg", "negative", "gap", "drop", "minus"}
 
 
 def warnings(setup: Setup) -> list[str]:
@@ -54,7 +40,6 @@ def warnings(setup: Setup) -> list[str]:
         _wasted_bytes,
         _unread_examples,
         _statistics,
-        _metric_direction,
         _three_axes,
     )
     return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
@@ -323,36 +308,16 @@ def _unread_examples(setup: Setup) -> str | None:
 
 
 def _statistics(setup: Setup) -> str | None:
-    config, is_shared = setup.config, setup.config["share_statistics"]
-    is_sampled, is_iid = config["participation"] < 1, config["shards"] == "iid"
-    if not (is_shared or is_sampled) and is_iid and not setup.has_own_data:
-        return None
-    if not statistics.has_any(setup.worker_state.model_state):
-        is_given = is_shared and not is_sampled
-        return "--share-statistics has no effect: the model has no state" if is_given else None
-    if is_sampled and not is_shared:
+    is_shared, is_sampled = setup.config["share_statistics"], setup.config["participation"] < 1
+    has_state = statistics.has_any(setup.worker_state.model_state)
+    if is_shared and not (is_sampled or has_state):
+        return "--share-statistics has no effect: the model has no state"
+    if is_sampled and has_state and not is_shared:
         return (
             "a worker's batch statistics stay behind the parameters while it rests, so the scores may "
             "be far too low: give a new run --share-statistics"
         )
-    if config.averages_statistics:
-        return None
-    is_periodic = setup.program.step.turns is not None and not config.spec.needs_schedule
-    return (
-        f"the workers have different data, and the mean replica takes the batch statistics of worker 0 "
-        f"alone: give {'--share-statistics' if is_periodic else '--aggregate-statistics mean'}"
-    )
-
-
-def _metric_direction(setup: Setup) -> str | None:
-    metric = setup.config.task.metric
-    words = {*re.split(r"[\W_]+", metric.name.lower())}
-    if metric.is_higher_better or not words & _HIGHER_IS_BETTER or words & _REVERSING:
-        return None
-    return (
-        f"the lowest {metric.name} counts as the best, in tuning and for the best checkpoint: write "
-        f"Metric(name={metric.name!r}, is_higher_better=True)"
-    )
+    return None
 
 
 def _three_axes(setup: Setup) -> str | None:

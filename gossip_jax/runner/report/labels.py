@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from gossip_jax.runner.config import Config, names_of
+from gossip_jax.runner.config import Config, names_of, public
 from gossip_jax.runner.report import colors
 from gossip_jax.runner.report.results import RowRuns, grouped
 from gossip_jax.runner.sweep.table import Table
@@ -27,7 +27,7 @@ def topology(config: Config) -> str:
     """Names the graph and its schedule; empty if the protocol uses no graph."""
     if not config.spec.needs_schedule or config.communication.peers != "graph":
         return ""
-    graph, routes = config.communication.graph, config.communication.routes
+    graph, routes = public(config.settings())["graph"], config.communication.routes
     return graph if routes in (None, "every") else f"{graph}, {routes.replace('_', ' ')}"
 
 
@@ -84,7 +84,7 @@ def _describe(runs: RowRuns, omit: Collection[str]) -> str:
     for name in names_of("result"):
         is_shown = name not in {*hidden, "graph", "routes", "p", "period", "task_info", "protocol_info"}
         if is_shown and any(other[name] != config[name] for other in others):
-            words, value = _SYMBOLS.get(name, name.replace("_", " ")), config[name]
+            words, value = _SYMBOLS.get(name, name.replace("_", " ")), public(config.settings())[name]
             parts.append(words * value if isinstance(value, bool) else f"{words} = {value}")
     return ", ".join(filter(None, parts))
 

@@ -13,10 +13,13 @@ from gossip_jax.runner.util.grids import Grid
 
 def page(results: Results) -> Page:
     """Returns the page for all records of a results folder."""
-    records = {"/".join(path.parts[-3:]): record for path, record in results.records.items()}
+    names = {
+        path: f"{path.parts[-3]}/{results.folder_of(path)}/{path.name}" for path in results.records
+    }
+    records = {names[path]: record for path, record in results.records.items()}
     versions = Counter(_version(record.provenance[0]) or "unknown" for record in records.values())
     counts = ", ".join(f"{version}: {count}" for version, count in sorted(versions.items()))
-    unused = ", ".join(escaping.code_span("/".join(path.parts[-4:])) for path in results.unused)
+    unused = ", ".join(escaping.code_span(f"runs/{names[path]}") for path in results.unused)
     parts = [
         "Results repeat bit-exactly only with the same versions, XLA flags and processor, and as many "
         "cores and CPU devices: the rounding of a matrix product can depend on the number of threads.",

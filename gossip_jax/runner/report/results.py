@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -9,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, from_stored
+from gossip_jax.runner.config import Config, from_stored, public
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import table_file, tuning
 from gossip_jax.runner.sweep.planned_run import expected_settings
-from gossip_jax.runner.sweep.table import Choice, Length, Row, Table, slug
+from gossip_jax.runner.sweep.table import Choice, Length, Row, Table, digest, slug
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import exists, files_below
 
@@ -166,7 +167,10 @@ class Results:
         Raises:
           ValueError: they have different metrics.
         """
-        rows = [Row(str(path), from_stored(record.settings)) for path, record in found.items()]
+        common = os.path.commonpath([os.path.dirname(os.path.abspath(path)) for path in found])
+        rows = [
+            Row(os.path.relpath(path, common), from_stored(one.settings)) for path, one in found.items()
+        ]
         metrics = dict.fromkeys(row.config.task.metric.label for row in rows)
         if len(metrics) > 1:
             raise ValueError(f"runs are compared by one metric; these have {' and '.join(metrics)}")
@@ -195,6 +199,15 @@ class Results:
     def lengths(self, table: Table) -> list[Length]:
         """Returns the lengths of a table's runs, from the longest down."""
         return sorted({runs.length for runs in self.of(table)}, key=_size, reverse=True)
+
+    def folder_of(self, path: Path) -> str:
+        """Returns the name of a record's folder, abridged if it may spell out a private setting."""
+        settings, name = self.records[path].settings, path.parent.name
+        private = [key for key, value in public(settings).items() if value != settings[key]]
+        if not any(f"-{key}" in name for key in private):
+            return name
+        stem = _LENGTH_IN_NAME.sub("", name)
+        return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
     def _add(self, table: Table, row: Row, record: Record) -> None:
         by_length = self._by_row.setdefault((table.group, table.name, row.label), {})
@@ -249,7 +262,7 @@ class Results:
             own = [path for path in paths if metrics[path] == metric]
             longest = max((configs[path] for path in own), key=lambda one: _size(Length.of(one)))
             length = longest.select(("epochs", "steps", "train_examples"))
-            labels = {path: _LENGTH_IN_NAME.sub("", path.parent.name) for path in own}
+            labels = {path: _LENGTH_IN_NAME.sub("", self.folder_of(path)) for path in own}
             rows = {
                 label: Row(label, configs[path].replace(**length)) for path, label in labels.items()
             }

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, names_of
+from gossip_jax.runner.config import Config, names_of, public
 from gossip_jax.runner.report import comparison, plots, provenance
 from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.results import Results, RowRuns
@@ -64,6 +64,7 @@ def _settings(rows: Sequence[RowRuns]) -> Grid:
 
 def _shown(config: Config, name: str) -> str:
     replaced_by = {"dataset": "task", "epochs": "steps"}.get(name)
-    if name.endswith("_info") or config[name] is None or (replaced_by and config[replaced_by]):
+    value = public(config.settings())[name]
+    if name.endswith("_info") or value is None or (replaced_by and config[replaced_by]):
         return ""
-    return " ".join(map(str, config[name])) if isinstance(config[name], tuple) else str(config[name])
+    return " ".join(map(str, value)) if isinstance(value, list) else str(value)

@@ -22,8 +22,9 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.storage import checkpoint_files, leaves, migrations
+from gossip_jax.runner.storage import checkpoint_files, leaves
 from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT
+from gossip_jax.runner.storage.migrations.states import from_format_1, from_format_4
 from gossip_jax.runner.util import progress, strict_json
 from gossip_jax.runner.util.files import brief, copy_contents, past_stale_handles, reason, sync
 from gossip_jax.runner.util.position import Position
@@ -84,9 +85,9 @@ class Checkpoint:
         stored = self.arrays("")
         with _reading(self.path):
             if self.format == 1:
-                return migrations.from_format_1(stored, self.notes.get("settings", {}), like)
+                return from_format_1(stored, self.notes.get("settings", {}), like)
             if self.format == 4:
-                stored = migrations.from_format_4(stored, self.notes.get("settings", {}))
+                stored = from_format_4(stored, self.notes.get("settings", {}))
             for name in [name for name in stored if name.startswith(BEFORE_END)]:
                 stored[name.removeprefix(BEFORE_END)] = stored.pop(name)
             return leaves.to_tree(stored, like)

@@ -14,7 +14,7 @@ import xxhash
 from rich import filesize
 
 import gossip_jax
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, public
 from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import staging
 from gossip_jax.runner.storage.trained_model import TrainedModel
@@ -124,7 +124,9 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
         tensors[name] = np.asarray(leaf, order="C")  # safetensors ignores strides
     described = metadata(model)
     if model.has_frozen:
-        described["frozen"] = "included" if frozen else "omitted"
+        described["frozen"] = (
+            "included" if any(one.partition(".")[0] == "frozen" for one in tensors) else "omitted"
+        )
     with staging.beside(path) as staged:
         try:
             safetensors.numpy.save_file(tensors, staged, described | {_CHECKSUM: _BLANK})
@@ -176,15 +178,15 @@ def write_folder(
 
 def metadata(model: TrainedModel) -> dict[str, str]:
     """Returns the origin and the scores of a model, as the strings that safetensors stores."""
-    config = model.config
+    settings = public(model.config.settings())
     values = {
         _WRITER: gossip_jax.__version__,
         "replica": "mean" if model.worker is None else f"worker {model.worker}",
         "workers": model.workers if model.worker is None else [model.worker],
         "epoch": model.position.epoch,
         "position": model.describe(model.position),
-        "protocol": config.communication.protocol,
-        "settings": config.settings(),
+        "protocol": settings["protocol"],
+        "settings": settings,
     }
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]

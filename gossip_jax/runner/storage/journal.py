@@ -9,8 +9,8 @@ import msgspec
 import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change, portable
-from gossip_jax.runner.storage import frozen, parts, records
-from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage import frozen, leaves, parts, records
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
@@ -54,6 +54,26 @@ class Journal:
         self.confirmed, self.is_unsaved = Position(), False
         self._has_directory = has_directory
         self._last_saved: Position | None = None
+        self._held: tuple[Progress, leaves.Arrays, int] | None = None  # with its number of faults
+
+    def hold(self, progress: Progress) -> bool:
+        """Keeps the best epoch in memory. It is written before the next checkpoint, unless beaten.
+
+        Returns False if it must be saved at once instead: a copy would take much memory, other
+        processes have a part of it, or its score changes if the run ends here.
+        """
+        setup = self.setup
+        if (
+            setup.is_large
+            or setup.group.size > 1
+            or setup.group.snapshots
+            or progress.exchange is not None
+        ):
+            return False
+        self._held = None  # frees the earlier copy first
+        arrays = parts.local_arrays(setup, progress)
+        self._held = progress._replace(state=None, mean=None), arrays, len(self.faults)
+        return True
 
     def start_save(self, progress: Progress) -> None:
         """Starts a background save, once all processes have finished the last one. All must call it.
@@ -61,6 +81,7 @@ class Journal:
         Raises:
           OSError: the previous save failed. Earlier checkpoints are intact.
         """
+        self._save_held(progress)
         group, saved = self.setup.group, self.checkpoints.positions()
         group.barrier(f"the checkpoint of {progress.position}")
         # If the run ends here with an exchange to complete, this epoch gets another score.
@@ -73,6 +94,17 @@ class Journal:
         self._last_saved, self.is_unsaved = progress.position, False
         parts.start_save(self.setup, self.checkpoints, progress, self.notes(progress), spared)
 
+    def _save_held(self, now: Progress) -> None:
+        if self._held is None:
+            return
+        (held, arrays, num_faults), self._held = self._held, None
+        is_final = not now.offset and now.exchange is None
+        is_beaten = is_final and self.ranking.best([held.epoch, now.epoch]) != held.epoch
+        if held.position < now.position and not is_beaten:
+            notes = self.notes(held) | {"faults": self.faults[:num_faults]}
+            notes["metrics"] = [one for one in notes["metrics"] if one["epoch"] <= held.epoch]
+            self.checkpoints.start_save_parts(held.position, {WHOLE: arrays}, notes)
+
     def confirm(self) -> None:
         """Records that all processes have finished the last save."""
         if self._last_saved is not None:
@@ -83,7 +115,7 @@ class Journal:
     @property
     def ranking(self) -> Ranking:
         """Ranks the epochs whose checkpoints may be kept for their validation scores."""
-        metrics = self.metrics if self._has_directory else []
+        metrics = self.metrics if self._has_directory and self.setup.has_validation else []
         return Ranking(metrics, self.provenance, self.setup.config.task.metric)
 
     def add(self, progress: Progress, metrics: EpochMetrics | None) -> None:
@@ -234,6 +266,8 @@ class Journal:
             entry["code"] = code
         if passed := arguments.of(setup.config):
             entry["arguments"] = passed
+        if not setup.has_validation:
+            entry["validated_on_test"] = True
         if setup.about:
             entry["data"] = setup.about
         if setup.preprocessing:

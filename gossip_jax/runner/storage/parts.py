@@ -77,7 +77,7 @@ def start_save(
     spared: Collection[Position],
 ) -> None:
     """Starts to save this process's share of a checkpoint. All processes must call it."""
-    stacked = _local_arrays(setup, progress)
+    stacked = local_arrays(setup, progress)
     if len(setup.local_workers) == setup.config.training.workers:
         checkpoints.start_save_parts(progress.position, {WHOLE: stacked}, notes, spared)
         return
@@ -101,7 +101,7 @@ def start_save(
     )
 
 
-def _local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
+def local_arrays(setup: Setup, progress: Progress) -> leaves.Arrays:
     """Returns the stacked state of this process's workers, in memory that no step overwrites."""
     if snapshots := setup.group.snapshots:
         assert snapshots.position == progress.position

@@ -80,13 +80,9 @@ def different_data(dataset: str, starts: Iterable[Mapping[str, Any]]) -> str:
     The same examples in another order give another split, as another seed does, and are comparable.
     """
     known = [start["data"] for start in starts if start.get("data")]
-    different = {
-        data.get("unordered_sha256") or identity(data): strict_json.dumps(data) for data in known
-    }
-    if len(different) < 2:
+    if len({data.get("unordered_sha256") or identity(data) for data in known}) < 2:
         return ""
-    listed = " and ".join(sorted(different.values()))
-    return f"runs on {dataset} cannot be compared, since their data differ: {listed}"
+    return f"runs on {Path(dataset).name} cannot be compared, since their data differ"
 
 
 @functools.cache  # a commit made while a table runs does not change the code of this process

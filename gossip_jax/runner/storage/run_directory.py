@@ -14,7 +14,7 @@ import numpy as np
 
 from gossip_jax.runner.config import Config, LogName, from_stored, to_stored
 from gossip_jax.runner.elastic.group import ProcessGroup
-from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage import records, trust
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
@@ -144,6 +144,12 @@ class RunDirectory:
         self.read_config()
         stored = strict_json.read(self.path / "config.json")
         return [stored, *stored.get("resumed", ())][-1]
+
+    def is_own(self) -> bool:
+        """Returns whether this user has trained the run. Raises like `read_config`."""
+        return trust.is_own(
+            self.read_config(), strict_json.read(self.path / "config.json").get(trust.KEY)
+        )
 
     def read_config(self) -> Config:
         """Returns the run's settings.
@@ -315,6 +321,8 @@ class RunDirectory:
         settings = to_stored(journal.setup.config)
         started = {name: value for name, value in started.items() if name not in settings}
         content = settings | started | {"resumed": resumed}
+        if journal.setup.config.data.task is not None:
+            content[trust.KEY] = trust.sign(journal.setup.config)
         text = strict_json.dumps(records.with_checksum(content), indent=2)
         write_atomically(self.path / "config.json", text + "\n")
         lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in journal.metrics]

@@ -46,7 +46,7 @@ class Saver:
         self._training_since: float | None = None  # without a pause
         self._saved = Position()
         self._is_first_open = False  # the first save has started, and is not confirmed
-        self._scored: list[int] = []  # the validated epochs that were saved
+        self._best = {*journals[0].checkpoints.epochs()} if keeps_last else set[int]()  # so far
         self._saved_at: float | None = None  # the start of the last save
         # Seconds for which it held up training, to copy or fetch the states; at first, an estimate.
         self._blocked = journals[0].setup.local_bytes / _BYTES_PER_SECOND
@@ -83,7 +83,10 @@ class Saver:
         self._training_since = None
         faults = (fault for journal in self._journals for fault in journal.faults)
         # A replay cannot cross an epoch in which a worker was isolated or restarted.
-        if self.is_due(position) or any(fault["epoch"] == position.epoch for fault in faults):
+        is_due = self.is_due(position) or any(fault["epoch"] == position.epoch for fault in faults)
+        if self._is_best(runs[0]) and not is_due:
+            is_due = not self._journals[0].hold(runs[0])
+        if is_due:
             self._start_save(runs, self._decided_at)
             if is_first_save:
                 self._journals[0].checkpoints.when_saved(self._on_saved)
@@ -124,8 +127,6 @@ class Saver:
         for journal, progress in zip(self._journals, runs, strict=True):
             journal.start_save(progress)
         self._saved_at, self._saved = began, runs[0].position
-        if self._is_validated(self._saved):
-            self._scored.append(self._saved.epoch)
         self._blocked = time.monotonic() - began
 
     def _is_due(self, epoch: int, is_last: bool) -> bool:
@@ -134,17 +135,14 @@ class Saver:
             return True  # the processes have changed
         if every is not None:
             return bool(every) and (is_last or epoch % every == 0)
-        return is_last or self._saved_at is None or self._is_time() or self._is_owed(epoch)
+        return is_last or self._saved_at is None or self._is_time()
 
-    def _is_owed(self, epoch: int) -> bool:
-        """After a timed checkpoint without a score, the next better validation gets one, for --best."""
-        is_unscored = self._saved not in map(Position, self._scored[-1:])
-        if not (is_unscored and self._is_validated(Position(epoch))):
+    def _is_best(self, progress: Progress) -> bool:
+        """Returns whether this pause has the best validation so far, and so must be kept for --best."""
+        if progress.offset or progress.state is None or self._config.output.checkpoint_every == 0:
             return False
-        return self._journals[0].ranking.best([*self._scored, epoch]) == epoch
-
-    def _is_validated(self, position: Position) -> bool:
-        return any(Position(last.epoch) == position for last in self._journals[0].metrics[-1:])
+        self._best = self._journals[0].ranking.worth_keeping(sorted({*self._best, progress.epoch}))
+        return progress.epoch in self._best
 
     def _is_time(self) -> bool:
         checkpoints = [journal.checkpoints for journal in self._journals]

@@ -54,6 +54,9 @@ class TrainedModel:
         self.worker = worker
         self.warnings: list[str] = []
         self._source = _task_source(self.config, task, task_dir)
+        self._is_foreign = not (task or self._may_import(task_dir))
+        if self._is_foreign:
+            self._source = None
         try:
             self._checkpoint = self._select_checkpoint(best)
             notes = self._checkpoint.notes
@@ -71,7 +74,7 @@ class TrainedModel:
 
     @property
     def task(self) -> Task | None:
-        """The user's task, imported. None if it is built in, or is from Python and was not given."""
+        """The user's task, imported. None if it is built in, or must be named and was not."""
         return None if self._source is None else self._source.load()
 
     @property
@@ -100,12 +103,14 @@ class TrainedModel:
 
     def variables(self, frozen: bool = True) -> dict[str, Any]:
         """Returns the model as `load_model` does."""
-        extra = {"frozen": self._frozen} if frozen and self.has_frozen else {}
+        extra = {"frozen": self._frozen} if self._includes_frozen(frozen) else {}
         if self._source is None:
             if self.config.data.task is not None and any(map(_has_class, self._arrays)):
                 self.warnings.append(
-                    "the task was passed from Python, so its classes come back as dicts and lists: "
-                    "pass it again, as in load_model(run, task=task)"
+                    self._not_imported("its classes come back as dicts and lists")
+                    if self._is_foreign
+                    else "the task was passed from Python, so its classes come back as dicts and "
+                    "lists: pass it again, as in load_model(run, task=task)"
                 )
             return (
                 leaves.nested({self._path(name): leaf for name, leaf in self._arrays.items()}) | extra
@@ -116,10 +121,27 @@ class TrainedModel:
     def arrays(self, frozen: bool = True) -> list[tuple[tuple[str | int, ...], np.ndarray]]:
         """Returns each leaf of `variables` with its path. It imports the task only for frozen ones."""
         found = [(self._path(name), leaf) for name, leaf in self._arrays.items()]
-        if frozen and self.has_frozen:
+        if self._includes_frozen(frozen):
             named = leaves.to_host(self._frozen)
             found += [(("frozen", *leaves.path_of(name)), leaf) for name, leaf in named.items()]
         return found
+
+    def _may_import(self, task_dir: Path | None) -> bool:
+        """Returns whether the stored task is ours, this user's, or in the folder that they name."""
+        if self._source is None or registry.is_built_in(self._source.reference):
+            return True
+        return self._directory.is_own() or bool(task_dir and self._source.is_in(task_dir))
+
+    def _includes_frozen(self, is_wanted: bool) -> bool:
+        if is_wanted and self.has_frozen and self._is_foreign:
+            self.warnings.append(self._not_imported("its frozen parameters are left out"))
+        return is_wanted and self.has_frozen and not self._is_foreign
+
+    def _not_imported(self, consequence: str) -> str:
+        return (
+            f"you are not known to have trained this run, so its task is not imported, and "
+            f"{consequence}. If you trust its code, name it: --task {self.config.data.task}"
+        )
 
     def _select_checkpoint(self, best: bool) -> Saved:
         checkpoints = self._directory.checkpoints
@@ -166,6 +188,11 @@ class TrainedModel:
         return f"step {min(step, training.steps)} of {training.steps}"
 
     def _best_epoch(self, notes: Mapping[str, Any], saved: Collection[int]) -> int:
+        if notes["provenance"][-1].get("validated_on_test"):
+            raise ValueError(
+                "the run's task has a stream and no validation set, and its test set must not choose "
+                "the best model: train with Dataset(validation=...)"
+            )
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
         if (best := ranking.best(saved)) is None:
             raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")
@@ -173,8 +200,7 @@ class TrainedModel:
         overall = ranking.best([best, *(one.epoch for one in ranking.metrics)], held_out)
         if overall is not None and overall not in saved:
             self.warnings.append(
-                f"validation was better at {self.describe(Position(overall))}, which has no "
-                f"checkpoint; --checkpoint-every 1 always keeps the best one"
+                f"validation was better at {self.describe(Position(overall))}, which has no checkpoint"
             )
         if any(ranking.held_out(one.epoch) - held_out for one in ranking.metrics):
             self.warnings.append(

@@ -1,20 +1,19 @@
 """`PlannedRun`: one run of a table, with the places of its record and checkpoints."""
 
+import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import exists
-
-CORRECTIONS = ("layerwise", "share_statistics")
-"""Settings that are on by default, but stay off in the rows that an earlier release began."""
 
 Key = tuple[str, str, int]
 """The group, name and seed of a run. Runs with equal keys have the same record."""
@@ -69,23 +68,30 @@ class PlannedRun(NamedTuple):
             return None
         record = records.read(path)
         expected = expected_settings(self.config, record) | numerics.unusual()
-        expected |= self.config.select(self.config.named & {*CORRECTIONS})
         records.require_equal(path, record.settings, expected)
         arguments.require_same(self.config, record.settings, path)
         return record
+
+
+def last_notes(checkpoints: Checkpoints) -> dict[str, Any] | None:
+    """Returns the notes of an unfinished run, if it has readable ones. Resuming reports the others."""
+    with contextlib.suppress(OSError):
+        for position in reversed(checkpoints.positions()):
+            with contextlib.suppress(ValueError, KeyError, TypeError):
+                notes = checkpoints.notes(position, WHOLE)
+                return {"settings": completed(notes["settings"]), "provenance": notes["provenance"]}
+    return None
 
 
 def expected_settings(config: Config, record: Record) -> dict[str, Any]:
     """Returns the settings that a record must have to count as a run of `config`.
 
     It may differ in `on_nan`, which the report marks, in settings that the run does not read, and in
-    those that only a user's code can compare. One from before one of the `CORRECTIONS` counts too.
-    `PlannedRun.record` is stricter: it runs that code, and refuses a record without a correction
-    that the table asks for.
+    those that only a user's code can compare. A run from an earlier release may have its defaults.
     """
     free = ("on_nan", *config.left_to_factories)
     expected = config.settings() | {name: record.settings[name] for name in free}
-    expected |= {name: False for name in CORRECTIONS if record.settings[name] is False}
+    expected |= defaults.kept(config, record.settings)
     different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
     unread = different and different & config.unused
     return expected | {name: record.settings[name] for name in unread}

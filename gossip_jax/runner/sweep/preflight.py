@@ -1,7 +1,7 @@
 """The errors and warnings about a table's runs, which come before the first: a table can take hours."""
 
-import contextlib
 import glob
+import json
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -10,12 +10,13 @@ from typing import Any
 from gossip_jax.runner.console import advice
 from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.revisions import edited, is_outdated
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.claims import Claims
-from gossip_jax.runner.sweep.planned_run import CORRECTIONS, PlannedRun
+from gossip_jax.runner.sweep.planned_run import PlannedRun, last_notes
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.program import Programs
@@ -45,21 +46,26 @@ def check(
       datasets: of the missing runs.
       claims: tells which of them other processes train.
     """
-    missing, errors = [*missing], Errors()
-    warnings = doubts(finished, results, datasets)
-    for name in CORRECTIONS:
-        earlier = _rows_begun_without(name, missing, finished, results, datasets)
-        for index, run in enumerate(missing):
-            if (run.group, run.label) in earlier:
-                missing[index] = run._replace(config=run.config.replace(**{name: False}))
-        for _, label in sorted(earlier):
-            warnings.append(f"{label}: its runs began with {name} = false, and keep that")
+    errors, warnings = Errors(), doubts(finished, results, datasets)
+    kept = _earlier_defaults(missing, finished, results)
+    missing = [
+        run._replace(config=run.config.replace(**kept.get((run.group, run.label), {})))
+        for run in missing
+    ]
+    for (_, label), settings in sorted(kept.items()):
+        listed = ", ".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
+        warnings.append(f"{label}: its runs began with {listed}, and keep that")
     rows: dict[tuple[str, str], list[PlannedRun]] = {}
     for run in missing:
         rows.setdefault((run.group, run.name), []).append(run)
     for seeds in rows.values():
         try:
             setup = set_up(seeds[-1].config, *datasets[seeds[-1].config.source])
+            if seeds[-1].choice and not setup.has_validation:
+                raise ValueError(
+                    "the task has a stream and no validation set, and its test set must not choose "
+                    "among tuned values: give Dataset(validation=...)"
+                )
             warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
         except Exception as error:
             errors.append((seeds, error))
@@ -79,13 +85,11 @@ def doubts(finished: Mapping[PlannedRun, Record], results: Path, datasets: Datas
     return [*outdated, *changed, *_edited_code(finished, results)]
 
 
-def _try_resuming(run: PlannedRun, results: Path, datasets: Datasets) -> bool:
-    """Returns whether a run has checkpoints. Raises ValueError or OSError if it cannot use them."""
-    if not (checkpoints := run.checkpoints(results)).positions():
-        return False
-    setup = set_up(run.config, *datasets[run.config.source])
-    restore.latest([Journal(setup, checkpoints)], lambda text: None)
-    return True
+def _try_resuming(run: PlannedRun, results: Path, datasets: Datasets) -> None:
+    """Raises ValueError or OSError if a run has checkpoints that it cannot use."""
+    if (checkpoints := run.checkpoints(results)).positions():
+        setup = set_up(run.config, *datasets[run.config.source])
+        restore.latest([Journal(setup, checkpoints)], lambda text: None)
 
 
 def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:
@@ -115,22 +119,19 @@ def _edited_code(finished: Mapping[PlannedRun, Record], results: Path) -> Iterat
         )
 
 
-def _rows_begun_without(
-    name: str,
-    missing: Sequence[PlannedRun],
-    finished: Mapping[PlannedRun, Record],
-    results: Path,
-    datasets: Datasets,
-) -> set[tuple[str, str]]:
-    """Returns the group and label of rows that a release without one of the `CORRECTIONS` began."""
-    begun = [run for run, record in finished.items() if record.settings[name] is False]
-    for run in missing:
-        if run.config[name]:
-            without = run._replace(config=run.config.replace(**{name: False}))
-            with contextlib.suppress(Exception):  # `check` reports it
-                if _try_resuming(without, results, datasets):
-                    begun.append(run)
-    return {(run.group, run.label) for run in begun if run.config[name]}
+def _earlier_defaults(
+    missing: Sequence[PlannedRun], finished: Mapping[PlannedRun, Record], results: Path
+) -> dict[tuple[str, str], dict[str, Any]]:
+    """Returns those of the rows that an earlier release began, by group and label."""
+    begun = [(run, record.settings) for run, record in finished.items()]
+    begun += [
+        (run, notes["settings"]) for run in missing if (notes := last_notes(run.checkpoints(results)))
+    ]
+    return {
+        (run.group, run.label): kept
+        for run, settings in begun
+        if (kept := defaults.kept(run.config, settings))
+    }
 
 
 def _changed_data(finished: Mapping[PlannedRun, Record], datasets: Datasets) -> Iterator[str]:

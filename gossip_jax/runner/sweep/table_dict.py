@@ -18,7 +18,7 @@ from gossip_jax.runner.tasks.task import Task
 
 TableSource = str | os.PathLike[str] | Mapping[str, Any]
 
-_OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples")
+_OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples", "aggregate_statistics")
 
 
 def source_of(table: TableSource, task: Task | str | None, data_dir: Path | None) -> Source:

@@ -292,7 +292,10 @@ def _row(label: str, shared: dict[str, Any], row: Any, place: dict[str, Any]) ->
     text_file, directory = given.get("text_file"), place["task_dir"]
     if text_file and directory and text_file.exists() and not (directory / text_file).exists():
         given["task_dir"] = Path.cwd()  # where release 0.2.0 looked for it
-    unused = {name: given.pop(name, None) for name in Config(**given).checked().unused - {*own}}
+    offered = Config(**given).checked()
+    # A protocol with a momentum of its own would otherwise have two.
+    spared = offered.unused | ({"momentum"} if offered.spec.defaults.get("momentum") == 0 else set())
+    unused = {name: given.pop(name, None) for name in spared - {*own}}
     config = Config(**given).checked()
     config.require_effect()
     return Row(

@@ -9,6 +9,7 @@ import importlib.machinery
 import importlib.util
 import inspect
 import multiprocessing
+import os
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -43,6 +44,15 @@ class Source:
           ValueError: it cannot be found, or its code raises; the message names the file and line.
         """
         return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
+
+    def is_in(self, directory: Path) -> bool:
+        """Returns whether the task is a file or a module of a directory, without importing it."""
+        location = self.reference.rpartition(":")[0]
+        if location.endswith(".py"):
+            path = Path(os.path.abspath(directory / Path(location).expanduser()))
+            return path.is_relative_to(os.path.abspath(directory))
+        stem = directory / location.replace(".", "/")
+        return stem.with_suffix(".py").is_file() or (stem / "__init__.py").is_file()
 
 
 class UserCodeError(ValueError):

@@ -2,7 +2,7 @@
 
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,7 +18,8 @@ class Metric:
     Args:
       name: its key in the result of `score`, and in records, as in `rank0_accuracy`.
       label: its name in tables and plots. Default: `name`.
-      is_higher_better: whether the best replica has the highest value.
+      is_higher_better: whether the best replica has the highest value. A task's first metric must say
+        so, unless it is named "loss".
       is_mean: whether a built-in task's `score` returns a sum over examples, to be divided by their
         number. It makes no difference to a `Task`, whose `score` always returns means.
       is_share: whether it lies in [0, 1]; reports show it as a percentage.
@@ -30,7 +31,7 @@ class Metric:
 
     name: str
     label: str = ""
-    is_higher_better: bool = False
+    is_higher_better: bool | None = None
     is_mean: bool = False
     is_share: bool = False
     has_perplexity: bool = False
@@ -92,6 +93,18 @@ class Metric:
     def heading(self) -> str:
         """The label with its unit, for an axis or a column."""
         return f"{self.label} (%)" if self.is_share else self.label
+
+
+def with_directions(metrics: Sequence[Metric]) -> tuple[Metric, ...]:
+    """Returns a task's metrics as a run stores them. ValueError if the first has no direction."""
+    if (first := metrics[0]).is_higher_better is None and first.name != "loss":
+        raise ValueError(
+            f"the task's first metric selects the best model and tuned values, so say which way is "
+            f"better: Metric(name={first.name!r}, is_higher_better=True), or False"
+        )
+    return tuple(
+        dataclasses.replace(one, is_higher_better=bool(one.is_higher_better)) for one in metrics
+    )
 
 
 def significant(value: float, digits: int) -> str:

@@ -16,6 +16,11 @@ TASKS: dict[str, TaskSpec] = {
 """The built-in tasks by name, in the order in which `--help` lists them."""
 
 
+def is_built_in(task: str | None) -> bool:
+    """Returns whether a value of `--task` runs none of a user's code."""
+    return task in (None, finetuning.TASK)
+
+
 def arguments_of(task: str | None) -> Arguments:
     """Describes the arguments of a value of `--task`."""
     return finetuning.ARGUMENTS if task == finetuning.TASK else Arguments()

@@ -26,7 +26,8 @@ class Stream(Protocol):
         """Returns one worker's batches for consecutive steps, counted from 1.
 
         The result is a pytree of arrays [num_steps, batch_size, ...]. It must depend on the arguments
-        alone, which makes resuming bit-exact. The trainer shuffles the examples within one call.
+        alone, which makes resuming bit-exact. The trainer takes the batches as they are, so a step's
+        batch should be the same however the steps are divided into calls.
         """
         ...
 

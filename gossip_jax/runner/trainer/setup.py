@@ -82,6 +82,11 @@ class Setup(NamedTuple):
         return self.stream is not None and not isinstance(self.stream, ShardStream)
 
     @property
+    def has_validation(self) -> bool:
+        """False if the test set is scored during the run for want of one. It then selects nothing."""
+        return self.validation is not self.test
+
+    @property
     def has_own_data(self) -> bool:
         """Whether other processes may have read other data than this one."""
         checksums = {*self.about.get("by_worker", {}).values()}

@@ -178,7 +178,8 @@ CHANGES = {
     "epochs": (3, {}),
     "steps": (3, {}),
     "batch_size": (4, {}),
-    "aggregate_statistics": ("mean", {}),
+    "aggregate_statistics": ("rank0", {}),
+    "shuffle_intervals": (True, {"steps": 8}),
     "seed": (1, {}),
     "optimizer": ("adam", {}),
     "optimizer_args": (("b1=0.5",), {"optimizer": "adam"}),
@@ -213,7 +214,9 @@ EXEMPT = {
     "must not change the model": "accumulate eval_every validate_every",
     "matters only if a worker diverges; see tests/runner/recovery": "on_nan",
     "makes the result depend on timing; see tests/runner/asynchronous": "asynchronous",
-    "needs files; see tests/runner/tasks": "image_size text_file text_encoding text_field",
+    "needs files; see tests/runner/tasks": (
+        "image_size text_file text_encoding text_field partial_reader"
+    ),
     "needs a model that is slow to compile; see tests/runner/tasks": (
         "model text_bytes context layers features"
     ),

@@ -95,7 +95,7 @@ def test_runs_on_different_data_get_a_warning(tmp_path):
     for row, digest in zip(MNIST.select(["AR-4", "EG-4-0.031"]), ("a", "b"), strict=True):
         write_run(tmp_path, MNIST, row, 0.97, provenance={"data": {"sha256": digest}})
     note = comparison.details(read(tmp_path).of(MNIST)).note
-    assert re.search(r'Warning: .*mnist.*{"sha256": "a"} and {"sha256": "b"}', note)
+    assert "Warning: runs on mnist cannot be compared" in note
 
 
 def test_every_cell_of_markdown_and_latex_is_in_its_column(found):

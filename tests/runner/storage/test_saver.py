@@ -27,14 +27,22 @@ class Clock:
         self.epoch, self.faults, self.metrics, self.until = 0, [], [], 0.0
         self.setup = SimpleNamespace(config=Config(**config), group=SINGLE_PROCESS, local_bytes=size)
         self.checkpoints = self
+        self.ranking = SimpleNamespace(worth_keeping=lambda epochs: set())
         self.seconds = 0.0
         self.saver = Saver([self])  # type: ignore[list-item]
         while self.epoch < config["epochs"]:
             self.now += 1
             self.epoch += 1
-            self.saver([SimpleNamespace(epoch=self.epoch, position=Position(self.epoch))])  # type: ignore[arg-type]
+            self.saver(
+                [
+                    SimpleNamespace(
+                        **Position(self.epoch)._asdict(), position=Position(self.epoch), state=()
+                    )
+                ]
+            )  # type: ignore[arg-type]
 
     is_unsaved = False
+    epochs = list
 
     def start_save(self, progress) -> None:
         self.saved.append(progress.epoch)
@@ -90,18 +98,6 @@ def test_the_first_pause_for_a_checkpoint_comes_later_if_the_state_is_large(monk
     while not clock.saver.wish():
         clock.now += 1
     assert clock.now == 60
-
-
-def test_a_checkpoint_within_an_epoch_does_not_displace_that_of_a_better_validation(monkeypatch):
-    clock, kept = Clock(monkeypatch, 0.0, epochs=1, checkpoint_seconds=9.0), []
-    losses = {2: 5, 3: 6, 4: 4, 5: 4}
-    clock.ranking = SimpleNamespace(best=lambda epochs: min(epochs, key=losses.get))
-    for epoch in losses:
-        clock.saver([SimpleNamespace(epoch=epoch - 1, position=Position(epoch - 1, 3))])
-        clock.metrics.append(SimpleNamespace(epoch=epoch))
-        clock.saver([SimpleNamespace(epoch=epoch, position=Position(epoch))])
-        kept += [epoch] * (clock.saved[-1] == epoch)
-    assert kept == [2, 4]
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """A setting chooses the batch-norm statistics with which the mean replica is evaluated."""
 
+from pathlib import Path
 from typing import Any
 
 import flax.linen as nn
@@ -10,6 +11,7 @@ import pytest
 from gossip_jax import metrics
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import classification, datasets
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.program import Programs
@@ -76,15 +78,16 @@ def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean
     assert scored["rank0"] != scored["mean"]
 
 
-def test_the_default_statistics_are_those_of_the_thesis():
+def test_the_default_is_the_mean_except_in_earlier_records_and_in_the_thesis():
     settings = Config().checked().settings()
-    assert settings["aggregate_statistics"] == "rank0"
-    before = {name: value for name, value in settings.items() if name != "aggregate_statistics"}
-    assert completed(before) == settings  # so records made before it was a setting are still found
+    assert settings.pop("aggregate_statistics") == "mean"
+    assert completed(settings)["aggregate_statistics"] == "rank0"
+    (row, *_) = table_file.read(Path("thesis:cifar10_protocols")).rows
+    assert row.config["aggregate_statistics"] == "rank0"
 
 
 def test_a_record_with_other_statistics_belongs_to_another_run(tmp_path):
     settings = Config().checked().settings()
-    other = Config(aggregate_statistics="mean").checked().settings()
-    with pytest.raises(ValueError, match="aggregate_statistics 'rank0' there, 'mean' here"):
+    other = Config(aggregate_statistics="rank0").checked().settings()
+    with pytest.raises(ValueError, match="aggregate_statistics 'mean' there, 'rank0' here"):
         records.require_equal(tmp_path, settings, other)

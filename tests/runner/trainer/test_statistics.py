@@ -88,12 +88,9 @@ def test_a_sampled_run_of_an_earlier_release_continues_without():
 @pytest.mark.parametrize(
     ("settings", "remedy"),
     [
-        ({}, "--share-statistics"),
-        ({"protocol": "dpsgd"}, "--aggregate-statistics mean"),
+        ({}, None),
         ({"participation": 0.5, "share_statistics": False, "shards": "iid"}, "--share-statistics"),
         ({"participation": 0.5}, None),
-        ({"aggregate_statistics": "mean"}, None),
-        ({"shards": "iid"}, None),
     ],
 )
 def test_statistics_that_do_not_fit_the_mean_replica_get_a_warning(settings, remedy):

@@ -23,20 +23,30 @@ class Batches:
     def __init__(self, setup: Setup):
         self._setup = setup
         self._orders: dict[tuple[int, int], np.ndarray] = {}  # int [T, B], by worker and epoch
+        self._size = setup.config.training.batch_size // setup.config.training.workers
+        # A stream has its own order, which does not depend on where the run is evaluated.
+        self._shuffles = setup.stream is None or setup.config.training.shuffle_intervals
 
     def seek(self, steps_done: Mapping[int, int]) -> PyTree:
         """Shuffles the epoch of each worker's next step, and returns a batch or its shapes."""
-        present = self._next_epochs(steps_done)
+        present = self._next_epochs(steps_done) if self._shuffles else []
         self._orders = {key: self._orders[key] for key in present if key in self._orders}
         self._shuffle([key for key in present if key not in self._orders])
         return self._setup.batch
 
     def indices(self, worker: int, steps: np.ndarray) -> np.ndarray:
         """Returns int [steps, B]: the places of the examples of some steps, which share an epoch."""
-        epoch = self._epoch_of(steps[0])
-        if (worker, epoch) not in self._orders:  # a slow worker's epochs end between the run's
-            self._shuffle([(worker, epoch)])
-        return self._orders[worker, epoch][(steps - 1) % self._setup.updates_per_epoch]
+        setup, epoch = self._setup, self._epoch_of(steps[0])
+        within = (steps - 1) % setup.updates_per_epoch
+        if self._shuffles:
+            if (worker, epoch) not in self._orders:  # a slow worker's epochs end between the run's
+                self._shuffle([(worker, epoch)])
+            return self._orders[worker, epoch][within]
+        if not isinstance(setup.stream, ShardStream):
+            return within[:, None] * self._size + np.arange(self._size)
+        first, count = int(steps[0]), int(steps[-1] - steps[0]) + 1
+        chosen = setup.stream.indices(worker, first, count, self._size, setup.config.training.seed)
+        return chosen.reshape(count, self._size)[steps - first]
 
     def take(self, worker: int, steps: np.ndarray, into: list[np.ndarray], at: np.ndarray) -> None:
         """Writes the batches of those steps to the rows `at` of leaves."""
@@ -64,8 +74,7 @@ class Batches:
         return [(worker, self._epoch_of(done + 1)) for worker, done in steps_done.items()]
 
     def _shuffle(self, epochs: Sequence[tuple[int, int]]) -> None:
-        setup, settings = self._setup, self._setup.config.training
-        size = settings.batch_size // settings.workers
+        setup, settings, size = self._setup, self._setup.config.training, self._size
         for epoch in sorted({epoch for _, epoch in epochs}):
             workers, steps = [worker for worker, one in epochs if one == epoch], setup.steps_of(epoch)
             count = len(steps) * size

@@ -117,6 +117,7 @@ class ShardStream:
     def __init__(self, shards: Any):
         """Takes those of a `Partition`."""
         self._shards = shards
+        self._latest: dict[int, tuple[tuple[int, int], np.ndarray]] = {}  # each worker's last order
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -132,8 +133,16 @@ class ShardStream:
         size = len(jax.tree.leaves(self._shards)[0][worker])
         start, count = (first_step - 1) * batch_size, num_steps * batch_size
         passes = range(start // size, (start + count - 1) // size + 1)
-        orders = [np.random.default_rng([seed, worker, one]).permutation(size) for one in passes]
-        return np.concatenate(orders)[start % size :][:count]
+        orders = [self._order(worker, seed, one, size) for one in passes]
+        orders[0] = orders[0][start % size :][:count]
+        return np.concatenate(orders)[:count]
+
+    def _order(self, worker: int, seed: int, number: int, size: int) -> np.ndarray:
+        """Shuffles a pass once, however many calls read it."""
+        if worker not in self._latest or self._latest[worker][0] != (seed, number):
+            order = np.random.default_rng([seed, worker, number]).permutation(size)
+            self._latest[worker] = (seed, number), order
+        return self._latest[worker][1]
 
 
 def read_stream(stream: Stream, settings: TrainingConfig, worker: int, steps: range) -> Any:

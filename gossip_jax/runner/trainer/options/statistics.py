@@ -32,7 +32,7 @@ def check(config: Config, turns: Turns | None) -> None:
     if turns is None or config.spec.needs_schedule:
         raise ValueError(
             f"train: --share-statistics needs a protocol that synchronises all workers periodically, "
-            f"such as local_sgd or diloco; with {config.spec.name}, give --aggregate-statistics mean"
+            f"such as local_sgd or diloco; got {config.spec.name}"
         )
     if config.skips_steps or config["on_nan"] in ("isolate", "restart"):
         raise ValueError(
