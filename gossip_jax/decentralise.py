@@ -2,6 +2,7 @@
 
 import functools
 from collections.abc import Callable, Set
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 import jax
@@ -63,8 +64,8 @@ def decentralise(
 ) -> optax.GradientTransformationExtraArgs:
     """Adds a communication protocol to an optimizer, in the right position: before, after or around it.
 
-    The position matters: Elastic Gossip before the optimizer, or before a `scale(-learning_rate)`,
-    drives replicas apart without an error.
+    The position matters: before the optimizer, or before a `scale(-learning_rate)`, Elastic Gossip
+    would drive replicas apart. So the learning rate belongs in `optimizer`.
 
     With a communication schedule (`draw`), the optimizer decides by itself who communicates at each
     step. Then `update(grads, state, params)` needs no further argument, so it works wherever an optax
@@ -97,7 +98,7 @@ def decentralise(
         protocol always needs a schedule, or `round=`.
       draw: the communication schedule, such as `uniform_peers(num_workers, p)`. Without it, a protocol
         that communicates with peers needs `round=` in each `update`.
-      key: the key of the schedule, equal on all workers. Default: `gj.keys.run_key(0)`. With
+      key: the key of the schedule, equal on all workers. Default: `gj.keys.schedule_key(0)`. With
         `gj.training.rounds_key(N)`, the rounds are those of a trainer run with `--seed N`.
       axis_name: the worker axis of a wrapped protocol, if it is not `"workers"`. Any other protocol
         takes it itself, as in `elastic_gossip(alpha=0.5, axis_name="batch")`.
@@ -112,7 +113,8 @@ def decentralise(
       TypeError: an argument has the wrong type.
       ValueError: optimizer and protocol are swapped, or there is a key without a schedule. In `init`:
         the local optimizer keeps a copy of the parameters that the protocol would not exchange, or
-        accumulates gradients inside a protocol that adds to every update.
+        accumulates gradients inside a protocol that adds to every update. In `update`: an exchange of
+        parameters is chained before the local optimizer, or before a learning rate.
 
     Examples:
       >>> import gossip_jax as gj
@@ -127,8 +129,9 @@ def decentralise(
     if isinstance(optimizer, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
         steps: Any = optimizer
         optimizer = optax.GradientTransformationExtraArgs(steps.init, steps.update)
+    is_wrapped = not isinstance(protocol, Protocol)
     protocol = _checked_protocol(optimizer, protocol)
-    local = _checked_local(optimizer, protocol)
+    local = _checked_local(optimizer, protocol, is_wrapped)
     whole = protocol.join(local)
     if explicit_rounds and draw is not None:
         raise ValueError("decentralise: draw has no effect with explicit_rounds=True; pass only one")
@@ -186,7 +189,7 @@ def _draw_round(
 
     def of_step(step: Array) -> Round:
         # The default key is made only here: a program may create its optimizer before setting up JAX.
-        own = keys.run_key(0) if key is None else key
+        own = keys.schedule_key(0) if key is None else key
         # With the same key, nested protocols would all communicate at the same steps.
         return draw(keys.derive(own, keys.Purpose.ROUNDS, depth) if depth else own, step)
 
@@ -238,15 +241,17 @@ def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
 
 
 def _checked_local(
-    optimizer: optax.GradientTransformation, protocol: Protocol
+    optimizer: optax.GradientTransformation, protocol: Protocol, is_wrapped: bool
 ) -> optax.GradientTransformationExtraArgs:
-    """Returns the local optimizer with an `init` that refuses state which the protocol would miss."""
+    """Returns the local optimizer with an `init` that refuses it if the protocol cannot work."""
 
     def init(params: Any) -> Any:
         state = optimizer.init(params)
         _check_state(state, is_before=protocol.place == "before")
         if protocol.place == "after" and _classes_in(state, _ACCUMULATES):
             _check_accumulating(jax.eval_shape(protocol.init, params))
+        if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
+            _check_master_weights(optimizer, params)
         return state
 
     steps = _accumulation.as_multi_steps(optimizer)
@@ -263,6 +268,7 @@ def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
 
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
         extra_args["outer_rounds"] = extra_args.get("outer_rounds", 0) + 1
+        _order.check_before_exchange(params)
         result = inner.update(updates, state, params, **extra_args)
         _order.note_local_step()
         return result
@@ -302,6 +308,29 @@ def _check_state(state: Any, is_before: bool) -> None:
         )
 
 
+def _check_master_weights(optimizer: optax.GradientTransformation, params: optax.Params) -> None:
+    """Refuses an optimizer that moves 16-bit parameters back to where they were in `init`.
+
+    It is tried on one number. One that cannot run so, as with a mask for a certain model, passes.
+    """
+
+    def first_update(initial: float) -> float:
+        start, moved, grads = (jnp.full(1, value, jnp.bfloat16) for value in (initial, 2, 0))
+        with jax.numpy_dtype_promotion("standard"):
+            return jnp.asarray(optimizer.update(grads, optimizer.init(start), moved)[0]).item()
+
+    dtypes = [getattr(leaf, "dtype", None) for leaf in jax.tree.leaves(params)]
+    if jnp.bfloat16 not in dtypes and jnp.float16 not in dtypes:
+        return
+    with ThreadPoolExecutor(1) as pool:  # another thread is outside the caller's trace and mesh
+        moves_back = pool.submit(lambda: abs(first_update(2) - first_update(1) - 1) < 0.05)
+    if moves_back.exception() is None and moves_back.result():
+        raise ValueError(
+            "decentralise: the local optimizer keeps master weights, which would undo each exchange. "
+            "Put it around decentralise, or keep float32 parameters and cast them in the loss"
+        )
+
+
 def _check_accumulating(protocol_state: Any) -> None:
     if isinstance(protocol_state, _ADDS_TO_UPDATES):
         raise ValueError(
@@ -314,5 +343,5 @@ def _check_accumulating(protocol_state: Any) -> None:
 def _check_key(key: Any) -> None:
     if not isinstance(key, jax.Array):
         raise TypeError(
-            f"decentralise: key must be a key, as gj.keys.run_key(seed) makes it; got {key!r}"
+            f"decentralise: key must be a key, as gj.keys.schedule_key(seed) makes it; got {key!r}"
         )

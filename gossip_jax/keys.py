@@ -12,6 +12,8 @@ from jaxtyping import Integer, Key
 
 from gossip_jax._util._mesh import as_constant
 
+_SCHEDULES = 0x676F7373  # the upper half of their keys; that of `jax.random.key(seed)` is 0
+
 
 class Purpose(enum.IntEnum):
     """The use of a key. Runs are reproducible only if these numbers stay: append, never renumber."""
@@ -36,6 +38,16 @@ def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
     """
     is_traced = isinstance(seed, Tracer)
     data = jnp.array([0, seed if is_traced else operator.index(seed) & 0xFFFF_FFFF], jnp.uint32)
+    return jax.random.wrap_key_data(data, impl="threefry2x32")
+
+
+def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
+    """A key for the rounds of your own loop, which is unrelated to `jax.random.key` of any seed.
+
+    Your loop may split that key, or fold steps and workers into it, without meeting the numbers that
+    decide who communicates. The seed may be traced.
+    """
+    data = jax.random.key_data(run_key(seed)).at[0].set(_SCHEDULES)
     return jax.random.wrap_key_data(data, impl="threefry2x32")
 
 

@@ -1,12 +1,12 @@
 """Checks of the arguments of a protocol's `update`."""
 
-import warnings
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from gossip_jax import axis
+from gossip_jax._core import _order
 from gossip_jax._util._typing import PyTree
 from gossip_jax.mixing import preserves_sum
 from gossip_jax.rounds import Round
@@ -46,6 +46,7 @@ def checked_round(owner: str, params: Any, round: Any, axis_name: str) -> Round:
         )
     check_floating(owner, params)
     check_readable(params, axis_name)
+    _order.check_not_scaled()
     return round
 
 
@@ -56,13 +57,12 @@ def check_readable(params: PyTree, axis_name: axis.AxisName) -> None:
         axis.replica_rows(leaf, workers)
 
 
-def warn_if_masked(owner: str, round: object) -> None:
-    """Warns that a protocol ignores which workers a round marks as inactive, if it may mark any."""
+def refuse_masked(owner: str, round: object) -> None:
+    """For a protocol that counts all workers. Raises ValueError if the round may mark some inactive."""
     if getattr(round, "inactive", None) is not None:
-        warnings.warn(
-            f"{owner} also counts the workers that the round marks as inactive; local_sgd and diloco "
-            f"leave them out",
-            stacklevel=2,
+        raise ValueError(
+            f"{owner} counts all workers, and the round marks some as inactive; local_sgd and diloco "
+            f"can leave them out"
         )
 
 

@@ -1,38 +1,103 @@
-"""Notices, while a step is traced, that a gradient's mean was chained after the local optimizer."""
+"""Notices, while a step is traced, that a protocol was chained on the wrong side of the optimizer."""
 
 import contextvars
+import dataclasses
+import inspect
+import traceback
 import warnings
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
+import jax
+import optax
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_has_stepped = contextvars.ContextVar[bool | None]("has_stepped", default=None)  # None: not watched
+_CHAIN = optax.chain(optax.identity()).update.__code__
+_SCALINGS = optax.scale(1.0).update.__code__, optax.scale_by_schedule(abs).update.__code__
+
+
+@dataclasses.dataclass
+class _Step:
+    """What has happened so far in one call of a user's combination."""
+
+    has_local_step: bool = False
+    exchanged: list[jax.Array] = dataclasses.field(default_factory=list)  # leaves of the parameters
+
+
+_step = contextvars.ContextVar[_Step | None]("step", default=None)  # None: not watched
 
 
 def watched(update: Callable[P, T]) -> Callable[P, T]:
     """Wraps the `update` of a user's own combination of a local optimizer and a protocol."""
 
     def watching(*arguments: P.args, **extra_args: P.kwargs) -> T:
-        token = _has_stepped.set(False)
+        token = _step.set(_Step())
         try:
             return update(*arguments, **extra_args)
         finally:
-            _has_stepped.reset(token)
+            _step.reset(token)
 
     return watching
 
 
+def note_exchange(params: optax.Params | None) -> None:
+    """Notes that the updates of these parameters now hold an exchange."""
+    if step := _step.get():
+        step.exchanged += jax.tree.leaves(params)
+
+
+def check_before_exchange(params: optax.Params | None) -> None:
+    """For the local optimizer. Raises ValueError if it would take an exchange for a gradient."""
+    if (step := _step.get()) and {*map(id, step.exchanged)} & {*map(id, jax.tree.leaves(params))}:
+        raise ValueError(
+            "decentralise: the protocol comes before the local optimizer, which would take the "
+            "exchange for a gradient and push the replicas apart. Put it last: "
+            "lambda local: optax.chain(local, protocol)"
+        )
+
+
+def check_not_scaled() -> None:
+    """For an exchange. Raises ValueError if an enclosing `optax.chain` applies a learning rate later.
+
+    optax tells a transformation nothing of its neighbours, so this reads them from the call stack.
+    """
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code is _CHAIN:
+            links, running = frame.f_locals.get("update_fns", ()), frame.f_locals.get("fn")
+            if running in links and _scales(links[links.index(running) + 1 :], set()):
+                raise ValueError(
+                    "decentralise: optax.chain applies a learning rate after the protocol, which would "
+                    "scale the exchange too and push the replicas apart. Put the learning rate first: "
+                    "decentralise(optax.chain(..., learning rate), protocol, draw)"
+                )
+
+
+def _scales(part: object, seen: set[int]) -> bool:
+    """Whether this is optax's scaling of updates, or holds one in a tuple or in optax's wrappers."""
+    if id(part) in seen:
+        return False
+    seen.add(id(part))
+    if isinstance(part, tuple | list):
+        return any(_scales(item, seen) for item in part)
+    if not (inspect.isfunction(part) and part.__globals__["__name__"].startswith("optax.")):
+        return False
+    if part.__code__ in _SCALINGS or "learning_rate" in inspect.signature(part).parameters:
+        return True  # the latter is an optimizer's factory, in `inject_hyperparams`
+    enclosed = inspect.getclosurevars(part).nonlocals.values()
+    return any(_scales(value, seen) for value in enclosed)
+
+
 def note_local_step() -> None:
     """Notes that the local optimizer has run."""
-    if _has_stepped.get() is False:
-        _has_stepped.set(True)
+    if step := _step.get():
+        step.has_local_step = True
 
 
 def warn_if_after_local_step() -> None:
     """For `all_reduce`."""
-    if _has_stepped.get():
+    if (step := _step.get()) and step.has_local_step:
         warnings.warn(
             "all_reduce after the local optimizer averages its steps, not the gradients, which with "
             "Adam or clipping is another algorithm. Put it first: "

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 import optax
 from jax import Array
 
-from gossip_jax._core import _accumulation, _arguments, _in_place
+from gossip_jax._core import _accumulation, _arguments, _in_place, _order
 from gossip_jax._util._typing import PyTree
 from gossip_jax.axis import AxisName
 from gossip_jax.optimizer import Apply, Optimizer
@@ -123,6 +123,8 @@ def _sharing_round(step: Callable[..., PyTree], axis_name: AxisName) -> Callable
 def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
     def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
         _arguments.check_all_trained(updates, params)
+        _order.note_exchange(params)
+        _order.check_not_scaled()
         return update(updates, state, params, **extra_args)
 
     return checked

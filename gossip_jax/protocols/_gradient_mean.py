@@ -42,7 +42,7 @@ def behind_all_reduce(
     def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> tuple[Any, Any]:
         empty, local_state = state
         _arguments.check_floating(owner, updates)
-        _arguments.warn_if_masked(owner, extra_args.get("round"))
+        _arguments.refuse_masked(owner, extra_args.get("round"))
         is_due = None if is_active is None else is_active(params, extra_args)
         if steps is not None:
             is_last = _accumulation.is_last_micro_step(steps, local_state)

@@ -52,7 +52,7 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
         del params
         axis.bound(axis_name)
         _arguments.check_floating("all_reduce", updates)
-        _arguments.warn_if_masked("all_reduce", extra_args.get("round"))
+        _arguments.refuse_masked("all_reduce", extra_args.get("round"))
         _order.warn_if_after_local_step()
         return exchange.mean(updates, axis_name), state
 

@@ -97,7 +97,7 @@ def elastic_averaging(
 
     def checked(params: Any, round: Any) -> Round:
         round = _arguments.checked_round("elastic_averaging", params, round, axis_name)
-        _arguments.warn_if_masked("elastic_averaging", round)
+        _arguments.refuse_masked("elastic_averaging", round)
         if isinstance(alpha, int | float):
             check_rate(round, alpha, period, phase)
         return round

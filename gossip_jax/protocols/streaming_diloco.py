@@ -177,12 +177,12 @@ class _Stream:
 
     def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
-        _arguments.warn_if_masked(_NAME, round)
+        _arguments.refuse_masked(_NAME, round)
         return self._advance(updates, jax.tree.leaves(params), state, round)
 
     def synchronise(self, params: Any, state: Any, *, round: Any = None, **_: Any) -> tuple[Any, Any]:
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
-        _arguments.warn_if_masked(_NAME, round)
+        _arguments.refuse_masked(_NAME, round)
         return self._advance(params, None, state, round)
 
     def _advance(self, tree: Any, base: Any, state: StreamingState, round: Round) -> tuple[Any, Any]:

@@ -481,3 +481,24 @@ def test_a_step_whose_optimizer_state_is_placed_is_compiled_once(backend, is_pla
         mapped(params, state)
     compiled_anew = any("Compiling" in record.getMessage() for record in caplog.records)
     assert compiled_anew == (not is_placed)
+
+
+@pytest.mark.parametrize(
+    "of_step",
+    [jax.random.fold_in, lambda key, step: jax.random.fold_in(jax.random.split(key)[0], step)],
+    ids=["folded", "split"],
+)
+@pytest.mark.slow_but_one
+def test_the_default_rounds_are_independent_of_a_loops_own_numbers(of_step):
+    optimizer = gj.decentralise(optax.sgd(0.0), gj.gossiping_sgd(), gj.pairing(2, p=1 / 8))
+
+    def worker(params):
+        def step(state, t):
+            key = jax.random.fold_in(of_step(jax.random.key(0), t), gj.worker_index())
+            moved, state = gj.apply_gradients(optimizer, params, state, params)
+            return state, (jax.random.uniform(key), moved != params)
+
+        return jax.lax.scan(step, optimizer.init(params), jnp.arange(1, 2001))[1]
+
+    numbers, has_pulled = jax.device_get(jax.vmap(worker, axis_name="workers")(jnp.arange(2.0)))
+    assert numbers[0][has_pulled[0]].mean() == pytest.approx(0.5, abs=0.1)

@@ -57,16 +57,12 @@ def without() -> float:
 @pytest.mark.parametrize("row", optax_table.ROWS, ids=lambda row: row.expression)
 @pytest.mark.slow_but_one
 def test_a_wrapper_and_a_protocol_do_what_the_table_says(row, without):
+    optimizer = eval(row.expression, NAMES)
     if row.outcome == "refused":
-        optimizer = eval(row.expression, NAMES)
         with pytest.raises(ValueError, match=r"^decentralise: "):
-            optimizer.init(jnp.zeros(5))
-        return
-    distance = apart(eval(row.expression, NAMES))
-    if row.outcome == "agree":
-        assert distance < 0.3 * without
+            apart(optimizer)
     else:
-        assert distance > 1.2 * without
+        assert apart(optimizer) < 0.3 * without
 
 
 def test_the_page_shows_the_rows_that_are_tested():

@@ -47,8 +47,8 @@ def test_an_inactive_worker_keeps_its_compression_error():
 
 
 @pytest.mark.parametrize("protocol", [gj.all_reduce(), gj.elastic_averaging(0.1)])
-def test_a_protocol_that_counts_inactive_workers_warns(protocol):
-    with pytest.warns(UserWarning, match="inactive"):
+def test_a_protocol_that_counts_inactive_workers_refuses_them(protocol):
+    with pytest.raises(ValueError, match="inactive"):
         step(protocol, [0] * 4, [0] * 4, ABSENT)
 
 

@@ -40,11 +40,10 @@ def trained(name):
         "peers": gj.uniform_peers(WORKERS, p=0.5),
         "pairs": gj.pairing(WORKERS, p=1.0, period=50),
     }
-    optimizer = gj.decentralise(
-        optax.sgd(0.05),
-        getattr(gj, name)(**REQUIRED.get(name, {})),
-        schedules.get(rounds, gj.schedules.static(gj.graphs.ring(WORKERS))),
-    )
+    schedule = schedules.get(rounds, gj.schedules.static(gj.graphs.ring(WORKERS)))
+    key = schedule and gj.keys.run_key(0)  # the default of that release
+    protocol = getattr(gj, name)(**REQUIRED.get(name, {}))
+    optimizer = gj.decentralise(optax.sgd(0.05), protocol, schedule, key)
 
     def train(target):
         def step(carry, _):

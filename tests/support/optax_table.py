@@ -11,7 +11,7 @@ class Row(NamedTuple):
 
     wrapper: str
     expression: str
-    outcome: str  # "agree", "apart" or "refused"
+    outcome: str  # "agree" or "refused"
     remark: str
 
 
@@ -30,15 +30,21 @@ ROWS = (
     ),
     Row(
         "scale",
-        "optax.chain(decentralise(optax.identity(), gossip, draw), optax.scale(-0.05))",
-        "apart",
-        "the exchange is scaled by −0.05 as well; put the learning rate inside",
+        "optax.chain(decentralise(optax.scale_by_adam(), gossip, draw), optax.scale(-0.05))",
+        "refused",
+        "the exchange would be scaled by −0.05 as well; put the learning rate inside",
     ),
     Row(
         "sgd",
         "optax.chain(decentralise(optax.identity(), gossip, draw), sgd)",
-        "apart",
-        "gossip before the optimizer pushes replicas apart; put `sgd` inside",
+        "refused",
+        "gossip before the optimizer would push replicas apart; put `sgd` inside",
+    ),
+    Row(
+        "chain",
+        "decentralise(sgd, lambda local: optax.chain(gossip, local), draw)",
+        "refused",
+        "likewise; put `gossip` last",
     ),
     Row(
         "MultiSteps",
@@ -144,7 +150,6 @@ ROWS = (
 
 _SHOWN = {
     "agree": "works",
-    "apart": "**wrong**, without an error",
     "refused": "raises an error",
 }
 
