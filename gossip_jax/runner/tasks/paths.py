@@ -56,9 +56,10 @@ def locate(path: Path, start_dir: Path | None) -> Path:
 
 
 def fingerprint(files: Iterable[Path]) -> str:
-    """Hashes the names, sizes and modification times of files, as a key of what was made from them."""
+    """Hashes the names, sizes and times of change of files, as a key of what was made from them."""
     digest = hashlib.sha256()
     for file in files:
         stat = file.stat()
-        digest.update(b"%s\0%d %d\0" % (bytes(file.absolute()), stat.st_size, stat.st_mtime_ns))
+        version = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns  # `cp -p` keeps the first time
+        digest.update(b"%s\0%d %d %d\0" % (bytes(file.absolute()), *version))
     return digest.hexdigest()

@@ -1,5 +1,7 @@
 """A folder of images keeps its content in every format, depth and orientation, and its splits."""
 
+import struct
+import zlib
 from pathlib import Path
 
 import numpy as np
@@ -78,14 +80,14 @@ def test_every_orientation_is_turned_upright(suffix):
 def test_deep_images_keep_their_shades_on_one_scale(suffix, dtype, scale, offset, capsys):
     images = (RAMP, RAMP // 2)
     found = read(suffix, *((image.astype(float) * scale + offset).astype(dtype) for image in images))
-    np.testing.assert_array_equal(found, images)
+    np.testing.assert_allclose(found, images, 0, 1e-4)
     assert "warning" not in capsys.readouterr().err
 
 
 def test_values_that_are_not_finite_do_not_change_the_scale():
     values = RAMP.astype(np.float32) / 255
     values[0, 1:4] = np.nan, np.inf, -np.inf
-    assert read("tif", values)[0].ravel().tolist() == [0, 0, 255, 0, *range(4, 256)]
+    assert read("tif", values)[0].ravel() == pytest.approx([0, 0, 255, 0, *range(4, 256)], abs=1e-4)
 
 
 @pytest.mark.parametrize("suffix", ["png", "tif", "webp"])
@@ -103,16 +105,99 @@ def test_a_faint_white_line_on_a_transparent_background_stays_visible():
     assert np.count_nonzero(read("png", values)) == 3
 
 
-def test_content_that_is_lost_is_warned_of(capsys):
-    read("tif", RAMP.astype(np.float32), np.where(RAMP, RAMP, np.float32(-99_999)))
-    assert "warning: 1 image(s) keep at most 16 shades" in capsys.readouterr().err
-    read("tif", RAMP, RAMP, save_all=True, append_images=[Image.fromarray(RAMP)])
-    assert "warning: only the first frame" in capsys.readouterr().err
-    Path("deep/a").mkdir(parents=True)
-    twelve_bits = (RAMP.repeat(3).astype(np.uint16) * 16).astype(">u2")
-    Path("deep/a/0.ppm").write_bytes(b"P6 32 8 65535 " + twelve_bits.tobytes())
-    folder.read(Path("deep"), None)
-    assert "warning: the brightest pixel is 16" in capsys.readouterr().err
+def png(values):
+    height, width, channels = values.shape
+    header = struct.pack(">IIBBBBB", width, height, 16, {2: 4, 3: 2, 4: 6}[channels], 0, 0, 0)
+    rows = zlib.compress(b"".join(b"\0" + row.astype(">u2").tobytes() for row in values))
+    return b"\x89PNG\r\n\x1a\n" + b"".join(
+        struct.pack(">I", len(one) - 4) + one + struct.pack(">I", zlib.crc32(one))
+        for one in (b"IHDR" + header, b"IDAT" + rows, b"IEND")
+    )
+
+
+def tiff(values, order="<", is_compressed=False, orientation=1, planes=1):
+    height, width, channels = values.shape
+    content = values.astype(f"{order}u2").tobytes()
+    content = zlib.compress(content) if is_compressed else content
+    tags = {256: width, 257: height, 258: 16, 259: 8 if is_compressed else 1, 262: 2, 273: 8}
+    tags |= {274: orientation, 277: channels, 278: height, 279: len(content), 284: planes}
+    entries = b"".join(struct.pack(f"{order}HHIHH", tag, 3, 1, value, 0) for tag, value in tags.items())
+    start = (b"II" if order == "<" else b"MM") + struct.pack(f"{order}HI", 42, 8 + len(content))
+    return start + content + struct.pack(f"{order}H", len(tags)) + entries + bytes(4)
+
+
+def read_file(name, content, *arguments):
+    Path("photos/a").mkdir(parents=True)
+    Path("photos/a", name).write_bytes(content)
+    return folder.read(Path("photos"), *arguments or [None])["train"].image[0]
+
+
+TEN_BITS = np.random.default_rng(0).permutation(np.linspace(0, 1023, 72).astype(int)).reshape(4, 6, 3)
+OPAQUE = np.dstack([TEN_BITS, np.full((4, 6), 65_535)])
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("0.png", png(TEN_BITS)),
+        ("0.png", png(OPAQUE)),
+        ("0.tif", tiff(OPAQUE)),
+        ("0.tif", tiff(np.rot90(TEN_BITS), orientation=6)),
+        *(("0.tif", tiff(TEN_BITS, order, packs)) for order in "<>" for packs in (False, True)),
+        ("0.ppm", b"P6 6 4 65535 " + TEN_BITS.astype(">u2").tobytes()),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_deep_colours_keep_every_bit(name, content):
+    np.testing.assert_allclose(read_file(name, content), TEN_BITS * 255 / 1023, 0, 1e-4)
+
+
+def test_a_deep_grey_image_with_alpha_keeps_every_bit_on_its_background():
+    grey, alpha = np.array([[0, 1, 1023, 5]]), np.array([[9, 9, 9, 0]])
+    found = read_file("0.png", png(np.dstack([grey, alpha])))
+    assert found.ravel() == pytest.approx([0, 255 / 1023, 255, 255])
+
+
+def test_deep_colours_keep_their_values_when_they_are_scaled():
+    found = read_file("0.png", png(np.full((4, 6, 3), [0, 1, 1023])), 3)
+    np.testing.assert_allclose(found, np.full((3, 3, 3), [0, 255 / 1023, 255]), 1e-6)
+
+
+def test_a_run_of_0_8_keeps_the_upper_byte_of_deep_colours():
+    np.testing.assert_array_equal(read_file("0.png", png(TEN_BITS), None, True), TEN_BITS >> 8)
+
+
+def test_one_bright_image_does_not_flatten_the_others_but_in_a_run_of_0_8():
+    found = read("png", RAMP.astype(np.uint16), RAMP.astype(np.uint16) * 257)
+    assert len(np.unique(found[0])) == 256
+    rounded = folder.read(Path("photos"), None, is_partial=True)["train"].image[..., 0]
+    np.testing.assert_array_equal(rounded, [RAMP > 128, RAMP])
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("0.tif", tiff(TEN_BITS, planes=2), "only as interleaved"),
+        ("0.ppm", b"P3 1 1 65535 1 2 3", "only as interleaved, binary"),
+    ],
+    ids=["planes", "plain"],
+)
+def test_deep_colours_that_cannot_be_read_in_full_are_refused(name, content, message):
+    with pytest.raises(ValueError, match=message):
+        read_file(name, content)
+
+
+def test_content_that_would_be_lost_is_refused():
+    with pytest.raises(ValueError, match="the content of 1 image"):
+        read("tif", RAMP.astype(np.float32), np.where(RAMP, RAMP, np.float32(-3e38)))
+    with pytest.raises(ValueError, match="several frames"):
+        read("tif", RAMP, RAMP, save_all=True, append_images=[Image.fromarray(RAMP)])
+    read("tif", RAMP, RAMP)
+    Path("photos/0/0.dng").touch()
+    folder.read(Path("photos"), None)
+    Path("photos/0/1.dcm").touch()
+    with pytest.raises(ValueError, match=r"1\.dcm: \.dcm is not supported"):
+        folder.read(Path("photos"), None)
 
 
 def classes_of(*folders):
@@ -131,6 +216,7 @@ def classes_of(*folders):
         ("TrainImages", "TEST"),
         ("train2017", "test2017"),
         ("train", "test_set"),
+        ("train", "hold_out"),
         ("seg_train/seg_train", "seg_test/seg_test"),
     ],
 )
@@ -160,13 +246,20 @@ def test_splits_that_cannot_be_used_are_refused(folders, message):
 
 
 @pytest.mark.parametrize(
-    ("folders", "warning"),
+    ("folders", "message"),
     [
-        (("learn/cat", "learn/dog", "check/cat", "check/dog"), "check and learn are taken as classes"),
-        (("cat/train", "cat/test", "dog/train", "dog/test"), "test and train are merged"),
-        (("train/cat", "train/dog", "holdout/cat"), "skipped holdout"),
+        (("learn/cat", "learn/dog", "check/cat", "check/dog"), "either pair may be the classes"),
+        (("cat/train", "cat/test", "dog/train", "dog/test"), "either pair may be the classes"),
+        (("train/cat", "train/dog", "unseen/cat"), "unseen holds images beside train"),
+        (("train/cat", "train/dog", "test"), r"1 image\(s\) have no class"),
     ],
 )
-def test_a_layout_that_may_be_misread_is_warned_of(folders, warning, capsys):
-    classes_of(*folders)
-    assert warning in capsys.readouterr().err
+def test_a_layout_that_would_be_misread_is_refused_but_not_in_a_run_of_0_8(folders, message):
+    with pytest.raises(ValueError, match=message):
+        classes_of(*folders)
+    assert [*folder.read(Path("photos"), None, is_partial=True)] == ["train"]
+
+
+def test_classes_in_train_may_have_the_same_subfolders():
+    found = classes_of(*(f"train/{label}/{time}" for label in "ab" for time in ("day", "night")))
+    assert found == {"train": ["a", "a", "b", "b"]}

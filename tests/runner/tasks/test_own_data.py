@@ -15,7 +15,7 @@ from PIL import Image
 
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.stored import from_stored, to_stored
-from gossip_jax.runner.tasks.images import arrays, folder
+from gossip_jax.runner.tasks.images import arrays, datasets, folder
 from gossip_jax.runner.util import cache
 from tests.support.prepared import write_tfds
 
@@ -127,9 +127,23 @@ def test_a_missing_test_set_is_held_out_and_a_validation_set_is_used():
     assert (np.diff(found.train.label) < 0).any()  # shuffled, for --train-examples
 
 
+@pytest.mark.parametrize("name", ["eval", "dev", "hold_out", "testing"])
+def test_a_test_set_is_found_under_its_other_names_but_not_in_a_run_of_0_8(name):
+    others = {"class_names": NAMES, "image_mean": GREY.mean(axis=0), "about": np.array({})}
+    save(x_test=None, y_test=None, **{f"x_{name}": GREY[TEST], f"y_{name}": LABELS[TEST]}, **others)
+    assert len(datasets.load_own("a.npz", partial_reader=True).train.label) == 20
+    assert_holds(load("a.npz"), GREY)
+
+
+def test_a_copy_of_the_test_set_is_not_validated_on():
+    assert load(save(x_val=GREY[TEST], y_val=LABELS[TEST])).validation is None
+
+
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
+        ({"unseen": GREY[TEST], "answers": LABELS[TEST]}, "unseen looks like inputs"),
+        ({"x_test2": COLOUR[TEST]}, "x_test2 looks like inputs"),
         ({"y_test": None}, "no array y_test .it has x_train, y_train, x_test"),
         ({"y_train": LABELS[:5]}, "24 inputs and 5 labels"),
         ({"x_test": COLOUR[TEST]}, r"\(8, 8, 1\) in the train set, but \(6, 8, 3\)"),
@@ -293,6 +307,19 @@ def test_a_prepared_dataset_may_have_mixed_sizes_and_an_unlabelled_test_set():
     found = load("plants", data_dir="tfds")
     np.testing.assert_array_equal(found.train.image, COLOUR[TRAIN])
     assert (found.test.image.shape, found.test.label.tolist()) == ((1, 6, 8, 3), [1])
+
+
+def test_a_prepared_split_is_found_under_another_name_or_refused():
+    examples = [{"photo": x, "kind": y} for x, y in zip(COLOUR, LABELS, strict=True)]
+    features = {
+        "photo": tfds.features.Image(shape=(6, 8, 3)),
+        "kind": tfds.features.ClassLabel(num_classes=3),
+    }
+    for name in ("dev", "unseen"):
+        write_tfds(Path("tfds"), name, features, {"train": examples[TRAIN], name: examples[TEST]})
+    assert_holds(load("dev", data_dir="tfds"), COLOUR)
+    with pytest.raises(ValueError, match="none of its splits unseen is named as a test set"):
+        load("unseen", data_dir="tfds")
 
 
 def test_a_prepared_drawing_in_white_stays_visible_when_it_is_scaled():

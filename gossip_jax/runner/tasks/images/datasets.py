@@ -154,6 +154,7 @@ def load_own(
     task_dir: Path | None = None,
     image_size: int | None = None,
     built_in: Sequence[str] = NAMES,
+    partial_reader: bool = False,
 ) -> Images:
     """Loads an .npz file, a folder of images, or any prepared classification dataset.
 
@@ -165,6 +166,7 @@ def load_own(
       task_dir: the directory that a relative path starts from.
       image_size: the side of the square that images are scaled to, except in an .npz file.
       built_in: the names to suggest if nothing is found.
+      partial_reader: leave out what version 0.8 did, for its runs.
 
     Raises:
       ValueError: it is not there, is damaged or past a limit, or is no classification dataset.
@@ -181,10 +183,11 @@ def load_own(
             raise ValueError(_not_found(dataset, data_dir, built_in))
         if is_name and data_dir:
             progress.warn(f"--data-dir has no effect: the dataset is read from {path}")
-    splits = version and prepared.read(dataset, where, version, image_size)
+    splits = version and prepared.read(dataset, where, version, image_size, partial_reader)
     with _errors_named(dataset):
-        splits = splits or (folder.read(path, image_size) if path.is_dir() else npz.read(path))
-        return arrays.to_dataset(path.name, splits)
+        if not splits and path.is_dir():
+            splits = folder.read(path, image_size, partial_reader)
+        return arrays.to_dataset(path.name, splits or npz.read(path, partial_reader), partial_reader)
 
 
 def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> str:

@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import hashlib
 import itertools
+import math
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -16,7 +17,8 @@ from PIL import ExifTags, Image, ImageOps
 
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, layout, pixels, shades
+from gossip_jax.runner.tasks.images import arrays, deep, layout, pixels, shades
+from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
 from gossip_jax.runner.util import cache, progress
 from gossip_jax.runner.util.files import brief
@@ -30,7 +32,7 @@ _DECODED_AT_ONCE = 256
 T = TypeVar("T")
 
 
-def read(folder: Path, image_size: int | None) -> dict[str, Examples]:
+def read(folder: Path, image_size: int | None, is_partial: bool = False) -> dict[str, Examples]:
     """Returns the images of each split, labelled by the names of their subfolders.
 
     Hidden files, and files without the extension of an image, are skipped. The result is cached.
@@ -38,21 +40,19 @@ def read(folder: Path, image_size: int | None) -> dict[str, Examples]:
     Args:
       folder: holds CLASS/IMAGE, or train/CLASS/IMAGE and optionally test/ and val/.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
+      is_partial: read as version 0.8 did, for its runs: 8 bits, and without what it cannot use.
 
     Raises:
-      ValueError: there are no classes, or an image is damaged, or a size is past its limit.
+      ValueError: there are no classes, an image is damaged or unusable, or a size is past its limit.
       OSError: a file cannot be read.
     """
-    splits = layout.splits(folder)
+    splits = layout.splits(folder, is_partial)
     files = [file for found in splits.values() for file, _ in found]
-    key = [pixels.REVISION, PIL.__version__, image_size, paths.fingerprint(files)]
+    key = [pixels.REVISION, PIL.__version__, image_size, is_partial, paths.fingerprint(files)]
     name = f"folder-{hashlib.sha256(bytes(folder.resolve())).hexdigest()[:16]}"
-    images = cache.arrays(name, key, lambda: {"images": _decode(files, image_size)})["images"]
-    if (brightest := images.max()) < 64:
-        progress.warn(
-            f"the brightest pixel is {brightest} of 255. Of 16-bit colour images, only the upper 8 "
-            f"bits are read; an .npz file keeps the exact values"
-        )
+    images = cache.arrays(name, key, lambda: {"images": _decode(files, image_size, is_partial)})[
+        "images"
+    ]
     parts = np.split(images, np.cumsum([len(found) for found in splits.values()])[:-1])
     return {
         split: Examples(part, np.array([label for _, label in found]))
@@ -67,27 +67,35 @@ class _Header(NamedTuple):
     has_frames: bool
 
 
-def _decode(files: list[Path], image_size: int | None) -> np.ndarray:
+def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.ndarray:
+    def upright(image: Image.Image) -> Picture:
+        if deep.is_coloured(image) and not is_partial:
+            return deep.colours(image)
+        ImageOps.exif_transpose(image, in_place=True)
+        return np.asarray(image)[..., None] if deep.is_grey(image) else image
+
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of broken metadata, and of sizes that `_opened` checks
         sizes, greys, to_survey, have_frames = zip(*map(_header, files), strict=True)
-        if several := list(itertools.compress(files, have_frames)):
-            progress.warn(
-                f"only the first frame is read of {len(several)} file(s), such as {several[0]}"
+        if (several := list(itertools.compress(files, have_frames))) and not is_partial:
+            raise ValueError(
+                f"{len(several)} file(s) hold several frames, such as {several[0]}; save the frames "
+                f"that are examples as files of their own, or stacks of frames in an .npz file"
             )
         size, channels = pixels.common_size(sizes, image_size), 1 if all(greys) else 3
-        arrays.check_size(len(files) * size[0] * size[1] * channels, "use a smaller --image-size")
         # Threads pay only for large images, but very large ones must not be in memory together.
         largest = max(width * height for width, height in sizes)
         threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // largest) if largest > 2**14 else 1
-        tones = Shades.of(_each(shades.survey, list(itertools.compress(files, to_survey)), threads))
+        surveyed = list(itertools.compress(files, to_survey))
+        tones = Shades.of(_each(lambda one: shades.survey(upright(one)), surveyed, threads), is_partial)
+        shape = len(files), size[1], size[0], channels
+        arrays.check_size(math.prod(shape) * tones.dtype.itemsize, "use a smaller --image-size")
 
         def decode(image: Image.Image) -> np.ndarray:
             image.draft(None, (2 * max(size), 2 * max(size)))  # a JPEG decodes faster if smaller
-            ImageOps.exif_transpose(image, in_place=True)
-            return pixels.to_array(tones.apply(image), size, channels)
+            return pixels.to_array(tones.apply(upright(image)), size, channels)
 
-        images = np.empty((len(files), size[1], size[0], channels), np.uint8)
+        images = np.empty(shape, tones.dtype)
         for index, image in enumerate(_each(decode, files, threads)):
             images[index] = image
     return pixels.without_equal_channels(images)
@@ -112,12 +120,13 @@ def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int)
 
 def _header(file: Path) -> _Header:
     with _opened(file) as image:
+        needs_survey = deep.is_grey(image) or deep.is_coloured(image) or image.has_transparency_data
         # Without the first test, Pillow would decode every PNG to look for the tag.
         orientation = "exif" in image.info and image.getexif().get(ExifTags.Base.Orientation)
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size
         # The further frames of a photo (MPO) are previews or depth maps.
         has_frames = getattr(image, "is_animated", False) and image.format != "MPO"
-        return _Header(size, pixels.is_grey(image), shades.needs_survey(image), has_frames)
+        return _Header(size, pixels.is_grey(image), needs_survey, has_frames)
 
 
 @contextlib.contextmanager

@@ -6,32 +6,50 @@ import unicodedata
 from pathlib import Path
 
 from gossip_jax.runner.tasks import paths
-from gossip_jax.runner.util import progress
 
 _SPLITS = {
     "train": ("train", "training"),
     "validation": ("val", "valid", "validation"),
     "test": ("test", "testing"),
 }
+SPLIT_NAMES = _SPLITS | {
+    "validation": (*_SPLITS["validation"], "dev", "eval", "evaluation"),
+    "test": (*_SPLITS["test"], "holdout", "heldout"),
+}
+"""The names of each split, with those that are no sign of one within a longer name."""
+
 _SUFFIXES = {
     *(".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".avif"),
     *(".ppm", ".pgm", ".pbm", ".pnm"),
 }
+_UNSUPPORTED = {
+    *(".heic", ".heif", ".jp2", ".j2k", ".jxl", ".tga", ".exr", ".hdr", ".dcm", ".dng", ".cr2"),
+    *(".nef", ".arw", ".psd", ".svg"),
+}
 
 
-def splits(folder: Path) -> dict[str, list[tuple[Path, str]]]:
+def split_named(name: str) -> str | None:
+    """Returns the split of which this is a usual name, such as "validation" for dev."""
+    word = re.sub(r"[^a-z0-9]", "", name.lower())
+    return next((split for split, names in SPLIT_NAMES.items() if word in names), None)
+
+
+def splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path, str]]]:
     """Returns the image files of each split, with their classes.
 
+    With `is_partial`, images that cannot be used are skipped, as in version 0.8.
+
     Raises:
-      ValueError: there are no classes, or the splits are ambiguous.
+      ValueError: there are no classes, the splits are ambiguous, or an image has no place in them.
     """
     folder = _unwrapped(folder.resolve())
     roots = _split_folders(folder)
     if not roots or (len(roots) == 1 and not _subfolders(roots["train"])):
         roots = {"train": folder}  # a class may be called "train"
-        _check_classes(folder)
-    elif others := [path.name for path in _subfolders(folder) if path not in roots.values()]:
-        progress.warn(f"skipped {', '.join(others)} in {folder}: not a train, validation or test set")
+        if not is_partial:
+            _check_classes(folder)
+    elif not is_partial:
+        roots = _with_other_folders(folder, roots)
     # Only a repeated name, as in test/test/CLASS, encloses: a split may have a single class.
     roots = {
         split: root / root.name if _subfolders(root) == [root / root.name] else root
@@ -43,9 +61,8 @@ def splits(folder: Path) -> dict[str, list[tuple[Path, str]]]:
             f"{roots['train']} has no images in subfolders; it needs a subfolder for each class, such "
             f"as cat/1.png and dog/1.jpg"
         )
-    for root in roots.values():
-        if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
-            progress.warn(f"skipped {len(loose)} image(s) without a class, such as {loose[0]}")
+    for root in () if is_partial else roots.values():
+        _check_images(root)
     return {split: files for split, files in found.items() if files}
 
 
@@ -76,6 +93,21 @@ def _split_folders(folder: Path) -> dict[str, Path]:
     return {split: first for split, (first,) in found.items()}
 
 
+def _with_other_folders(folder: Path, roots: dict[str, Path]) -> dict[str, Path]:
+    """Adds splits such as holdout, and refuses any other folder of images."""
+    roots = dict(roots)
+    for path in _subfolders(folder):
+        if path in roots.values() or not any(map(_is_image, paths.files(path))):
+            continue
+        if (split := split_named(path.name)) is None or split in roots:
+            raise ValueError(
+                f"{path} holds images beside {', '.join(one.name for one in roots.values())}; merge it "
+                f"into train, val or test, or move it away"
+            )
+        roots[split] = path
+    return {split: roots[split] for split in _SPLITS if split in roots}
+
+
 def _split_named_in(path: Path) -> str | None:
     """Returns the split that a name such as seg_train, TestSet or val2017 refers to."""
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", path.name)
@@ -85,7 +117,7 @@ def _split_named_in(path: Path) -> str | None:
 
 
 def _check_classes(folder: Path) -> None:
-    """Refuses, or warns of, subfolders that are more likely to be splits than classes."""
+    """Refuses subfolders that are more likely to be splits than classes."""
     classes = _subfolders(folder)
     named = {_split_named_in(path) for path in classes}
     if len(named) > 1 and None not in named:
@@ -94,11 +126,29 @@ def _check_classes(folder: Path) -> None:
             f"train/CLASS/IMAGE, and optionally val/ and test/"
         )
     inner = [{path.name for path in _subfolders(one)} for one in classes]
-    if len(inner) > 1 and len(shared := sorted(inner[0] & inner[1])) > 1:
-        progress.warn(
-            f"{classes[0].name} and {classes[1].name} are taken as classes, and their subfolders "
-            f"{shared[0]} and {shared[1]} are merged; splits must be train/CLASS and test/CLASS"
+    shared = sorted(inner[0] & inner[1]) if len(inner) > 1 else []
+    if len(shared) > 1 and split_named(folder.name) != "train":
+        raise ValueError(
+            f"{classes[0].name} and {classes[1].name} in {folder} both hold {shared[0]} and "
+            f"{shared[1]}, so either pair may be the classes; arrange it as train/CLASS, and "
+            f"optionally val/CLASS and test/CLASS"
         )
+
+
+def _check_images(root: Path) -> None:
+    """Refuses images of a split that would be left out."""
+    if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
+        raise ValueError(
+            f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a subfolder for "
+            f"their class, or away"
+        )
+    for folder in _subfolders(root):
+        files = list(paths.files(folder, frozenset([root.resolve()])))
+        # A raw file or a drawing may lie beside the image that was made from it.
+        converted = {file.with_suffix("") for file in files if _is_image(file)}
+        for file in files:
+            if file.suffix.lower() in _UNSUPPORTED and file.with_suffix("") not in converted:
+                raise ValueError(f"{file}: {file.suffix} is not supported; convert it to JPEG or PNG")
 
 
 def _subfolders(folder: Path) -> list[Path]:
@@ -109,10 +159,8 @@ def _labelled_files(root: Path) -> list[tuple[Path, str]]:
     found = []
     for folder in _subfolders(root):
         label = unicodedata.normalize("NFC", os.fsencode(folder.name).decode(errors="replace"))
-        files = list(paths.files(folder, frozenset([root.resolve()])))
+        files = paths.files(folder, frozenset([root.resolve()]))
         found += [(file, label) for file in files if _is_image(file)]
-        if unsupported := [file for file in files if file.suffix.lower() in (".heic", ".heif")]:
-            raise ValueError(f"{unsupported[0]}: HEIC is not supported; convert it to JPEG or PNG")
     return found
 
 

@@ -5,18 +5,24 @@ import re
 import tokenize
 import zipfile
 import zlib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import IO, NamedTuple
 
 import numpy as np
 
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays
+from gossip_jax.runner.tasks.images import arrays, layout
 from gossip_jax.runner.util.files import brief
 
 _INPUTS = ("x", "images", "image", "inputs", "features", "data")
 _LABELS = ("y", "labels", "label", "targets", "target")
-_SPLITS = {"train": ("train", ""), "validation": ("val", "valid", "validation"), "test": ("test",)}
+_SPLITS = layout.SPLIT_NAMES | {"train": ("train", "", "training")}
+_SPLITS_OF_0_8 = {
+    "train": ("train", ""),
+    "validation": ("val", "valid", "validation"),
+    "test": ("test",),
+}
 _BLOCK_BYTES = 2**22
 
 
@@ -27,24 +33,28 @@ class _Header(NamedTuple):
     loaded: np.dtype
 
 
-def read(path: Path) -> dict[str, Examples]:
+def read(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     """Returns the arrays of each split that the file has.
 
     The keys are x_train, y_train, x_test, y_test and optionally x_val, y_val, or common variants such
-    as X_train and train_images. Other keys are ignored.
+    as X_train and train_images. Other arrays, such as class names, are ignored, unless they look like
+    inputs. With `is_partial`, those are ignored too, as in version 0.8.
 
     Raises:
-      ValueError: the file is no .npz, is damaged or too large, lacks a key, or holds pickled objects.
+      ValueError: the file is no .npz, is damaged or too large, lacks a key, or holds pickled objects
+        or inputs of no split.
       OSError: it cannot be read.
     """
     try:
         with zipfile.ZipFile(path) as archive:
-            members = _members(archive.namelist())
+            members = _members(archive.namelist(), _SPLITS_OF_0_8 if is_partial else _SPLITS)
             headers = {}
             for names in members.values():
                 for name, is_input in zip(names, (True, False), strict=True):
                     with archive.open(name) as stream:
                         headers[name] = _header(stream, archive.getinfo(name), is_input)
+            for name in () if is_partial else sorted({*archive.namelist()} - headers.keys()):
+                _check_unused(archive, name, headers[members["train"][0]].shape)
             size = sum(math.prod(one.shape) * one.loaded.itemsize for one in headers.values())
             arrays.check_size(size, "use fewer examples, or save images as uint8")
             return {
@@ -57,7 +67,7 @@ def read(path: Path) -> dict[str, Examples]:
         ) from error
 
 
-def _members(names: list[str]) -> dict[str, tuple[str, str]]:
+def _members(names: list[str], known: Mapping[str, tuple[str, ...]]) -> dict[str, tuple[str, str]]:
     """The names of each split's inputs and labels in the archive."""
     keys = {re.sub(r"[^a-z0-9]", "", name.lower().removesuffix(".npy")): name for name in names}
 
@@ -66,7 +76,7 @@ def _members(names: list[str]) -> dict[str, tuple[str, str]]:
         return next((keys[key] for key in spellings if key in keys), None)
 
     members = {}
-    for split, words in _SPLITS.items():
+    for split, words in known.items():
         inputs, labels = find(_INPUTS, words), find(_LABELS, words)
         if inputs and labels:
             members[split] = inputs, labels
@@ -77,6 +87,24 @@ def _members(names: list[str]) -> dict[str, tuple[str, str]]:
                 f"numpy.savez(FILE, x_train=..., y_train=..., x_test=..., y_test=...)"
             )
     return members
+
+
+def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -> None:
+    """Refuses an array that is not read, if it has the shape or the name of inputs."""
+    key = name.removesuffix(".npy")
+    try:
+        with archive.open(name) as stream:
+            shape, _, dtype, _ = _header(stream, archive.getinfo(name), is_input=True)
+    except ValueError:  # such as a pickled description
+        return
+    words = re.findall(r"[A-Z]?[a-z]+|[A-Z]", key)
+    is_named = len(shape) == len(train) and any(word.lower() in _INPUTS for word in words)
+    is_alike = math.prod(shape[1:]) == math.prod(train[1:]) > 1
+    if dtype.kind in "biuf" and shape[:1] > (1,) and (is_named or is_alike):
+        raise ValueError(
+            f"{key} looks like inputs, but is not its training, validation or test set; name the "
+            f"arrays x_train, y_train, x_val, y_val, x_test and y_test, and leave out other examples"
+        )
 
 
 def _header(stream: IO[bytes], member: zipfile.ZipInfo, is_input: bool) -> _Header:

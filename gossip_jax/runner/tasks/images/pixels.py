@@ -1,4 +1,4 @@
-"""Brings images of mixed sizes and colour modes into one uint8 array."""
+"""Brings images of mixed sizes and colour modes into one array."""
 
 import collections
 import statistics
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 from PIL import Image, ImageOps
 
+from gossip_jax.runner.tasks.images import deep
 from gossip_jax.runner.util import progress
 
 MAX_KEPT_SIDE = 128
@@ -14,10 +15,13 @@ MAX_KEPT_SIDE = 128
 
 DEFAULT_SIDE = 64
 
-REVISION = 2
+REVISION = 3
 """Of the decoding of images: a new one invalidates cached arrays."""
 
 Size = tuple[int, int]  # width, height
+
+Picture = Image.Image | np.ndarray
+"""An image of 8 bits, or the values [height, width, grey or RGB or RGBA] of a deeper one."""
 
 
 def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
@@ -35,15 +39,21 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
 
 def is_grey(image: Image.Image) -> bool:
     """Whether an image's mode has no colours."""
-    return image.mode in ("1", "L", "LA", "F") or image.mode.startswith("I")
+    return image.mode in ("1", "L", "LA") or deep.is_grey(image)
 
 
-def to_array(image: Image.Image, size: Size, channels: int) -> np.ndarray:
-    """Returns an opaque 8-bit image as uint8 [height, width, channels], scaled and centre-cropped."""
-    image = image.convert("L" if channels == 1 else "RGB")
-    if image.size != size:
-        image = ImageOps.fit(image, size, Image.Resampling.BILINEAR)
-    return np.asarray(image).reshape(size[1], size[0], channels)
+def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
+    """Returns an opaque image as [height, width, channels], scaled and centre-cropped."""
+
+    def fitted(one: Image.Image) -> np.ndarray:
+        return np.asarray(
+            one if one.size == size else ImageOps.fit(one, size, Image.Resampling.BILINEAR)
+        )
+
+    if isinstance(image, np.ndarray):
+        bands = [fitted(Image.fromarray(band)) for band in np.moveaxis(image, -1, 0)]
+        return np.broadcast_to(np.stack(bands, axis=-1), (size[1], size[0], channels))
+    return fitted(image.convert("L" if channels == 1 else "RGB")).reshape(size[1], size[0], channels)
 
 
 def without_equal_channels(images: np.ndarray) -> np.ndarray:

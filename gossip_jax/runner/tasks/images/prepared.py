@@ -3,7 +3,7 @@
 import itertools
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,8 @@ from PIL import Image
 
 from gossip_jax.runner.tasks import paths, tfds
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, pixels, shades
+from gossip_jax.runner.tasks.images import arrays, layout, pixels, shades
+from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
 from gossip_jax.runner.util import cache, progress
 
@@ -20,7 +21,9 @@ _SPLITS = ("train", "validation", "test")
 _SIZES_SAMPLED = 200  # images that decide the size, if sizes vary
 
 
-def read(name: str, data_dir: Path, folder: Path, image_size: int | None = None) -> dict[str, Examples]:
+def read(
+    name: str, data_dir: Path, folder: Path, image_size: int | None = None, is_partial: bool = False
+) -> dict[str, Examples]:
     """Returns the labelled splits among train, validation and test. The result is cached.
 
     Args:
@@ -28,14 +31,20 @@ def read(name: str, data_dir: Path, folder: Path, image_size: int | None = None)
       data_dir: where it was looked up, for messages.
       folder: the folder of its version.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
+      is_partial: read as version 0.8 did, for its runs: only those three names, and scaled in 8 bits.
 
     Raises:
       ValueError: it is damaged, too large, or no classification dataset.
       OSError: a file cannot be read.
     """
-    key = [pixels.REVISION, image_size, paths.fingerprint(tfds.files(name, data_dir, folder))]
+    key = [
+        pixels.REVISION,
+        image_size,
+        is_partial,
+        paths.fingerprint(tfds.files(name, data_dir, folder)),
+    ]
     cached = re.sub(r"[^\w.-]", "_", name)
-    found = cache.arrays(cached, key, lambda: _decode(name, data_dir, folder, image_size))
+    found = cache.arrays(cached, key, lambda: _decode(name, data_dir, folder, image_size, is_partial))
     return {
         split: Examples(found[f"{split}_image"], found[f"{split}_label"])
         for split in _SPLITS
@@ -43,7 +52,9 @@ def read(name: str, data_dir: Path, folder: Path, image_size: int | None = None)
     }
 
 
-def _decode(name: str, data_dir: Path, folder: Path, image_size: int | None) -> dict[str, np.ndarray]:
+def _decode(
+    name: str, data_dir: Path, folder: Path, image_size: int | None, is_partial: bool
+) -> dict[str, np.ndarray]:
     found = {}
     with tfds.opened(name, data_dir, folder) as builder:
         if "train" not in builder.info.splits:
@@ -51,22 +62,39 @@ def _decode(name: str, data_dir: Path, folder: Path, image_size: int | None) -> 
                 name, data_dir, f"it has no split train, only {list(builder.info.splits)}"
             )
         inputs, labels = _feature_names(builder.info, name, data_dir)
-        splits = [split for split in _SPLITS if split in builder.info.splits]
+        splits = _stored_names(list(builder.info.splits), is_partial)
         shape, dtype = _input_type(builder, inputs, image_size)
-        total = sum(builder.info.splits[split].num_examples for split in splits)
+        total = sum(builder.info.splits[stored].num_examples for stored in splits.values())
         try:
+            tones = Shades.of(_surveys(builder, splits.values(), inputs, shape), is_partial)
+            dtype = tones.dtype if dtype == np.uint8 else dtype
             arrays.check_size(total * math.prod(shape) * dtype.itemsize, "use a smaller --image-size")
         except ValueError as error:
             raise _unsuitable(name, data_dir, str(error)) from error
-        tones = Shades.of(_surveys(builder, splits, inputs, shape))
-        for split in splits:
-            image, label = _read_split(builder, split, inputs, labels, shape, dtype, tones)
+        for split, stored in splits.items():
+            image, label = _read_split(builder, stored, inputs, labels, shape, dtype, tones)
             if split != "train" and (label == -1).all():  # the labels of some test sets are secret
                 continue
             if not 0 <= label.min() <= label.max() < builder.info.features[labels].num_classes:
                 raise ValueError(f"{split} has labels from {label.min()} to {label.max()}")
             found |= {f"{split}_image": image, f"{split}_label": label}
+        others = [stored for stored in builder.info.splits if stored not in splits.values()]
+    if others and len(splits) == 1 and not is_partial:
+        raise _unsuitable(
+            name,
+            data_dir,
+            f"none of its splits {', '.join(others)} is named as a test set; write a --task",
+        )
+    if others:
+        progress.note(f"{name}: left out the split(s) {', '.join(others)}")
     return found
+
+
+def _stored_names(names: list[str], is_partial: bool) -> dict[str, str]:
+    """The dataset's name of each split, such as dev for validation."""
+    found = {} if is_partial else {layout.split_named(name): name for name in names}
+    found |= {split: split for split in _SPLITS if split in names}
+    return {split: found[split] for split in _SPLITS if split in found}
 
 
 def _feature_names(info: Any, name: str, data_dir: Path) -> tuple[str, str]:
@@ -103,7 +131,7 @@ def _input_type(builder: Any, inputs: str, image_size: int | None) -> tuple[tupl
 
 
 def _surveys(
-    builder: Any, splits: list[str], inputs: str, shape: tuple[int, ...]
+    builder: Any, splits: Iterable[str], inputs: str, shape: tuple[int, ...]
 ) -> Iterator[shades.Survey]:
     """Surveys the images if they must be converted, and may be deep or transparent."""
     feature = builder.info.features[inputs]
@@ -115,7 +143,9 @@ def _surveys(
             yield shades.survey(_picture(np.asarray(example[inputs])))
 
 
-def _picture(values: np.ndarray) -> Image.Image:
+def _picture(values: np.ndarray) -> Picture:
+    if values.dtype != np.uint8:
+        return values
     return Image.fromarray(values[..., 0] if values.shape[-1] == 1 else values)
 
 
@@ -132,7 +162,7 @@ def _read_split(
     image, label = np.empty((total, *shape), dtype), np.empty(total, np.int32)
     for index, example in enumerate(progress.examples(tfds.examples(builder, split), total)):
         one = np.asarray(example[inputs])
-        if one.shape != shape or (len(shape) == 3 and one.dtype.itemsize > dtype.itemsize):
+        if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
             one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
         image[index], label[index] = one, example[labels]
     return Examples(image, label)

@@ -1,16 +1,18 @@
-"""Maps deep and transparent images to opaque bytes, in the same way for a whole dataset."""
+"""Maps deep and transparent images to opaque shades, in the same way for a whole dataset."""
 
 import dataclasses
 from collections.abc import Iterable
 from typing import NamedTuple
 
 import numpy as np
-from PIL import Image, ImageStat
+from PIL import Image, ImageColor, ImageStat
 
+from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.util import progress
 
 _FULL_SCALES = (1, 255, 65_535)
 _LIGHT, _DARK = 208, 47  # mean values of content that vanishes on white, and on black
+_RESOLUTION = 2**-20  # of the range: float32 keeps 16 shades of an image that spans this much
 
 
 class Survey(NamedTuple):
@@ -23,17 +25,13 @@ class Survey(NamedTuple):
     is_dark: bool = False
 
 
-def needs_survey(image: Image.Image) -> bool:
-    """Whether an image's values matter for `Shades.of`. This does not decode it."""
-    return _deep_kind(image) is not None or image.has_transparency_data
-
-
-def survey(image: Image.Image) -> Survey:
+def survey(image: Picture) -> Survey:
     """Returns the range of a deep image, or the brightness of a transparent one."""
-    if kind := _deep_kind(image):
-        values = np.asarray(image)
-        values = values[np.isfinite(values)]
-        return Survey(kind, float(values.min()), float(values.max())) if values.size else Survey()
+    if isinstance(image, np.ndarray):
+        values = image[..., :3][np.isfinite(image[..., :3])]
+        if not values.size:
+            return Survey()
+        return Survey(_kind(image), float(values.min()), float(values.max()))
     rgba = image.convert("RGBA")
     alpha = rgba.getchannel("A")
     if alpha.getextrema() in ((0, 0), (255, 255)):
@@ -44,42 +42,59 @@ def survey(image: Image.Image) -> Survey:
 
 @dataclasses.dataclass(frozen=True)
 class Shades:
-    """How the images of a dataset become opaque bytes."""
+    """How the images of a dataset become opaque, and get one scale."""
 
     ranges: dict[str, tuple[float, float]]
     """The values that become 0 and 255, for each kind of deep image."""
     background: str
+    rounds: bool
+    """Whether deep images are rounded to bytes, as in version 0.8."""
 
     @classmethod
-    def of(cls, surveys: Iterable[Survey]) -> "Shades":
-        """Chooses ranges and a background that keep the content of all surveyed images."""
+    def of(cls, surveys: Iterable[Survey], rounds: bool) -> "Shades":
+        """Chooses ranges and a background that keep the content of all surveyed images.
+
+        Raises:
+          ValueError: no range does.
+        """
         found, ranges = list(surveys), {}
         for kind in ("integer", "float"):
             if spans := [(one.low, one.high) for one in found if one.kind == kind]:
-                ranges[kind] = _range(kind, spans)
+                ranges[kind] = _range(kind, spans, 0 if rounds else _RESOLUTION)
         background = "white"
         if any(one.is_light for one in found):
             background = "grey" if any(one.is_dark for one in found) else "black"
             progress.note(f"transparent pixels become {background}, since some images are light")
-        return cls(ranges, background)
+        return cls(ranges, background, rounds)
 
-    def apply(self, image: Image.Image) -> Image.Image:
-        """Returns an opaque image with 8 bits a channel."""
-        if kind := _deep_kind(image):  # Pillow would clip these at 255
-            low, high = self.ranges.get(kind, (0, 1))
-            values = np.nan_to_num(np.asarray(image, np.float64), nan=low).clip(low, high)
-            return Image.fromarray(np.rint((values - low) * (255 / (high - low))).astype(np.uint8))
+    @property
+    def dtype(self) -> np.dtype:
+        """The type that holds all shades of the dataset."""
+        return np.dtype(np.float32 if self.ranges and not self.rounds else np.uint8)
+
+    def apply(self, image: Picture) -> Picture:
+        """Returns an opaque image with values from 0 to 255, which have fractions if it is deep."""
+        if isinstance(image, np.ndarray):
+            low, high = self.ranges.get(_kind(image), (0, 1))
+            values = np.nan_to_num(image[..., :3].astype(np.float64), nan=low).clip(low, high)
+            values = (values - low) * (255 / (high - low))
+            if self.rounds:
+                return Image.fromarray(np.rint(values[..., 0]).astype(np.uint8))
+            if (alpha := image[..., 3:]).any():  # it too may use only some of its bits
+                opacity, behind = alpha / alpha.max(), ImageColor.getrgb(self.background)[0]
+                values = values * opacity + behind * (1 - opacity)
+            return values.astype(np.float32)
         if image.has_transparency_data:
             behind = Image.new("RGBA", image.size, self.background)
             return Image.alpha_composite(behind, image.convert("RGBA"))
         return image
 
 
-def _deep_kind(image: Image.Image) -> str | None:
-    return "float" if image.mode == "F" else "integer" if image.mode.startswith("I") else None
+def _kind(values: np.ndarray) -> str:
+    return "float" if values.dtype.kind == "f" else "integer"
 
 
-def _range(kind: str, spans: list[tuple[float, float]]) -> tuple[float, float]:
+def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
     """Returns a usual full scale if the values fill half of it, and otherwise their own range."""
     lows, highs = np.array(spans).T
     low, high = float(lows.min()), float(highs.max())
@@ -89,11 +104,10 @@ def _range(kind: str, spans: list[tuple[float, float]]) -> tuple[float, float]:
     if fitting or low == high:
         low, high = (0, fitting[0]) if fitting else (low, low + max(abs(low), 1))
     else:
-        progress.note(f"pixel values from {low:g} to {high:g} are scaled to 256 shades")
-    # Such as beside a value that marks missing data, or beside images of a greater depth.
-    if flat := np.count_nonzero((highs > lows) & (highs - lows < (high - low) / 16)):
-        progress.warn(
-            f"{flat} image(s) keep at most 16 shades, since all share the range {low:g} to {high:g}; "
-            f"an .npz file keeps the exact values"
+        progress.note(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
+    if flat := np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution)):
+        raise ValueError(
+            f"its pixels range from {low:g} to {high:g}, beside which the content of {flat} image(s) "
+            f"vanishes; if such a value marks missing data, replace it by NaN"
         )
     return low, high
