@@ -1,11 +1,14 @@
 """A pretrained model on disk: its architecture, tokenizer and weights."""
 
 import functools
+import hashlib
+import json
 import warnings
 from pathlib import Path
 
 from gossip_jax.runner.tasks.pretrained import architecture, hub, weights
 from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
+from gossip_jax.runner.util import files
 
 
 class Pretrained:
@@ -16,7 +19,7 @@ class Pretrained:
     Args:
       name: a Hugging Face name or a local folder.
       revision: for a Hub model a branch, tag or commit. For a folder, the `revision` that it had
-        earlier, to make sure that its weights are still the same.
+        earlier, to make sure that its weights, config and tokenizer are still the same.
 
     Attributes:
       name: the Hub name, or the absolute path of the folder.
@@ -38,11 +41,19 @@ class Pretrained:
                 stacklevel=2,
             )
         self._expected = revision if self.is_local else None
+        described = (self._expected or "").partition("-")[2]  # runs up to version 0.8 lack this part
+        if described and described != self._description_checksum():
+            raise ValueError(
+                f"the config or the tokenizer in {self.folder} is not that which the run started from"
+            )
 
     @property
     def revision(self) -> str:
-        """Identifies the weights: the commit of a Hub model, or a checksum of a folder's weights."""
-        return self._verified[1] if self.is_local else self.folder.name
+        """The commit of a Hub model, or the checksums of a folder's weights and other files."""
+        if not self.is_local:
+            return self.folder.name
+        checksum = self._verified[1]
+        return self._expected or f"{checksum}-{self._description_checksum()}"
 
     @functools.cached_property
     def tokenizer(self) -> Tokenizer:
@@ -65,14 +76,21 @@ class Pretrained:
         if not self.is_local:
             hub.fetch(self.name, self.revision, patterns)
 
+    def _description_checksum(self) -> str:
+        """Of the config and the tokenizer's files. The weights themselves say if they are quantised."""
+        config = hub.read_json(self.folder / hub.CONFIG) | {"quantization_config": None}
+        found = (file for pattern in hub.TOKENIZER_FILES for file in self.folder.glob(pattern))
+        checksums = {file.name: files.checksum(file) for file in found if file.is_file()}
+        return hashlib.sha256(json.dumps([config, checksums], sort_keys=True).encode()).hexdigest()[:16]
+
     @functools.cached_property
     def _verified(self) -> tuple[weights.Checkpoint, str]:
         self.download(*hub.WEIGHT_FILES)
         checkpoint = weights.Checkpoint(self.folder, self.architecture)
         checksum = checkpoint.checksum()
-        if self._expected not in (None, checksum):
+        if self._expected and checksum != (expected := self._expected.partition("-")[0]):
             raise ValueError(
                 f"the weights in {self.folder} are damaged or are not those that the run started "
-                f"from: their checksum is {checksum}, not {self._expected}"
+                f"from: their checksum is {checksum}, not {expected}"
             )
         return checkpoint, checksum

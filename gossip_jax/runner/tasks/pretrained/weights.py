@@ -17,9 +17,10 @@ import safetensors
 import safetensors.numpy
 from flax import traverse_util
 
+from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.pretrained import bnb, hub, llama, nf4
 from gossip_jax.runner.tasks.pretrained.architecture import Architecture
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util import cache, progress
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -153,7 +154,15 @@ class Checkpoint:
         return traverse_util.unflatten_dict(loaded)
 
     def checksum(self) -> str:
-        """A digest of all weight files. Those from the Hub's cache are verified on the way."""
+        """A digest of all bytes of the weight files. It is cached until one of them changes."""
+        name = f"weights-{hashlib.sha256(bytes(self._folder.resolve())).hexdigest()[:16]}"
+        key = paths.fingerprint(self._files)
+        return str(
+            cache.arrays(name, key, lambda: {"sha256": np.array([self._checksum()])})["sha256"][0]
+        )
+
+    def _checksum(self) -> str:
+        """Files from the Hub's cache are verified on the way."""
         combined, report = hashlib.sha256(), progress.Reporter()
         for file in self._files:
             own, size = hashlib.sha256(), file.stat().st_size

@@ -3,6 +3,7 @@
 import hashlib
 import http.server
 import json
+import os
 import socket
 import threading
 
@@ -13,6 +14,7 @@ from huggingface_hub import constants
 
 from gossip_jax.runner.tasks.pretrained import architecture, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
+from gossip_jax.runner.util import cache
 from tests.support import tiny_llama
 
 NORM = "model.norm.weight"
@@ -128,11 +130,33 @@ def test_changed_weights_are_detected_by_the_revision_and_by_the_hub_cache(tmp_p
     revision, data = Pretrained(str(tmp_path)).revision, file.read_bytes()
     Pretrained(str(tmp_path), revision).checkpoint.load()
     file.write_bytes(data[:-2] + b"\0\0")
-    assert revision in refusal(tmp_path, revision)
+    assert revision[:16] in refusal(tmp_path, revision)
 
     (tmp_path / "blobs").mkdir()
     file.symlink_to(file.rename(tmp_path / "blobs" / hashlib.sha256(data).hexdigest()))
     assert "checksum" in refusal(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["config.json", "tokenizer.json", "tokenizer_config.json"])
+def test_an_edit_beside_the_weights_is_detected_but_not_by_a_run_of_0_8(name, tmp_path):
+    revision = Pretrained(str(tiny_llama.write(tmp_path))).revision
+    (tmp_path / name).write_text(
+        json.dumps(json.loads((tmp_path / name).read_text()) | {"rope_theta": 5})
+    )
+    assert "config or the tokenizer" in refusal(tmp_path, revision)
+    assert Pretrained(str(tmp_path), revision[:16]).revision == revision[:16]
+
+
+def test_weights_are_hashed_again_only_after_a_change(tmp_path, monkeypatch):
+    monkeypatch.setattr(cache, "_place", tmp_path / "cache")
+    file = tiny_llama.write(tmp_path / "model") / "model.safetensors"
+    revision = Pretrained(str(file.parent)).revision
+    with monkeypatch.context() as patch:
+        patch.delattr(weights.Checkpoint, "_checksum")
+        assert Pretrained(str(file.parent)).revision == revision
+    file.write_bytes(file.read_bytes()[:-2] + b"\0\0")
+    os.utime(file, (0, 0))
+    assert Pretrained(str(file.parent)).revision != revision
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
