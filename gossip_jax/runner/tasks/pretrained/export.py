@@ -39,7 +39,7 @@ def write_adapter(
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
-        "base_model_name_or_path": base.name,
+        "base_model_name_or_path": base.folder.name if base.is_local else base.name,
         "revision": None if base.is_local else base.revision,
         "r": lora.rank,
         "lora_alpha": int(lora.alpha) if float(lora.alpha).is_integer() else lora.alpha,
@@ -103,7 +103,7 @@ def write_full(base: Pretrained, params: Any, folder: Path, dtype: str = "float3
 
 
 def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, folder: Path) -> None:
-    """Makes an export tokenise, render and stop as in training."""
+    """Makes an export tokenise, render and stop as in training, and name no folder of this machine."""
     for name, entries in encoder.tokenizer.changes.items():
         if entries:
             _write_json(folder / name, hub.read_json(folder / name) | entries)
@@ -122,6 +122,20 @@ def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, fold
     stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
     if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *stopping.tokens(encoder)])]:
         _write_json(path, generation | {"eos_token_id": ends})
+    for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
+        if (path := folder / name).exists() and (
+            kept := _without_paths(found := hub.read_json(path))
+        ) != found:
+            _write_json(path, kept)
+
+
+def _without_paths(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Drops the entries in which transformers notes from where it has loaded a model."""
+    return {
+        key: _without_paths(value) if isinstance(value, dict) else value
+        for key, value in config.items()
+        if not (key.endswith(("name_or_path", "_file", "cache_dir")) and isinstance(value, str))
+    }
 
 
 def _write_model(

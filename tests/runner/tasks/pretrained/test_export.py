@@ -11,6 +11,7 @@ import safetensors.numpy
 from gossip_jax.runner.tasks.pretrained import export, llama, lora, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.tasks.pretrained.settings import LORA_TARGETS, FinetuneConfig
+from gossip_jax.runner.tasks.pretrained.task import Finetuning
 from tests.support import tiny_llama
 
 LORA = lora.Lora(2, 6.0, ("v_proj", "down_proj"))
@@ -48,6 +49,22 @@ def adapter(base, tmp_path):
 
 def change(path, **fields):
     path.write_text(json.dumps(json.loads(path.read_text()) | fields))
+
+
+@pytest.mark.parametrize("merge", [False, True])
+def test_an_export_names_no_folder_of_this_machine_and_no_prompt(merge, tmp_path):
+    (tmp_path / "client").mkdir()
+    model = tiny_llama.write(tmp_path / "client" / "llama")
+    change(model / "config.json", _name_or_path=str(model))
+    change(model / "tokenizer_config.json", name_or_path=str(model), vocab_file=f"{model}/vocab.json")
+    task = Finetuning(Pretrained(str(model)), FinetuneConfig(prompt="for the client", lora_rank=2))
+    (out := tmp_path / "out").mkdir()
+    task.export(random_adapters(task.lora, task.base), out, merge)
+    assert not [file.name for file in out.iterdir() if b"client" in file.read_bytes()]
+    assert (
+        merge
+        or json.loads((out / "adapter_config.json").read_text())["base_model_name_or_path"] == "llama"
+    )
 
 
 def test_an_export_keeps_every_chat_template_and_a_whole_model_its_licence(tmp_path):

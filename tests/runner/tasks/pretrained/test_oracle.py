@@ -1,5 +1,7 @@
 """Comparisons with transformers, and with a real model from Hugging Face."""
 
+import contextlib
+
 import jax
 import numpy as np
 import pytest
@@ -36,7 +38,8 @@ def test_smollm2_completes_a_sentence(smollm2):
 
 
 @transformers_oracle.installed
-def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp_path):
+def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # an adapter names its base without a path
     folders = [tiny_llama.write(tmp_path / name, name, shards=2) for name in tiny_llama.VARIANTS]
     folders.append(with_head(tmp_path / "own_head", lambda embedding: embedding[::-1]))
     actual = {folder: logits(Pretrained(str(folder)), TOKENS) for folder in folders}
@@ -69,7 +72,10 @@ def assert_as_in_peft(folder, tokens, tmp_path):
     frozen, adapters = task.frozen(), random_adapters(task.lora, task.base)
     task.export(adapters, tmp_path)
     quantise = not task.base.architecture.is_quantised
-    expected, gradients = transformers_oracle.ask(transformers_oracle.qlora, tmp_path, tokens, quantise)
+    with contextlib.chdir(folder.parent):
+        expected, gradients = transformers_oracle.ask(
+            transformers_oracle.qlora, tmp_path, tokens, quantise
+        )
     model = llama.Llama(task.base.architecture, lora_scale=task.lora.scale)
     found = logits_of(model, {"params": frozen, "lora": adapters}, tokens)
     np.testing.assert_allclose(found, expected, atol=1e-3)
@@ -109,7 +115,8 @@ def test_peft_loads_an_adapter_as_advised_if_its_nf4_base_has_bfloat16_layers(tm
     assert "without a dtype" in capsys.readouterr().err
     model = llama.Llama(task.base.architecture, lora_scale=task.lora.scale)
     ours = logits_of(model, {"params": task.frozen(), "lora": adapters}, TOKENS)
-    theirs = transformers_oracle.ask(transformers_oracle.logits_without_dtype, tmp_path, TOKENS)
+    with contextlib.chdir(tmp_path):
+        theirs = transformers_oracle.ask(transformers_oracle.logits_without_dtype, tmp_path, TOKENS)
     assert np.linalg.norm(ours - theirs) < 0.1 * np.linalg.norm(ours)  # theirs are in bfloat16
 
 
