@@ -1,8 +1,10 @@
-"""The passes of `gossip-jax finetune` over its data, of which each machine may have its own."""
+"""The context and the passes of `gossip-jax finetune`, where each machine may have its own data."""
 
 import secrets
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any, Literal, NamedTuple
 
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic import survey
@@ -14,24 +16,60 @@ from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import announce
 
 _MANY_PASSES = 10
+_RETRY_INTERVAL = 0.5  # seconds
 
 
-def agreed_texts(own: Text, processes: ProcessOptions, counts: Sequence[int]) -> list[Text]:
-    """Waits for the other processes, which have `counts` workers, and returns each worker's text.
+class Reading(NamedTuple):
+    """This machine's text, as it is cut into sequences of `context` tokens."""
 
-    A process that joins a run gets the texts of that run. Raises like `survey.take`.
+    text: Text
+    context: int
+    context_is: Literal["fixed", "least", "most"]  # records need so much; plain text may take less
+
+
+class Agreement(NamedTuple):
+    """What the processes of a run have agreed on."""
+
+    context: int  # if it is not this process's, the process must read its text again, and ask again
+    texts: list[Text]  # of each worker
+    begun: Mapping[str, Any] | None = None  # the settings of the run, if this process joins one
+
+
+def agree(own: Reading, processes: ProcessOptions, counts: Sequence[int]) -> Agreement:
+    """Waits for the other processes, which have `counts` workers, to read their texts in one context.
+
+    Raises like `survey.take`.
     """
-    report = Data(processes.process_id or 0, own.name, own.sequences, secrets.token_hex(8))
-    reports, fixed = survey.take(processes, report)
-    if fixed is not None:  # if they are of another run, the coordinator will name the difference
-        texts = readers.decode(settings.by_name(fixed.get("task_args", ())).get("worker_texts", ""))
-        return texts if len(texts) == sum(counts) else [own] * sum(counts)
+    text, sender = own.text, secrets.token_hex(8)
+    report = Data(processes.process_id or 0, *text, sender, own.context, own.context_is)
+    while True:
+        reports, begun = survey.take(processes, report)
+        if begun is not None:  # if it is another run, the coordinator will name the difference
+            texts = readers.decode(settings.by_name(begun.get("task_args", ())).get("worker_texts", ""))
+            return Agreement(
+                own.context, texts if len(texts) == sum(counts) else [text] * sum(counts), begun
+            )
+        context = _common_context(reports.values())
+        if own.context_is != "fixed" and own.context != context:
+            return Agreement(context, [])
+        if all(one.context == context or one.context_is == "fixed" for one in reports.values()):
+            break
+        time.sleep(_RETRY_INTERVAL)
     known = {process: Text(one.name, one.size) for process, one in reports.items()}
-    return [
+    texts = [
         known.get(process, Text(f"process{process}", 0))
         for process, count in enumerate(counts)
         for _ in range(count)
     ]
+    return Agreement(own.context, texts)
+
+
+def _common_context(reports: Iterable[Data]) -> int:
+    """The context that a user gave; or else that of the longest record, or of the shortest text."""
+    contexts = {"fixed": list[int](), "least": list[int](), "most": list[int]()}
+    for one in reports:
+        contexts[one.context_is].append(one.context)
+    return max(contexts["fixed"] or contexts["least"] or [min(contexts["most"])])
 
 
 def recorded_texts(own: Text, run: Path, num_workers: int) -> list[Text]:
@@ -57,7 +95,7 @@ def show(config: Config, own: Text, texts: Sequence[Text], epochs: float | None)
         f"steps: {steps:,} of {batch_size} sequences, {bound}{passes:,.2f} passes over this data{part}"
     )
     warning = "warning: in so many passes, the model may learn the data by heart"
-    if passes > _MANY_PASSES and epochs is None:
-        announce(f"{warning}; give --epochs 3")
+    if round(passes) > _MANY_PASSES and steps > 1 and epochs is None:
+        announce(f"{warning}; leave out --steps, or give --epochs")
     elif part and epochs and passes > max(_MANY_PASSES, 2 * epochs):
         announce(f"{warning}; --epochs counts the passes over another machine's longer text")

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -67,7 +67,7 @@ class _Training(TrainingConfig):
     """Number of workers, W, or auto: one for each device, and at least two."""
 
     steps: int | None = None
-    """Number of training steps. Default: 1000."""
+    """Number of training steps. Default: about three passes over the data, and at most 1000."""
 
     epochs: float | None = None  # pyright: ignore[reportIncompatibleVariableOverride]
     """Instead of --steps: the number of passes that the workers together make over the data. If
@@ -98,7 +98,7 @@ class _Optimizer(OptimizerConfig):
     constant."""
 
     warmup: int | None = None
-    """Number of warm-up steps. Default: 10."""
+    """Number of warm-up steps. Default: 10, but at most a tenth of a run of the default length."""
 
     clip: float | None = None
     """Clip gradients to this global norm; 0 disables clipping. Default: 1."""
@@ -147,7 +147,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for module in ("huggingface_hub", "jinja2", "tokenizers"):
             extras.require(module, "finetune", _PROGRAM)
         if options.output.resume is None:
-            config, processes = _new_run(_as_started(options))
+            config, processes = _new_run(options)
             config = config.as_typed(sys.argv[1:] if arguments is None else arguments)
         else:
             config, processes = _resumed_run(options.output.resume, arguments), options.processes
@@ -167,9 +167,8 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
 
 def _new_run(options: Options) -> tuple[Config, ProcessOptions]:
     """Checks the settings, shows the data, downloads the model, and compares the processes' texts."""
-    from gossip_jax.runner.tasks.pretrained import hub, lora, task  # these need the extra
-    from gossip_jax.runner.tasks.pretrained.model import Pretrained
-
+    begun = _stored_settings(options.output)
+    options = _as_begun(options, begun)
     if not options.model or options.text.text_file is None:
         raise ValueError(f"give a model and a text: {_PROGRAM} MODEL --text-file FILE")
     for name, path in (
@@ -181,69 +180,126 @@ def _new_run(options: Options) -> tuple[Config, ProcessOptions]:
     if None not in (options.training.steps, options.training.epochs):
         raise ValueError("give --steps or --epochs, not both")
     options = _with_commits(options)
-    base = Pretrained(options.model, options.finetuning.revision or None)
-    finetuning = task.Finetuning(base, lora.pinned(options.finetuning))
-    config = _configured(options, options.training.steps)
+    finetuning, own = _read(options)
+    _fetch_weights(finetuning, options.text.dry_run)  # before other processes wait for this one
+    config, processes = _configured(options, options.training.steps), options.processes
+    texts = [own.text] * config.training.workers
+    if processes.is_distributed and options.text.dry_run:
+        announce("a dry run finds the context, steps and passes as if all machines had this data")
+    elif processes.is_distributed and not config.asynchrony.asynchronous:  # which `train.run` refuses
+        processes = discovery.resolve(processes.checked())
+        counts = train.workers_per_process(config, processes)
+        while (agreed := _passes.agree(own, processes, counts)).context != own.context:
+            announce(f"reading the data again, since the machines agree on --context {agreed.context}")
+            finetuning, other = _read(_with_context(options, agreed.context), must_fit=True)
+            own = other._replace(context_is=own.context_is)
+        texts = agreed.texts
+        if begun is None and agreed.begun is not None and agreed.begun.get("task") == settings.TASK:
+            # The coordinator's settings lack the arguments that suit only one machine.
+            local = [f"{name}={getattr(options.finetuning, name)}" for name in settings.ARGUMENTS.local]
+            begun = {**agreed.begun, "task_args": [*agreed.begun["task_args"], *local]}
+            is_auto, options = options.finetuning.context == "auto", _as_begun(options, begun)
+            announce("reading the data again, with the settings of the run that has begun")
+            finetuning, own = _read(options, must_fit=is_auto)
+            texts = texts if len({*texts}) > 1 else [own.text] * len(texts)
+    steps, epochs, batch_size = options.training.steps, options.training.epochs, config["batch_size"]
+    if epochs is not None:
+        steps = readers.steps_for(epochs, texts, batch_size)
+    elif steps is None:
+        steps = readers.default_steps(texts, batch_size, settings.DEFAULT_STEPS)
+        options = _with_warmup(options, min(settings.DEFAULT_WARMUP, steps // 10))
+    config = _configured(options, steps)
+    _passes.show(config, own.text, texts, epochs)
+    if options.text.dry_run:
+        return config, processes
+    settled = dataclasses.replace(
+        _as_stored(finetuning.config),
+        revision=finetuning.base.revision,
+        chat_date=finetuning.encoder.template.date if finetuning.has_chats else "",
+        worker_texts=readers.encode(texts),
+    )
+    arguments = settings.to_task_args(
+        finetuning.base.name, settled, begun["task_args"] if begun else ()
+    )
+    return config.replace(task=settings.TASK, task_args=arguments), processes
+
+
+def _read(options: Options, must_fit: bool = False) -> tuple["Finetuning", _passes.Reading]:
+    """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
+    from gossip_jax.runner.tasks.pretrained import lora, task  # these need the extra
+    from gossip_jax.runner.tasks.pretrained.model import Pretrained
+
+    own, config = lora.pinned(options.finetuning), _configured(options, options.training.steps)
+    finetuning = task.Finetuning(Pretrained(options.model, own.revision or None), own)
     config.replace(task="finetune", task_object=finetuning.task()).checked()
-    text = _show_data(finetuning, config, options)
-    if not options.text.dry_run:
-        base.download(*hub.WEIGHT_FILES)  # before other processes wait for this one
-    with contextlib.suppress(*[ValueError] * options.text.dry_run):  # which needs no weights
+    reading = _show_data(finetuning, config, options, must_fit)
+    return finetuning, reading if options.finetuning.context == "auto" else reading._replace(
+        context_is="fixed"
+    )
+
+
+def _fetch_weights(finetuning: "Finetuning", is_dry_run: bool) -> None:
+    """Downloads the weights, and warns of what they cannot learn."""
+    from gossip_jax.runner.tasks.pretrained import hub
+
+    base = finetuning.base
+    if not is_dry_run:
+        base.download(*hub.WEIGHT_FILES)
+    with contextlib.suppress(*[ValueError] * is_dry_run):  # which needs no weights
         for token in finetuning.unlearnable():
             announce(
                 f"warning: answers end with {token!r}, which this model has not been trained on, and "
                 f"LoRA cannot learn: the result will not stop. Use the model's instruction-tuned "
                 f"version, --lora-rank 0, or a --chat-template that ends answers with its eos_token"
             )
-    has_stale_config = base.architecture.is_quantised and not (
-        options.text.dry_run or base.is_quantised
-    )
-    if has_stale_config:
+    if base.architecture.is_quantised and not (is_dry_run or base.is_quantised):
         announce(
             f"warning: the weights of {base.name} are not quantised, so the quantization_config in its "
             f"{hub.CONFIG} is ignored. Remove it before you load an adapter for this model in PEFT"
         )
-    processes, texts = options.processes, [text] * config.training.workers
-    if processes.is_distributed and options.text.dry_run:
-        announce("a dry run counts the steps and passes as if all machines had this data")
-    elif processes.is_distributed and not config.asynchrony.asynchronous:  # which `train.run` refuses
-        processes = discovery.resolve(processes.checked())
-        texts = _passes.agreed_texts(text, processes, train.workers_per_process(config, processes))
-    if (epochs := options.training.epochs) is not None:
-        config = _configured(options, readers.steps_for(epochs, texts, config.training.batch_size))
-    _passes.show(config, text, texts, epochs)
-    if options.text.dry_run:
-        return config, processes
-    date = finetuning.encoder.template.date if finetuning.has_chats else ""
-    own = dataclasses.replace(
-        _as_stored(finetuning.config),
-        revision=base.revision,
-        chat_date=date,
-        worker_texts=readers.encode(texts),
-        # Where it makes no difference, the settings equal those of a run that 0.6.0 started.
-        legacy_weights=not has_stale_config and config["optimizer"] != "muon",
-    )
-    return config.replace(
-        task=settings.TASK, task_args=settings.to_task_args(base.name, own)
-    ), processes
 
 
-def _as_started(options: Options) -> Options:
-    """Keeps the commits and the date with which a run that `--if-exists resume` finds has begun."""
-    path = resume.stored_run(options.output)
+def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
+    """Returns those of the fine-tuning run that `--if-exists resume` finds, if there is one."""
+    path = resume.stored_run(output)
     if path is None or (stored := resume.stored_config(path)).data.task != settings.TASK:
+        return None
+    return stored.select(("task_args", "text_file", "steps", "eval_every", "warmup"))
+
+
+def _as_begun(options: Options, begun: Mapping[str, Any] | None) -> Options:
+    """Takes what the flags leave open from the settings of a run that has begun."""
+    if begun is None:
         return options
-    (_, begun), text, own = (
-        settings.from_task_args(stored.data.task_args),
-        options.text,
-        options.finetuning,
+    _, before = settings.from_task_args(begun["task_args"])
+    text, own, training = options.text, options.finetuning, options.training
+    if datasets.is_pinned_as(begun.get("text_file"), text.text_file):
+        text = dataclasses.replace(text, text_file=begun["text_file"])
+    unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
+    unset += [name for name in ("context", "eval_sequences") if getattr(own, name) == "auto"]
+    unset += ["eval_file"] * datasets.is_pinned_as(before.eval_file, own.eval_file)
+    kept = {name: getattr(before, name) for name in (*unset, *settings.OF_EARLIER_RUNS)}
+    if training.steps is None and training.epochs is None:
+        training = dataclasses.replace(training, steps=begun["steps"])
+    if training.eval_every is None:
+        training = dataclasses.replace(training, eval_every=begun["eval_every"])
+    options = _with_warmup(options, begun["warmup"])
+    own = dataclasses.replace(own, **kept)
+    return dataclasses.replace(options, text=text, finetuning=own, training=training)
+
+
+def _with_context(options: Options, context: int) -> Options:
+    return dataclasses.replace(
+        options, finetuning=dataclasses.replace(options.finetuning, context=context)
     )
-    if datasets.is_pinned_as(stored.data.text_file, text.text_file):
-        text = dataclasses.replace(text, text_file=stored.data.text_file)
-    kept = {name: getattr(begun, name) for name in ("revision", "chat_date") if not getattr(own, name)}
-    if datasets.is_pinned_as(begun.eval_file, own.eval_file):
-        kept["eval_file"] = begun.eval_file
-    return dataclasses.replace(options, text=text, finetuning=dataclasses.replace(own, **kept))
+
+
+def _with_warmup(options: Options, default: int) -> Options:
+    if options.optimization.warmup is not None:
+        return options
+    return dataclasses.replace(
+        options, optimization=dataclasses.replace(options.optimization, warmup=default)
+    )
 
 
 def _with_commits(options: Options) -> Options:
@@ -266,9 +322,11 @@ def _configured(options: Options, steps: int | None) -> Config:
     return Config(**given | {name: value for name, value in defaults.items() if given[name] is None})
 
 
-def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> readers.Text:
+def _show_data(
+    finetuning: "Finetuning", config: Config, options: Options, must_fit: bool = False
+) -> _passes.Reading:
     """Reads the data and prints what it holds."""
-    from gossip_jax.runner.tasks.pretrained import summary
+    from gossip_jax.runner.tasks.pretrained import splits, summary
 
     data, epochs, batch_size = config.data, options.training.epochs, config.training.batch_size
     if epochs is not None and not 0 < epochs <= 1e6:
@@ -277,12 +335,14 @@ def _show_data(finetuning: "Finetuning", config: Config, options: Options) -> re
         cache.use()
     path = data.text_file and paths.locate(data.text_file, data.task_dir)
     texts = finetuning.read(path, data.text_encoding, data.text_field)
+    context = finetuning.encoder.context
+    if must_fit:
+        splits.require_fit(texts, context, "the context of the run")
     dataset = finetuning.split(texts)
     announce(summary.describe(texts, dataset, finetuning.encoder))
     dataset.train.require_batch(batch_size // config.training.workers)
-    if options.processes.is_distributed and options.finetuning.context == "auto":
-        announce("all machines must agree: if their data differ, give a number for --context")
-    return readers.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
+    text = readers.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
+    return _passes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
 
 
 def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
@@ -298,8 +358,9 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
     options = _parse(arguments, Options(model, finetuning=own, **groups))
     given = {**vars(_as_stored(options.finetuning))}
     # The flags that started the run mean what they meant then.
-    if given["context"] == "auto":
-        given["context"] = own.context
+    given |= {
+        name: getattr(own, name) for name in ("context", "eval_sequences") if given[name] == "auto"
+    }
     if datasets.is_pinned_as(own.eval_file, given["eval_file"]):
         given["eval_file"] = own.eval_file
     arguments = _with_moved_paths(stored.data.task_args, given | {"model": hub.absolute(options.model)})
@@ -324,7 +385,7 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
         from gossip_jax.runner.tasks.pretrained.model import Pretrained
 
         finetuning = task.Finetuning(Pretrained(model, own.revision or None), own)
-        text, epochs = _show_data(finetuning, config, options), options.training.epochs
+        text, epochs = _show_data(finetuning, config, options).text, options.training.epochs
         workers, batch_size = stored.training.workers, stored.training.batch_size
         texts = readers.decode(own.worker_texts) or _passes.recorded_texts(text, path, workers)
         # Up to 0.5.0, --epochs took all texts for one. The value that started a run keeps its length.

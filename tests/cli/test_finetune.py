@@ -13,14 +13,14 @@ import pytest
 import safetensors.numpy
 import scipy.special
 
-from gossip_jax.cli import export, finetune
+from gossip_jax.cli import _passes, export, finetune
 from gossip_jax.runner import load_model, resume
 from gossip_jax.runner.config import portable
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.elastic import survey
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.messages import Data, Inventory
-from gossip_jax.runner.tasks.pretrained import llama, loss, weights
+from gossip_jax.runner.tasks.pretrained import llama, loss, token_cache, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.optimizer import local_optimizer
@@ -64,6 +64,10 @@ def exported(called):
         return run / name
 
     return write
+
+
+def long_chat(words):
+    return {"messages": chats.turns("peer?", "sends " * words)}
 
 
 def scores_of(run):
@@ -162,10 +166,12 @@ def test_full_fine_tuning_in_bfloat16_with_fsdp_and_accumulation_exports_its_mod
         (["model", "--text-file", "chats.jsonl", *SMALL], "line 1: the model has no chat template"),
         (["model", "--text-file", "chats.jsonl", *SMALL, "--chat-template", "absent"], "No such file"),
         (["model", "--text-file", "chats.jsonl", "--context", 4, *TEMPLATE], "exceed --context 4"),
+        (["model", "--text-file", "long.jsonl", *TEMPLATE], "give --context 128 to leave them out"),
     ],
 )
 def test_bad_input_gives_one_line_and_no_run_directory(command, tmp_path, arguments, expected):
     (tmp_path / "short.txt").write_text(tiny_llama.text(1))
+    chats.write_lines(tmp_path / "long.jsonl", [*chats.questions(60), long_chat(200)])
     file = tiny_llama.write(tmp_path / "damaged") / "model.safetensors"
     file.write_bytes(file.read_bytes()[:-100])
     code, _, error = command(*arguments, "--out", "run")
@@ -282,6 +288,86 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
         assert resumed["steps"] == math.ceil(epochs * max(factor, 1) * size / len(workers))
 
 
+DEFAULTS = ["model", "--text-file", "chats.jsonl", *TEMPLATE]
+
+
+def test_by_default_every_record_is_used_in_about_three_passes(configured, tmp_path, monkeypatch):
+    chats.write_lines(tmp_path / "chats.jsonl", [*chats.questions(300), long_chat(90)])
+    config, printed = configured(*DEFAULTS)
+    assert "records: 301, 301 used" in printed
+    assert "warning" not in printed
+    assert 2.5 < passes_in(printed) < 3.5
+    assert config["steps"] % config["eval_every"] == 0  # so that it can be extended
+    assert config["warmup"] == config["steps"] // 10
+    monkeypatch.delattr(token_cache, "_write")
+    assert configured(*DEFAULTS)[0] == config
+
+
+def as_in_0_8_0(config):
+    later = ("shared_held_out", "worker_texts", "base_bits", "legacy_weights")
+    kept = [one for one in config["task_args"] if not one.startswith(later)]
+    return config.replace(task_args=tuple(re.sub(r"^(revision=\w+)-\w+", r"\1", one) for one in kept))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_the_same_command_continues_or_joins_a_run_with_the_defaults_of_its_release(
+    is_stored, configured, tmp_path, monkeypatch
+):
+    earlier = ["--context", 32, "--steps", 1000, "--eval-sequences", 16]
+    begun = as_in_0_8_0(configured(*DEFAULTS, *earlier)[0])
+    store(begun, tmp_path / "run")
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(begun.checked().settings())))
+    config, _ = configured(
+        *DEFAULTS, *["--out", "run", "--if-exists", "resume"] if is_stored else SECOND_OF_TWO
+    )
+    names = ("task", "task_args", "steps", "eval_every", "warmup")
+    assert portable(config.checked().select(names)) == portable(begun.checked().select(names))
+    assert config.load().about == begun.load().about
+
+
+@pytest.mark.slow
+def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unasked(
+    configured, command, monkeypatch
+):
+    begun = configured(*DEFAULTS, "--context", 21)[0]
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(begun.checked().settings())))
+    code, _, error = command(*DEFAULTS, *SECOND_OF_TWO)
+    assert (code, "give --context 21 to leave them out" in error) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        ([(64, "least"), (128, "least")], 128),
+        ([(1024, "most"), (32, "most")], 32),
+        ([(128, "least"), (96, "fixed")], 96),
+    ],
+)
+def test_the_common_context_suits_every_text_unless_a_user_gave_one(reports, expected):
+    assert _passes._common_context(Data(0, "", 1, "", *one) for one in reports) == expected
+
+
+@pytest.mark.slow
+def test_two_machines_with_different_records_agree_on_the_context_and_the_length(
+    command, fork, tmp_path
+):
+    chats.write_lines(tmp_path / "long.jsonl", [*chats.questions(30, 100), long_chat(90)])
+    flags = [tmp_path / "model", "--chat-template", tmp_path / "template.jinja", "--lora-rank", 2]
+    flags += ["--sample-tokens", 0, "--out", tmp_path / "run", "--peer-timeout", 300]
+    flags += ["--coordinator", f"localhost:{free_port()}", "--num-processes", 2]
+    processes = [
+        fork(
+            finetune.main,
+            [*map(str, flags), f"--text-file={tmp_path / name}", f"--process-id={number}"],
+        )
+        for number, name in enumerate(["chats.jsonl", "long.jsonl"])
+    ]
+    assert [one.wait() for one in processes] == [0, 0], [one.output for one in processes]
+    assert "context=128" in resume.stored_config(tmp_path / "run")["task_args"]
+    assert "31 used" in processes[1].output
+
+
 @pytest.mark.slow
 def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes(configured, tmp_path):
     config, _ = configured(*ONE_PASS)
@@ -304,9 +390,9 @@ def test_two_machines_with_one_id_are_told_so(command, monkeypatch):
 def test_poor_settings_are_warned_of_and_good_ones_stored(configured, tmp_path):
     chats.write_lines(tmp_path / "held.jsonl", chats.questions(99, 100))
     given = ["model", "--text-file", "chats.jsonl", "--eval-file", "held.jsonl", *TEMPLATE]
-    _, printed = configured(*given, "--context", 64, "--eval-sequences", 2)
+    _, printed = configured(*given, "--context", 64, "--eval-sequences", 2, "--steps", 999)
     assert re.search("(?s)warning: only 4 of .*--eval-sequences all.*warning: .*--epochs", printed)
-    config, printed = configured(*given, "--context", "auto", "--eval-sequences", "all", "--epochs", 2)
+    config, printed = configured(*given)
     assert "warning" not in printed
     assert "context=64" in config.data.task_args
     dataset = config.load()
@@ -331,7 +417,7 @@ def test_a_pipe_that_was_shown_can_still_be_trained_on(configured):
     with open(output, "rb"):
         with open(input, "w") as stream:
             stream.write(tiny_llama.text(100))
-        config, _ = configured("model", "--text-file", f"/dev/fd/{output}", *SMALL)
+        config, _ = configured("model", "--text-file", f"/dev/fd/{output}")
         piped = config.load().about["sha256"]
     assert piped == configured("model", "--text-file", "text.txt", *SMALL)[0].load().about["sha256"]
 

@@ -14,8 +14,6 @@ from gossip_jax.runner.tasks.pretrained.template import ChatTemplate
 from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records.formats import Chat, Completion
 
-LENGTH_STEP = 64  # tokens
-
 _BATCH = 32  # examples encoded in parallel
 _MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
 _MAX_TOKEN_CHARACTERS = 64  # on average; a longer text is too long without being tokenised whole
@@ -35,11 +33,10 @@ class Tally:
     kept: int = 0
     chats: int = 0  # of those that are kept
     too_long: int = 0
-    longest: int = 0  # in tokens, or at least that many
+    longest: int = 0  # of all records, in tokens, or at least that many
     longest_place: str = ""
     unanswered: int = 0
     lost: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by what they lose
-    by_context: list[int] = dataclasses.field(default_factory=list)  # kept, by `LENGTH_STEP`s needed
 
 
 @dataclasses.dataclass(frozen=True)
@@ -78,10 +75,10 @@ class Encoder:
             for (record, text, lost), tokens in zip(batch, encoded, strict=True):
                 if isinstance(record, Completion):
                     tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
+                if len(tokens) > tally.longest:
+                    tally.longest, tally.longest_place = len(tokens), record.place
                 if len(tokens) > self.context + 1 or len(text) == limit:
                     tally.too_long += 1
-                    if len(tokens) > tally.longest:
-                        tally.longest, tally.longest_place = len(tokens), record.place
                     continue
                 counts = self._counted(record, text, tokens)
                 counts[:1] = False
@@ -91,9 +88,6 @@ class Encoder:
                 tally.kept += 1
                 tally.chats += isinstance(record, Chat)
                 tally.lost |= {kind: tally.lost.get(kind, 0) + 1 for kind in lost}
-                needed = -((1 - len(tokens)) // LENGTH_STEP)
-                tally.by_context += [0] * (needed + 1 - len(tally.by_context))
-                tally.by_context[needed] += 1
                 yield Example(np.array(tokens), counts)
 
     def answers(self, chat: Chat) -> list[str]:

@@ -13,21 +13,28 @@ from gossip_jax.runner.tasks.pretrained.examples import Example
 _ONE_IN = 10
 
 
-def pack(examples: Iterable[Example], length: int, most: int, sizes: list[int]) -> Iterator[np.ndarray]:
+def pack(
+    examples: Iterable[Example], length: int, most: int, least: int, sizes: list[int]
+) -> Iterator[np.ndarray]:
     """Yields the packed sequences for training, then those for validation, then those for the test.
 
     Args:
-      examples: at most one in ten is held out, but one if there are only two to nine.
+      examples: at most one in ten is held out, or `least`.
       length: of a sequence.
       most: the largest number of sequences in each held-out set.
+      least: the records to hold out of a few, if that leaves one to train on.
       sizes: gets the number of sequences in both.
     """
     held: list[tuple[int, int, Example]] = []  # a heap, in random order
 
     def for_training(rest: Iterator[Example]) -> Iterator[Example]:
         tokens = 0
-        for number, group in enumerate(iter(lambda: [*itertools.islice(rest, _ONE_IN)], [])):
-            if len(group) == _ONE_IN or (number == 0 and len(group) > 1):
+        groups = iter(lambda: [*itertools.islice(rest, _ONE_IN)], [])
+        first = [*itertools.islice(groups, least)]
+        if is_short := least < len(few := [*itertools.chain(*first)]) < least * _ONE_IN:
+            first = [few[start::least] for start in range(least)]
+        for number, group in enumerate(itertools.chain(first, groups)):
+            if len(group) == _ONE_IN or is_short:
                 rank = zlib.crc32(str(number).encode())
                 heapq.heappush(held, (rank, number, chosen := group.pop(rank % len(group))))
                 tokens += len(chosen.tokens)

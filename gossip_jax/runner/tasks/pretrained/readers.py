@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _NAME_LENGTH = 12  # hexadecimal digits
+_PASSES, _MOST_PASSES = 3, 10  # by default: over the longest text, and over any
 
 
 class Text(NamedTuple):
@@ -47,6 +48,17 @@ def steps_for(passes: float, texts: Sequence[Text], batch_size: int) -> int:
     """Returns the fewest steps that make these passes over every text. The batch is of all workers."""
     longest = max(text.sequences / texts.count(text) for text in {*texts})
     return math.ceil(round(passes * longest * len(texts) / batch_size, 9)) or 1
+
+
+def default_steps(texts: Sequence[Text], batch_size: int, most: int) -> int:
+    """Returns the steps of about three passes over every text, unless they repeat one too often.
+
+    More than ten are a multiple of ten. The run then ends on an evaluation, and can be extended.
+    """
+    shortest = min(text.sequences / texts.count(text) for text in {*texts} if text.sequences)
+    most = min(most, max(int(_MOST_PASSES * shortest * len(texts) / batch_size), 1))
+    steps = min(steps_for(_PASSES, texts, batch_size), most)
+    return min(round(steps, -1), most // 10 * 10) if steps > 10 else steps
 
 
 def passes_over(

@@ -22,7 +22,19 @@ IN_4_BITS = "LoRA with --base-bits 4"
 """The remedy for a model that does not fit."""
 
 DEFAULT_STEPS = 1000
+"""The default length of a run, unless it would make more than a few passes over the data."""
+
+DEFAULT_WARMUP = 10
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
+
+OF_EARLIER_RUNS = (
+    "legacy_reader",
+    "literal_reader",
+    "padded_reader",
+    "legacy_weights",
+    "shared_held_out",
+)
+"""The settings that are true only in the runs of earlier releases."""
 
 _STORED_BY_0_3 = {
     "lora_rank",
@@ -62,9 +74,9 @@ class FinetuneConfig:
     adapter_checksum: Suppress[str] = ""
     """Identifies the weights of the adapter that a stored run started from."""
 
-    context: int | Literal["auto"] = 256
-    """Tokens in a sequence. Chats and instructions are never cut: longer ones are left out. auto fits
-    99% of those of up to 4,096 tokens."""
+    context: int | Literal["auto"] = "auto"
+    """Tokens in a sequence. auto fits the longest chat or instruction, and is at most 1,024 for plain
+    text. With a number, longer records are left out; they are never cut."""
 
     split: str = ""
     """The split of a dataset to train on, such as train_sft. Default: train."""
@@ -102,8 +114,9 @@ class FinetuneConfig:
     """Held-out data for validation and test. Default: the validation and test files of --text-file, or
     else at most a tenth of it."""
 
-    eval_sequences: int | Literal["all"] = 16
-    """The largest number of sequences in the validation set, and in the test set."""
+    eval_sequences: int | Literal["auto", "all"] = "auto"
+    """The largest number of sequences in the validation set, and in the test set. auto scores all of
+    your held-out data, or else holds out 16 for each."""
 
     prompt: str = ""
     """The text that the final sample continues, or after chats answers. Default: held-out data."""
@@ -122,6 +135,9 @@ class FinetuneConfig:
     """For runs up to version 0.6: muon takes a weight's inputs for its outputs, and `base_bits` has no
     effect if the config has a quantization_config, even beside weights that are not quantised."""
 
+    shared_held_out: Suppress[bool] = False
+    """For runs up to version 0.8: the test set may also be the validation set, or the training data."""
+
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
         for name, least in (
@@ -131,7 +147,7 @@ class FinetuneConfig:
             ("sample_tokens", 0),
         ):
             value = getattr(self, name)
-            is_word = (name, value) in (("context", "auto"), ("eval_sequences", "all"))
+            is_word = value in {"context": ["auto"], "eval_sequences": ["auto", "all"]}.get(name, [])
             if not is_word and (type(value) is not int or value < least):
                 raise ValueError(f"--{name.replace('_', '-')} must be {least} or more; got {value}")
         for flag, value, allowed in (
@@ -152,19 +168,19 @@ def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
     """Returns the settings. Runs of version 0.3 give all of their own, but no `loss_on`."""
     is_legacy = given.keys() >= _STORED_BY_0_3 and "loss_on" not in given
     is_literal = is_legacy or "legacy_reader" in given  # later runs say so themselves
-    implied = {"legacy_reader": is_legacy, "literal_reader": is_literal, "padded_reader": is_literal}
-    implied["legacy_weights"] = is_literal
+    implied = dict.fromkeys(OF_EARLIER_RUNS, is_literal) | {"legacy_reader": is_legacy}
     return FinetuneConfig(**{**implied, **given})
 
 
-def to_task_args(model: str, config: FinetuneConfig) -> tuple[str, ...]:
-    """Returns the `--task-args` of a run. They include the defaults, which a release may change."""
+def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) -> tuple[str, ...]:
+    """Returns the `--task-args` of a run. They include the defaults, which a release may change.
+
+    If an earlier release has `begun` the run, they keep that form, and differ only where settings do.
+    """
     values = {"model": model, **vars(config)}
-    for name in ("worker_texts", "base_bits"):
-        if not values[name]:  # so that a process can join a run that 0.5.0 started
-            del values[name]
-    if config.legacy_weights:  # likewise for 0.6.0; `from_keywords` implies it
-        del values["legacy_weights"]
+    if begun and by_name(begun).keys() != values.keys():
+        before = {"model": None, **vars(from_task_args(begun)[1])}
+        values = by_name(begun) | {name: one for name, one in values.items() if one != before[name]}
     return tuple(f"{name}={value}" for name, value in values.items())
 
 
@@ -177,8 +193,10 @@ def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
     """Inverts `to_task_args`."""
     given = by_name(arguments)
     values = {
-        name: given[name] if isinstance(default, str) else keywords.parse_value(given[name])
-        for name, default in vars(FinetuneConfig()).items()
-        if name in given
+        one.name: given[one.name]
+        if one.type in (str, Suppress[str])
+        else keywords.parse_value(given[one.name])
+        for one in dataclasses.fields(FinetuneConfig)
+        if one.name in given
     }
     return given.get("model", ""), from_keywords(values)

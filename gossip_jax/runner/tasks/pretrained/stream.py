@@ -59,7 +59,7 @@ class TokenStream:
             raise ValueError(
                 f"the text is shorter than one batch: it has {self.num_sequences} training sequences, "
                 f"and a worker needs {batch_size}; use more text, or a smaller --batch-size or "
-                f"--context, such as --context auto"
+                f"--context"
             )
 
 

@@ -34,7 +34,9 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
         reading.empty - reading.unwanted,
         number_of(dataset.validation) + number_of(dataset.test),
     )
-    available = sum(text.tokens.num_sequences(context) for text in texts.held_out)
+    available = sum(
+        {text.tokens.sha256: text.tokens.num_sequences(context) for text in texts.held_out}.values()
+    )
     lines = {
         "files": _listed(reading.files),
         "left out": _listed([name for name in unread if name not in held_out]),
@@ -47,8 +49,6 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
         f"example ({_OPEN}what counts{_CLOSE})": "\n" + _example(texts.train, encoder),
     }
     warnings = [one for text in (texts.train, *texts.held_out) for one in _warnings(text, context)]
-    if any(text.tokens.sha256 == tokens.sha256 for text in texts.held_out):
-        warnings.append("the held-out data is a copy of the training data")
     if available > scored + 1:
         warnings.append(
             f"only {scored:,} of {available:,} held-out sequences are scored; give --eval-sequences all"
@@ -69,7 +69,7 @@ def _warnings(text: Text, context: int) -> Iterator[str]:
         yield (
             f"{tally.too_long:,} {of_all} are longer than --context {context} and are left out; the "
             f"longest, {tally.longest_place}, has at least {tally.longest:,} tokens. "
-            f"--context auto fits nearly all, and a larger number the rest"
+            f"--context auto fits them, if the model does"
         )
     if tally.unanswered:
         yield f"{tally.unanswered:,} {of_all} have no answer and are left out"

@@ -33,10 +33,12 @@ from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.tasks.pretrained.packing import Packed
 from gossip_jax.runner.tasks.pretrained.settings import (
     DEFAULT_STEPS,
+    DEFAULT_WARMUP,
     IN_4_BITS,
     FinetuneConfig,
     from_keywords,
 )
+from gossip_jax.runner.tasks.pretrained.token_cache import HoldOut
 from gossip_jax.runner.tasks.pretrained.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.task import Task
@@ -47,7 +49,9 @@ LOSS = Metric(
     name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
 )
 
-_LONGEST_AUTO_CONTEXT = 4096
+_HELD_OUT_SEQUENCES = 16  # for validation, and for the test, if they come from the training data
+_MEASURING_CONTEXT = 4096  # with which the data is read to find the context that suits it
+_PIPED_CONTEXT = 256  # a pipe can be read only once
 _PROMPT_TOKENS = 16  # of the held-out text, if there is no prompt
 
 
@@ -133,7 +137,7 @@ class Finetuning:
         chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
         if config.literal_reader:
             tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
-        longest = min(self.base.architecture.max_position_embeddings, _LONGEST_AUTO_CONTEXT)
+        longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
         context = longest if config.context == "auto" else config.context
         return Encoder(tokenizer, chat, context, config.loss_on == "all", config.literal_reader)
 
@@ -143,9 +147,10 @@ class Finetuning:
         described = self.base.architecture if self.config.legacy_weights else self.base
         return bool(self.config.base_bits) and not described.is_quantised
 
-    @property
-    def _eval_sequences(self) -> int:
-        return splits.ALL if self.config.eval_sequences == "all" else self.config.eval_sequences
+    def _eval_sequences(self, has_held_out: bool) -> int:
+        if (given := self.config.eval_sequences) == "auto":
+            return splits.ALL if has_held_out else _HELD_OUT_SEQUENCES
+        return splits.ALL if given == "all" else given
 
     def unlearnable(self) -> list[str]:
         """Returns the tokens that end answers, but that LoRA cannot learn. It reads the weights."""
@@ -175,7 +180,7 @@ class Finetuning:
                 "optimizer": "adamw",
                 "learning_rate": 2e-5 if self.lora is None else 2e-4,
                 "schedule": "constant",  # so that --resume can add steps
-                "warmup": 10,
+                "warmup": DEFAULT_WARMUP,
                 "clip": 1.0,
                 "steps": DEFAULT_STEPS,
             },
@@ -191,7 +196,7 @@ class Finetuning:
         return self.split(self.read(text_file, text_encoding, text_field))
 
     def read(self, text_file: Path | None, encoding: str | None, field: str | None) -> splits.Texts:
-        """Returns the tokens of the training data and of the held-out data."""
+        """Returns the tokens of the training data and of the held-out data, and settles the context."""
         if text_file is None:
             raise ValueError("fine-tuning needs --text-file, the data to train on")
         config = self.config
@@ -205,19 +210,26 @@ class Finetuning:
             keeps_padding=config.padded_reader,
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
-        if config.context == "auto":
-            if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
-                raise ValueError("--context auto reads the data twice, so for a pipe give a number")
-            tokens = splits.read(source, eval_file, self.encoder, self._eval_sequences).train.tokens
-            context = splits.suitable_context(tokens, self.encoder.context)
-            self.config = dataclasses.replace(config, context=context)
-            del self.encoder
-        return splits.read(source, eval_file, self.encoder, self._eval_sequences)
+        hold_out = HoldOut(self._eval_sequences(False), least=1 if config.shared_held_out else 2)
+        if config.context != "auto":
+            return splits.read(source, eval_file, self.encoder, hold_out)
+        limit = self.base.architecture.max_position_embeddings
+        if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
+            context, whose = _PIPED_CONTEXT, "the default --context of a pipe"
+        else:
+            context = splits.suitable_context(source, eval_file, self.encoder, hold_out)
+            whose = "the model's context"
+        self.config = dataclasses.replace(config, context=min(context, limit))
+        vars(self).pop("encoder", None)
+        texts = splits.read(source, eval_file, self.encoder, hold_out)
+        splits.require_fit(texts, self.encoder.context, whose)
+        return texts
 
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
+        config, most = self.config, self._eval_sequences(bool(texts.held_out))
         dataset = splits.split(
-            texts, self.encoder.context, self._eval_sequences, self.config.literal_reader
+            texts, self.encoder.context, most, config.literal_reader, config.shared_held_out
         )
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
@@ -299,6 +311,11 @@ class Finetuning:
                 )
         else:
             export.write_adapter(self.base, self.lora, params, folder, dtype)
+            if self.base.is_local:
+                progress.note(
+                    f"the adapter names its base {self.base.folder.name}, without its path: load it "
+                    f"from the folder that holds that, or with PeftModel.from_pretrained(base, adapter)"
+                )
             if self._quantises:
                 progress.note(
                     "the adapter was trained on a 4-bit base: load it with quantization_config="

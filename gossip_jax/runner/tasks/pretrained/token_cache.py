@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from stat import S_ISREG
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
@@ -24,7 +24,7 @@ from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.reader import Reading, Source
 from gossip_jax.runner.util import cache, progress
 
-_FORMAT = 3  # part of the cache key: raise it when the same data would give other tokens
+_FORMAT = 4  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
 _QUIET_TOKENS = 10**5  # fewer need no report of progress
 _LENGTH = 8  # bytes that say where the tokens end
@@ -88,10 +88,15 @@ class Tokens:
         return packing.unpack(read) if self.is_packed else read.view(np.int32)
 
 
-def tokenise(source: Source, encoder: Encoder, hold_out: int = 0) -> Tokens:
-    """Returns the tokens of data, from the user's cache if they are there and undamaged.
+class HoldOut(NamedTuple):
+    """How much of examples is set apart for validation and test."""
 
-    Of examples, up to `hold_out` sequences are set apart for validation, and as many for the test.
+    most: int  # sequences for each
+    least: int  # records for both
+
+
+def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) -> Tokens:
+    """Returns the tokens of data, from the user's cache if they are there and undamaged.
 
     Raises:
       ValueError: the data is invalid.
@@ -103,16 +108,17 @@ def tokenise(source: Source, encoder: Encoder, hold_out: int = 0) -> Tokens:
         name = _key(
             [os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum, bool(hold_out)]
         )
-        version = _key([_FORMAT, _versions(path), source.without and _versions(source.without)])
+        version = _key([versions(path), source.without and versions(source.without)])
+    packed_by = None, _key([encoder.identity, hold_out])
     if directory is None or not (path.is_file() or path.is_dir()):
-        if (key := _key([name, version, encoder.identity, hold_out])) not in _uncached:
+        if (key := _key([name, version])) not in _uncached or _uncached[key].packed_by not in packed_by:
             with tempfile.TemporaryFile() as file:
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
     cached = directory / f"{name}-{version}.tokens"
     with _locked(directory / f"{name}.lock"):
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
-            if (tokens := Tokens(file)).packed_by in (None, _key([encoder.identity, hold_out])):
+            if (tokens := Tokens(file)).packed_by in packed_by:
                 return tokens
         for stale in directory.glob(f"{name}-*"):
             stale.unlink(missing_ok=True)
@@ -126,7 +132,7 @@ def tokenise(source: Source, encoder: Encoder, hold_out: int = 0) -> Tokens:
         return tokens
 
 
-def _write(source: Source, encoder: Encoder, hold_out: int, file: BinaryIO) -> Tokens:
+def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: BinaryIO) -> Tokens:
     reading, tally, held_out = Reading(), Tally(), list[int]()
     rest = reader.read(source, reading)
     records = itertools.chain([first := next(rest)], rest)
@@ -137,7 +143,7 @@ def _write(source: Source, encoder: Encoder, hold_out: int, file: BinaryIO) -> T
         examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
         pieces = packing.pack(examples, encoder.context + 1)
         if hold_out:
-            pieces = holdout.pack(examples, encoder.context + 1, hold_out, held_out)
+            pieces = holdout.pack(examples, encoder.context + 1, *hold_out, held_out)
     digest, total, counted, report = hashlib.sha256(), 0, 0, progress.Reporter()
     for piece in pieces:
         digest.update(piece.data)
@@ -181,12 +187,12 @@ def _digest(file: BinaryIO, size: int) -> bytes:
     return digest.digest()
 
 
-def _versions(path: Path) -> list[tuple[object, ...]]:
-    """What changes when a file of the text is edited or replaced."""
+def versions(path: Path) -> list[tuple[object, ...]]:
+    """What changes when a file of the text is edited or replaced, or is read in another way."""
     files = paths.files(path) if path.is_dir() else [path]
     stats = {os.fsdecode(file.resolve()): file.stat() for file in files}
     return [
-        (name, one.st_size, one.st_mtime_ns, one.st_ctime_ns)
+        (_FORMAT, name, one.st_size, one.st_mtime_ns, one.st_ctime_ns)
         if S_ISREG(one.st_mode)
         else (name, one.st_ino)
         for name, one in stats.items()

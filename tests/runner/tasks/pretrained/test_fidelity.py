@@ -185,6 +185,55 @@ def test_at_most_a_tenth_of_the_records_is_held_out_from_all_over(count, most, l
     assert {3 * number // count for number in numbers} == {0, 1, 2}
 
 
+def scored(sequences):
+    """The tokens that count, of each example."""
+    rows = zip(sequences.tokens, sequences.segments, sequences.counts, strict=True)
+    return {
+        (*tokens[segments == one],) for tokens, segments, counts in rows for one in {*segments[counts]}
+    }
+
+
+@pytest.mark.parametrize(("count", "num_held"), [(3, 0), (12, 0), (19, 0), (20, 0), (5, 2), (5, 3)])
+def test_no_record_is_both_validated_and_tested_on_but_in_a_run_of_0_8(count, num_held, tmp_path):
+    path, options = chats.write_lines(tmp_path / "a.jsonl", chats.questions(count)), {"context": 128}
+    if num_held:
+        options["eval_file"] = str(
+            chats.write_lines(tmp_path / "b.jsonl", chats.questions(num_held, 50))
+        )
+    dataset = finetuning(tmp_path / "new", **options).data(path)
+    sets = [
+        *map(
+            scored,
+            (
+                dataset.train.read(np.arange(dataset.train.num_sequences)),
+                dataset.validation,
+                dataset.test,
+            ),
+        )
+    ]
+    assert all(sets)
+    assert sum(map(len, sets)) == len(set().union(*sets)) == count + num_held
+    stored = finetuning(tmp_path / "old", shared_held_out=True, **options).data(path)
+    assert (scored(stored.validation) == scored(stored.test)) == (count != 20)
+
+
+def test_a_short_plain_text_has_a_validation_set_beside_its_test_set(tmp_path):
+    (path := tmp_path / "a.txt").write_text(" ".join(map(str, range(1000, 1030))))
+    dataset = finetuning(tmp_path, context=16).data(path)
+    assert not np.array_equal(dataset.validation, dataset.test)
+
+
+def test_equal_held_out_files_are_divided_and_a_copy_of_the_training_data_is_refused(tmp_path):
+    (tmp_path / "data").mkdir()
+    for name, start in (("train", 0), ("validation", 50), ("test", 50)):
+        chats.write_lines(tmp_path / "data" / f"{name}.jsonl", chats.questions(20, start))
+    dataset = finetuning(tmp_path / "a").data(tmp_path / "data")
+    assert scored(dataset.validation).isdisjoint(scored(dataset.test))
+    chats.write_lines(tmp_path / "data" / "test.jsonl", chats.questions(20))
+    with pytest.raises(ValueError, match="is a copy of the training data"):
+        finetuning(tmp_path / "b").data(tmp_path / "data")
+
+
 def test_plain_text_is_held_out_from_all_over_but_at_its_end_in_runs_of_0_4(tmp_path):
     (path := tmp_path / "a.txt").write_text(" ".join(map(str, range(1000, 2000))))
 

@@ -9,6 +9,23 @@ from gossip_jax.runner.tasks.pretrained.stream import TokenStream
 TEXTS = {name: readers.Text(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)}
 
 
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [
+        ([1], 1),
+        ([16], 6),
+        ([150], 60),
+        ([10**6], 1000),
+        ([400, 200], 300),
+        ([4000, 40], 100),
+        ([400, 0], 300),
+    ],
+)
+def test_the_default_is_three_passes_over_the_longest_text_and_at_most_ten_over_any(sizes, expected):
+    texts = [readers.Text(str(size), size) for size in sizes]
+    assert readers.default_steps(texts, batch_size=8, most=1000) == expected
+
+
 @pytest.mark.parametrize("names", ["ab", "aaaab", "aba", "aabbcc", "aaa"])
 def test_one_pass_reads_every_sequence_of_every_text_and_no_step_is_spare(names):
     texts = [TEXTS[name] for name in names]
