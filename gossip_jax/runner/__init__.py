@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from gossip_jax.runner.api import FinishedRun, load_model, train
     from gossip_jax.runner.config import Config
+    from gossip_jax.runner.data_api import load_dataset
     from gossip_jax.runner.report.table_results import TableResults
     from gossip_jax.runner.table_api import load_results, table
     from gossip_jax.runner.tasks.data import Dataset
@@ -22,6 +23,7 @@ __all__ = [
     "Stream",
     "TableResults",
     "Task",
+    "load_dataset",
     "load_model",
     "load_results",
     "table",
@@ -38,6 +40,7 @@ _MODULES = {
     "Stream": "tasks.task",
     "TableResults": "report.table_results",
     "Task": "tasks.task",
+    "load_dataset": "data_api",
     "load_model": "api",
     "load_results": "table_api",
     "table": "table_api",
