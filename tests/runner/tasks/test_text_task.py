@@ -24,6 +24,7 @@ from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.util import memory
 from tests.support.prepared import write_tfds
 
 LETTERS = b"abcdefghijklmnopqrstuvwxyz" * 2_000
@@ -58,6 +59,36 @@ def test_windows_are_distinct_pieces_of_the_text():
     parts = np.array([begin * 10 // 60_000 for begin in begins])
     of = np.concatenate([one.part for one in sets])
     assert (of == parts).mean() > 0.98  # blocks do not reach to the last byte
+
+
+@pytest.mark.parametrize(("size", "share"), [(12_000, 0.85), (300_000, 0.89), (6_000_000, 0.95)])
+def test_a_users_text_is_used_whole(size, share, tmp_path):
+    (tmp_path / "a.txt").write_bytes(b"abcdefghi\n" * (size // 10))
+    found = Config(dataset="text", text_file=tmp_path / "a.txt", context=16).checked().load()
+    assert len(found.train.text) * 16 > share * size
+
+
+@pytest.mark.parametrize("names", [("validation", "test"), ("test",)])
+def test_a_texts_own_held_out_files_are_scored_but_not_in_a_run_of_0_8(names, tmp_path):
+    (tmp_path / "train.txt").write_bytes(LETTERS)
+    for name in names:
+        (tmp_path / f"{name}.txt").write_text(" ".join(f"{name[0].upper()}{n}" for n in range(999)))
+    found = load(tmp_path)
+    assert all(b"T" in bytes(row) for row in found.test.text)
+    assert all(names[0][0].upper().encode() in bytes(row) for row in found.validation.text)
+    assert {*map(bytes, found.test.text)}.isdisjoint(map(bytes, found.validation.text))
+    (tmp_path / "test.txt").write_text("other " * 999)
+    assert load(tmp_path).about["sha256"] != found.about["sha256"]
+    assert load(tmp_path, partial_reader=True).about["sha256"] == ALPHABET.sha256
+
+
+@pytest.mark.parametrize("name", ["a.txt", "a.gz"])
+def test_a_text_that_does_not_fit_is_refused_before_its_end(name, tmp_path, monkeypatch):
+    content = NUMBERED * 9
+    (tmp_path / name).write_bytes(gzip.compress(content, 1)[:-9] if name == "a.gz" else content)
+    monkeypatch.setattr(memory, "host_limit", lambda: 10**6)
+    with pytest.raises(ValueError, match=r"fit in memory; --text-bytes \d+ trains"):
+        Config(dataset="text", text_file=tmp_path / name).checked().load()
 
 
 def test_a_part_of_a_text_is_spread_over_all_of_it():

@@ -1,5 +1,6 @@
 """The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
+import contextlib
 import hashlib
 import platform
 import sysconfig
@@ -11,7 +12,8 @@ import numpy as np
 
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.records import hub
-from gossip_jax.runner.tasks.records.reader import errors_named
+from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
+from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
 from gossip_jax.runner.tasks.text import reader
 from gossip_jax.runner.util import progress
 
@@ -33,6 +35,7 @@ class Corpus(NamedTuple):
     pieces: Callable[[np.ndarray, int], np.ndarray]
     """(ascending offsets int [n], length) -> uint8 [n, length]"""
     sha256: str | None  # None for a long text
+    held_out: tuple["Corpus", ...] = ()  # its own validation and test texts; one for both; or none
 
 
 def from_bytes(name: str, content: bytes) -> Corpus:
@@ -47,40 +50,77 @@ def from_bytes(name: str, content: bytes) -> Corpus:
 
 
 def from_path(
-    path: Path, encoding: str | None = None, field: str | None = None, is_legacy: bool = False
+    path: Path,
+    encoding: str | None = None,
+    field: str | None = None,
+    is_legacy: bool = False,
+    is_partial: bool = False,
+    most: int | None = None,
 ) -> Corpus:
     """Returns a user's text, in any form that `reader.read` takes.
 
     A long plain file is read only where it is used. Any other long text is streamed twice: to measure
     it, and to collect the pieces.
 
+    Args:
+      path: see `reader.read`.
+      encoding: likewise.
+      field: likewise.
+      is_legacy: likewise.
+      is_partial: leave out its validation and test files, as version 0.8 did.
+      most: the bytes that fit in memory, if all of the text is wanted.
+
     Raises:
       ValueError: it is no text, or is damaged, ambiguous or past a limit.
       OSError: it cannot be read.
     """
-    path = hub.locate(path)
+    path, reading = hub.locate(path), Reading()
 
-    def read() -> Iterator[bytes]:
-        return reader.read(path, encoding, field, is_legacy)
+    def require_fit(size: int) -> None:
+        if most is not None and size > most:
+            raise ValueError(
+                f"{path.name} has more than the {most:,} bytes of text that fit in memory; "
+                f"--text-bytes {most} trains on so many, from all over it"
+            )
+
+    def of_split(split: str, name: str, reading: Reading | None = None) -> Corpus:
+        kept, size = list[bytes](), 0
+        chunks = reader.read(path, encoding, field, is_legacy, split, reading)
+        for chunk in _with_progress(chunks, "measuring the text"):
+            require_fit(size := size + len(chunk))
+            kept.append(chunk)
+            if size > MAX_WHOLE_BYTES:
+                kept.clear()
+        if size <= MAX_WHOLE_BYTES:
+            return from_bytes(name, b"".join(kept))
+        pieces = _streaming(lambda: reader.read(path, encoding, field, is_legacy, split))
+        return Corpus(name, size, pieces, None)
 
     with errors_named():
         size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
         if encoding == RAW:
+            require_fit(size)
             return _raw(path, is_pipe)
         may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
         if may_seek and reader.is_plain(path, is_legacy):
+            require_fit(size)
             return Corpus(path.name, size, _seeking(path), None)
     if is_pipe:
-        return from_bytes(path.name, _piped(path, read()))
-    kept, size = list[bytes](), 0
-    for chunk in _with_progress(read(), "measuring the text"):
-        size += len(chunk)
-        kept.append(chunk)
-        if size > MAX_WHOLE_BYTES:
-            kept.clear()
-    if size <= MAX_WHOLE_BYTES:
-        return from_bytes(path.name, b"".join(kept))
-    return Corpus(path.name, size, _streaming(read), None)
+        text = from_bytes(
+            path.name, _piped(path, reader.read(path, encoding, field, is_legacy, TRAIN, reading))
+        )
+    else:
+        text = of_split(TRAIN, path.name, reading)
+    held_out = list[Corpus]()
+    for split in () if is_partial or is_pipe else (VALIDATION, TEST):
+        if reading.other_splits.pop(split, None):
+            with contextlib.suppress(EmptySplitError):
+                held_out.append(of_split(split, f"the {split} split of {path.name}"))
+    if unread := [
+        name for names in (*reading.other_splits.values(), reading.left_out) for name in names
+    ]:
+        progress.note(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
+    return text._replace(held_out=tuple(held_out))
 
 
 def standard_library() -> Corpus:

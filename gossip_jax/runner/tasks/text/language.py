@@ -80,12 +80,16 @@ def _load_text(
     text_bytes: int | None,
     context: int,
     legacy_reader: bool = False,
+    partial_reader: bool = False,
 ) -> Dataset:
     if text_file is None:
         text = corpus.standard_library()
     else:
-        text = corpus.from_path(text_file, text_encoding, text_field, legacy_reader)
-    return windows.to_dataset(text, text_bytes or text.size, context)
+        most = windows.most_bytes(context) if text_bytes is None else None
+        text = corpus.from_path(
+            text_file, text_encoding, text_field, legacy_reader, partial_reader, most
+        )
+    return windows.to_dataset(text, text_bytes, context)
 
 
 def _load_shakespeare(data_dir: Path | None, text_bytes: int, context: int) -> Dataset:
@@ -119,7 +123,7 @@ TASKS = (
     _task(
         "text",
         _load_text,
-        ("text_file", "text_encoding", "text_field", "legacy_reader"),
+        ("text_file", "text_encoding", "text_field", "legacy_reader", "partial_reader"),
         uses_data_dir=False,
     ),
     _task("tiny_shakespeare", _load_shakespeare, (), uses_data_dir=True),

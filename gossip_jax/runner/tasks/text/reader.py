@@ -1,28 +1,33 @@
 """Reads the documents of a user's data as one stream of plain UTF-8, in bounded memory."""
 
-import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-from gossip_jax.runner.tasks.records import containers, decoding, json_lines, reader
+from gossip_jax.runner.tasks.records import containers, decoding, json_lines, layout, reader
 from gossip_jax.runner.tasks.records.formats import Document
-from gossip_jax.runner.util import progress
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
 
 
 def read(
-    path: Path, encoding: str | None = None, field: str | None = None, is_legacy: bool = False
+    path: Path,
+    encoding: str | None = None,
+    field: str | None = None,
+    is_legacy: bool = False,
+    split: str = layout.TRAIN,
+    reading: reader.Reading | None = None,
 ) -> Iterator[bytes]:
-    """Yields the training documents as UTF-8, in chunks of whole characters of about 1 MiB.
+    """Yields the documents of a split as UTF-8, in chunks of whole characters of about 1 MiB.
 
     Each document starts on a new line, and each record ends with a newline. The arguments and errors
     are those of `records.reader`.
     """
-    pending, size, last, reading = list[str](), 0, "\n", reader.Reading()
-    source = reader.Source(path, encoding, field, only_text=True, is_legacy=is_legacy, is_literal=True)
-    for record in reader.read(source, reading):
+    pending, size, last = list[str](), 0, "\n"
+    source = reader.Source(
+        path, encoding, field, split, only_text=True, is_legacy=is_legacy, is_literal=True
+    )
+    for record in reader.read(source, reading or reader.Reading()):
         if not isinstance(record, Document):
             raise ValueError(f"--text-field {field} makes chats; use gossip-jax finetune for those")
         pieces, is_record = record
@@ -37,8 +42,6 @@ def read(
                 pending, size = [], 0
         if is_record and last != "\n":
             pending.append(last := "\n")
-    if unread := [*itertools.chain(*reading.other_splits.values(), reading.left_out)]:
-        progress.note(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
     if pending:
         yield "".join(pending).encode()
 
