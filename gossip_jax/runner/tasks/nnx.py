@@ -6,7 +6,7 @@ its key, so they differ between workers, steps and micro-batches, and a checkpoi
 
 import functools
 import importlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ _MODES = ("deterministic", "use_running_average")  # the attributes that `Module
 
 
 class _Split(NamedTuple):
-    """A model's graph, and its variables as pure dicts."""
+    """A model's graph, and its variables as four `nnx.State`s."""
 
     graph: Any
     streams: PyTree
@@ -54,27 +54,27 @@ def parts(
             raise ValueError(f"Task.from_nnx: {name} must be a function; got {type(value).__name__}")
     trained = nnx.Param if wrt is None else wrt
 
-    def split(model: Any) -> _Split:
-        graph, *states = nnx.split(model, nnx.RngState, trained, nnx.Param, ...)
-        return _Split(graph, *map(nnx.to_pure_dict, states))
-
-    def make(key: Array | int) -> _Split:
+    def make(key: Array | int) -> Any:
         model = make_model(nnx.Rngs(key))
         if not isinstance(model, nnx.Module):
             raise ValueError(f"make_model must return an nnx.Module; got {type(model).__name__}")
-        made = split(model)
-        if not made.params:
-            raise ValueError(f"the model has no variable to train: none matches wrt={trained!r}")
-        return made
+        return model
 
     @functools.cache  # not before it is needed, since using JAX fixes the number of CPU devices
     def shapes() -> _Split:
-        return jax.eval_shape(lambda: make(0))
+        # Not traced: NNX would take a plain array for a static attribute, and keep its tracer.
+        with jax.ensure_compile_time_eval():
+            split = _Split(*nnx.split(make(0), nnx.RngState, trained, nnx.Param, ...))
+        if not split.params:
+            raise ValueError(f"the model has no variable to train: none matches wrt={trained!r}")
+        return jax.eval_shape(lambda: split)
 
     def merge(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> tuple[Any, Array]:
         """Returns the model, and a key that is independent of its streams."""
-        streams, spare = _reseeded(shapes().streams, key)
-        return nnx.merge(shapes().graph, streams, params, frozen or {}, state), spare
+        like = shapes()
+        streams, spare = _reseeded(like.streams, key)
+        states = map(_filled, (like.params, like.state, like.frozen), (params, state, frozen))
+        return nnx.merge(like.graph, streams, *states), spare
 
     def evaluated(params: PyTree, state: PyTree, frozen: PyTree, key: Array | None = None) -> Any:
         model, _ = merge(params, state, frozen, jax.random.key(0) if key is None else key)
@@ -82,11 +82,11 @@ def parts(
         return model
 
     def init(key: Array) -> tuple[PyTree, PyTree]:
-        made = make(key)
-        return made.params, made.state
+        model = make(key)
+        return _read(model, shapes().params), _read(model, shapes().state)
 
     def load_frozen() -> PyTree:
-        return make(0).frozen if shapes().frozen else None
+        return _read(make(0), shapes().frozen) if shapes().frozen else None
 
     def train(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree, key: Array) -> Any:
         model, key = merge(params, state, frozen, key)
@@ -94,21 +94,22 @@ def parts(
         for module, name in _modes(model):
             if getattr(module, name) is None:
                 setattr(module, name, False)
-        value = keywords.call(loss, model, batch, key=key)
-        return value, _restricted(split(model).state, state)
+        result = keywords.call(loss, model, batch, key=key)
+        value, *further = result if isinstance(result, tuple) else (result,)
+        return value, _read(model, shapes().state), *further
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
         model = evaluated(params, state, frozen)
         if own["score"] is not None:
             return own["score"](model, batch)
         before = _trace_of_training(model)
-        value = keywords.call(loss, model, batch, key=jax.random.key(1))
+        result = keywords.call(loss, model, batch, key=jax.random.key(1))
         if any(old is not new for old, new in zip(before, _trace_of_training(model), strict=False)):
             raise ValueError(
                 "the loss runs the model in training mode even after model.eval(), so it cannot be the "
                 "score: leave the mode to Task.from_nnx, or give it a score function"
             )
-        return {"loss": value}
+        return {"loss": result[0] if isinstance(result, tuple) else result}
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
@@ -145,11 +146,16 @@ def _reseeded(streams: PyTree, key: Array) -> tuple[PyTree, Array]:
     return jax.tree.unflatten(structure, fresh), jax.random.fold_in(key, number)
 
 
-def _restricted(state: PyTree, like: PyTree) -> PyTree:
-    """Returns a state without the variables that a call has added, such as those of `sow`."""
-    if not isinstance(like, Mapping):
-        return state
-    return {name: _restricted(state[name], one) for name, one in like.items()}
+def _filled(like: PyTree, values: PyTree) -> PyTree:
+    """Returns an `nnx.State` like another, with the values of a pure dict."""
+    return jax.tree.unflatten(jax.tree.structure(like), map(jnp.asarray, jax.tree.leaves(values)))
+
+
+def _read(model: Any, like: PyTree) -> PyTree:
+    """Returns a pure dict of a model's values at the paths of an `nnx.State`."""
+    nnx = _import_nnx()
+    nodes = dict(nnx.iter_graph(model))
+    return nnx.to_pure_dict(nnx.map_state(lambda path, _: nodes[path], like))
 
 
 def _modes(model: Any) -> Iterator[tuple[Any, str]]:
