@@ -16,7 +16,7 @@ from jaxtyping import Bool, Int32
 from gossip_jax import axis
 from gossip_jax._util._typing import Values, jitted
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.graphs.complete import complete
+from gossip_jax.graphs.complete import complete, of_peers
 
 RouteIndex = ArrayLike | slice
 """The number of one route, or `EVERY_ROUTE`."""
@@ -43,7 +43,7 @@ class Round:
         rounds, as `jax.lax.scan` takes them, have leading axes: [..., W].
       step: the round's step, counted from 1: an integer, or [...] for stacked rounds. Protocols with a
         period depend on it, so pass the right one at every step.
-      graph: the graph whose routes carry the contacts. Static. Default: `graphs.complete(W)`.
+      graph: the graph whose routes carry the contacts. Static. Default: that of `uniform_peers`.
 
     Raises:
       TypeError: `peer` or `step` does not hold integers.
@@ -82,7 +82,7 @@ class Round:
         peer = as_int32("peer", peer)
         if peer.ndim == 0:
             raise ValueError("Round: peer must have one entry for each worker, [W]; got a scalar")
-        graph = complete(peer.shape[-1]) if graph is None else graph
+        graph = of_peers(peer.shape[-1]) if graph is None else graph
         if not isinstance(graph, Graph) or graph.num_workers != peer.shape[-1]:
             raise ValueError(
                 f"Round: graph must be a Graph of the {peer.shape[-1]} workers of peer; got {graph!r}"

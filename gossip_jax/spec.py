@@ -93,7 +93,8 @@ class Spec:
       check: `(round, **options)`; raises ValueError if these options make replicas diverge. It gets a
         round as the schedule returns it, or its shapes.
       make: creates the protocol from the options, if they are not the factory's own arguments.
-      defaults: defaults of settings outside the protocol, such as those of its schedule, by name.
+      defaults: defaults of settings outside the protocol, such as those of its schedule, by name. A
+        `momentum` and a `learning_rate` together are for SGD, on tasks that do not state their own.
       averages_gradients: whether replicas that start equal stay equal.
       is_of_every_update: whether it needs workers to communicate at every step, or nearly so.
       can_be_late: whether it supports `delayed`, which is then added to the options.

@@ -11,9 +11,10 @@ from gossip_jax import limits
 from gossip_jax.graphs._graph import Graph, check_size, read_only
 
 Routes = Literal["auto", "pairs", "matchings"]
-"""The routes of a complete graph. auto means pairs for up to 8 workers, otherwise matchings."""
+"""The routes of a complete graph. auto means pairs for few workers, otherwise matchings."""
 
 _MAX_WORKERS_WITH_PAIRS = 8
+_MAX_PEERS_WITH_PAIRS = 16  # the compile time grows faster than the square of the routes
 
 
 def complete(num_workers: int, routes: Routes = "auto") -> Graph:
@@ -42,6 +43,12 @@ def complete(num_workers: int, routes: Routes = "auto") -> Graph:
     """
     num_workers = limits.checked_workers("complete", num_workers)
     return _complete(num_workers, checked_routes("complete", routes, num_workers))
+
+
+def of_peers(num_workers: int, routes: Routes = "auto") -> Graph:
+    """The complete graph for rounds with few contacts: "auto" means pairs for up to 16 workers."""
+    has_pairs = routes == "auto" and num_workers <= _MAX_PEERS_WITH_PAIRS
+    return complete(num_workers, "pairs" if has_pairs else routes)
 
 
 def checked_routes(owner: str, routes: str, num_workers: int) -> Literal["pairs", "matchings"]:

@@ -25,6 +25,9 @@ from gossip_jax.rounds import Round
 OuterStep = Callable[..., tuple[Any, Any]]
 """(values, state, round) -> (new values, new state), with values in float32 or wider."""
 
+SGD_DEFAULTS = {"momentum": 0.9, "learning_rate": 0.01}
+"""For `Spec.defaults`. On top of the thesis's local momentum of 0.99, an outer one overshoots."""
+
 _MIN_PART_BYTES = 2**21  # a smaller part saves too little memory to pay for its own collective
 _NO_WEIGHT = 1e-20  # rounds to 0 in a mean, but a device with only inactive workers can divide by it
 _are_equal = contextvars.ContextVar("are_equal", default=False)

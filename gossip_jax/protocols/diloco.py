@@ -13,7 +13,13 @@ from jaxtyping import Array, Key
 from gossip_jax._core._protocol import Protocol, allowing_sampling, allowing_weights
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer_mean
-from gossip_jax.protocols._outer import float32_copy, float32_shapes, outer_update, periodic
+from gossip_jax.protocols._outer import (
+    SGD_DEFAULTS,
+    float32_copy,
+    float32_shapes,
+    outer_update,
+    periodic,
+)
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
@@ -200,4 +206,5 @@ SPEC = Spec(
     can_resize=True,
     can_overlap=True,
     can_sample=True,
+    defaults=SGD_DEFAULTS,
 )

@@ -13,7 +13,7 @@ from jax import Array
 from gossip_jax import checks, exchange, traffic
 from gossip_jax._core._protocol import Protocol
 from gossip_jax.mixing import graph_weights
-from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
+from gossip_jax.protocols._outer import SGD_DEFAULTS, float32_copy, float32_shapes, periodic
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic
@@ -136,4 +136,5 @@ SPEC = Spec(
     make=lambda period, pair_momentum, pair_learning_rate: noloco(
         period, pair_momentum, pair_learning_rate
     ),
+    defaults=SGD_DEFAULTS,
 )

@@ -138,6 +138,6 @@ SPEC = Spec(
         Option("nesterov", bool, "Use Nesterov momentum.", False),
         WIRE_DTYPE,
     ),
-    defaults={"momentum": 0.0},
+    defaults={"momentum": 0.0, "learning_rate": 0.03},
     revision=2,  # the momentum follows changes of the learning rate
 )

@@ -13,6 +13,7 @@ from jax import Array
 from gossip_jax import checks, exchange
 from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import local_sgd
+from gossip_jax.protocols._outer import SGD_DEFAULTS
 from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
 
@@ -147,4 +148,5 @@ SPEC = Spec(
     ),
     needs_all=True,
     can_resize=True,
+    defaults=SGD_DEFAULTS,
 )

@@ -345,4 +345,5 @@ SPEC = Spec(
     make=_make,
     needs_all=True,
     can_resize=True,
+    defaults=_outer.SGD_DEFAULTS,
 )

@@ -15,7 +15,7 @@ from jaxtyping import Float64, Int32, Key
 from gossip_jax import checks, keys, limits
 from gossip_jax._util._typing import Values
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.graphs.complete import Routes, complete, matchings
+from gossip_jax.graphs.complete import Routes, complete, matchings, of_peers
 from gossip_jax.rounds import Round, as_int32
 from gossip_jax.schedules._schedule import CommunicationSchedule
 
@@ -42,8 +42,8 @@ def uniform_peers(
       weights: float [W, W] or None. Row i holds worker i's weight for each peer. Weights must not be
         negative, and each row needs a positive one off the diagonal. The diagonal is ignored.
       routes: who sends when two workers are in contact. "pairs": only these two. "matchings": all pairs
-        of the matching that contains them, which compiles faster. "auto": "pairs" for up to 8 workers,
-        otherwise "matchings".
+        of the matching that contains them, which compiles faster. "auto": "pairs" for up to 16
+        workers, otherwise "matchings".
 
     Returns:
       `schedule(key, step) -> Round`, which works under jit and vmap. `step` counts from 1.
@@ -62,7 +62,7 @@ def uniform_peers(
     num_workers, p, period = _checked("uniform_peers", num_workers, p, period)
     if weights is not None:
         weights = _normalised_weights(np.asarray(weights, np.float64), num_workers)
-    return _UniformPeers(num_workers, p, period, complete(num_workers, routes), weights)
+    return _UniformPeers(num_workers, p, period, of_peers(num_workers, routes), weights)
 
 
 def pairing(
@@ -82,7 +82,8 @@ def pairing(
       num_workers: W, from 1 to `limits.MAX_WORKERS`. A single worker never communicates.
       p: the communication probability, in [0, 1].
       period: the communication period τ, 1 or more.
-      routes: the routes of the complete graph, as in `uniform_peers`.
+      routes: the routes of the complete graph, as in `uniform_peers`. With p = 1, "auto" takes
+        "matchings" above 8 workers unless `among` is "all", since they then send no more.
       among: the matchings to draw from, uniformly. "all": every perfect matching, (W - 1)!! of them or
         W!! for an odd W; a round then uses as many routes as its pairs lie on. "compiled": the W - 1
         matchings (W for an odd W) of a 1-factorisation, which are the routes of
@@ -103,9 +104,10 @@ def pairing(
     num_workers, p, period = _checked("pairing", num_workers, p, period)
     if among not in ("auto", "all", "compiled"):
         raise ValueError(f"pairing: among must be 'auto', 'all' or 'compiled'; got {among!r}")
-    graph = complete(num_workers, routes)
     is_large = num_workers > _MAX_WORKERS_ALL_MATCHINGS
     is_factorised = among == "compiled" or (among == "auto" and is_large)
+    is_whole_matching = is_factorised and isinstance(p, int | float) and p == 1
+    graph = (complete if is_whole_matching else of_peers)(num_workers, routes)
     return (_FactorisedPairing if is_factorised else _UniformPairing)(num_workers, p, period, graph)
 
 

@@ -31,3 +31,16 @@ def test_counts_equal_those_of_the_matrix_of_contacts(schedule):
 def test_a_one_way_contact_needs_one_message(variant, needed):
     found = SPECS["gossiping_sgd"].count(gj.Round([1, -1, 1]), BYTE, variant=variant)
     assert found.bytes_needed.tolist() == needed
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(
+    "schedule", [gj.pairing(16, 1 / 32), gj.uniform_peers(9, 0.1), gj.pairing(16, 1)]
+)
+def test_up_to_16_workers_send_only_what_their_contacts_need(schedule):
+    found = gj.traffic.point_to_point(gj.training.draw_rounds(schedule, KEY, 1, 200), BYTE)
+    np.testing.assert_array_equal(found.bytes_sent, found.bytes_needed)
+
+
+def test_a_whole_matching_stays_one_exchange():
+    assert max(gj.pairing(16, 1)(KEY, 1).num_routes) == 1

@@ -8,6 +8,7 @@ from gossip_jax.runner.config import own
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
+from gossip_jax.runner.config.schedules import OF_PEERS
 from gossip_jax.runner.tasks.custom import OWN, TaskInfo
 from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
 from gossip_jax.runner.tasks.metric import with_directions
@@ -78,7 +79,10 @@ def filled(config: "Config") -> "Config":
         defaults["peers"] = "graph"
     elif spec.rounds == "pairs":
         defaults |= {"peers": "pairing", "p": 1.0}
-    defaults |= {**task.defaults, **spec.defaults}  # a protocol's own momentum replaces the task's
+    is_drawn = (config["peers"] or "graph") != "graph" or config["routes"] in ("at_random", "matcha")
+    if spec.is_of_every_update and is_drawn:
+        defaults["p"] = 1.0
+    defaults |= {**task.defaults, **_of_protocol(config)}
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(own.SIZES)
@@ -94,6 +98,8 @@ def filled(config: "Config") -> "Config":
     if config.data.task_dir is not None:
         config = config.replace(task_dir=config.data.task_dir.absolute())
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    if _has_second_momentum(config):
+        config = config.replace(optimizer_args=(*config["optimizer_args"], "b1=0.0"))
     if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
         config = config.replace(layerwise=True)
     if config["participation"] < 1 and config["share_statistics"] is None:
@@ -108,6 +114,31 @@ def filled(config: "Config") -> "Config":
     return config.replace(eval_every=every, epochs=-(-steps // every))
 
 
+def _of_protocol(config: "Config") -> dict[str, Any]:
+    """Returns the protocol's defaults that suit this task and optimizer.
+
+    A momentum and a learning rate are a pair for SGD, and leave a task's own values alone. Only a
+    momentum of 0 always holds: the protocol then has one of its own.
+    """
+    found, of_task = dict(config.spec.defaults), config.task.defaults
+    if not found.keys() >= {"momentum", "learning_rate"}:
+        return found
+    momentum, rate = found.pop("momentum"), found.pop("learning_rate")
+    is_sgd = (config["optimizer"] or {**of_task, **found}.get("optimizer", "sgd")) == "sgd"
+    if momentum == 0 or (is_sgd and "momentum" not in of_task):
+        found["momentum"] = momentum
+        if is_sgd and config["momentum"] in (None, momentum) and "learning_rate" not in of_task:
+            found["learning_rate"] = rate
+    return found
+
+
+def _has_second_momentum(config: "Config") -> bool:
+    """Whether Adam would add its default momentum to that of the protocol."""
+    is_given = any(one.startswith("b1=") for one in config["optimizer_args"])
+    is_adam = config["optimizer"] in ("adam", "adamw")
+    return is_adam and not is_given and config.spec.defaults.get("momentum") == 0
+
+
 def unused(config: "Config") -> set[str]:
     """Returns the settings that the protocol, the task and the optimizer do not read."""
     spec, task = config.spec, config.task
@@ -119,7 +150,7 @@ def unused(config: "Config") -> set[str]:
     of_tasks.add("image_size")  # only a user's images read it
     names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all tasks have those
     names |= {name for name, (other, needed) in DEPENDS_ON.items() if config[other] not in needed}
-    if config.communication.routes == "pairs":  # the one value for peers other than a graph
+    if config.communication.routes in OF_PEERS:
         names ^= {"routes"}
     if not spec.needs_schedule:
         names |= {"peers", "graph", "routes"}

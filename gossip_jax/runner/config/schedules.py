@@ -8,9 +8,12 @@ from typing import Literal
 import numpy as np
 
 import gossip_jax as gj
+from gossip_jax.graphs.complete import Routes
 
 GraphName = Literal["complete", "ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
-RoutesName = Literal["every", "in_turn", "at_random", "matcha", "pairs"]
+RoutesName = Literal["every", "in_turn", "at_random", "matcha", "pairs", "matchings"]
+OF_PEERS: tuple[Routes, ...] = ("pairs", "matchings")
+"""The values of `--routes` for peers other than a graph."""
 
 
 def routes_of(graph: str | gj.Graph, routes: str | None) -> str:
@@ -30,7 +33,7 @@ def communication_schedule(
     """Returns the schedule that the settings of these names describe."""
     if peers != "graph":
         draw = gj.pairing if peers == "pairing" else gj.uniform_peers
-        return draw(num_workers, p, period, routes="pairs" if routes == "pairs" else "auto")
+        return draw(num_workers, p, period, routes=routes if routes in OF_PEERS else "auto")
     if isinstance(graph, gj.Graph):
         if routes == "matcha" and graph.inverse is None:
             raise ValueError(f"--routes matcha needs an undirected --graph; {graph.name} is directed")

@@ -1,0 +1,52 @@
+"""A protocol's own defaults train well, and leave the choices of a task or a user alone."""
+
+import pytest
+
+from gossip_jax import runner
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner import Config
+from gossip_jax.runner.tasks.custom import TaskInfo
+
+QG = "quasi_global_momentum"
+_INFO = TaskInfo((runner.Metric(name="loss"),), (("learning_rate", 0.05), ("momentum", 0.5)))
+TASK = {"task": "own.py:task", "task_info": _INFO}
+
+
+@pytest.mark.parametrize(
+    ("given", "momentum", "rate"),
+    [
+        ({"protocol": "elastic_gossip"}, 0.99, 0.001),
+        ({"protocol": "diloco"}, 0.9, 0.01),
+        ({"protocol": "diloco", "momentum": 0.99}, 0.99, 0.001),
+        ({"protocol": "diloco", "learning_rate": 0.1}, 0.9, 0.1),
+        ({"protocol": "diloco", "optimizer": "adamw"}, 0.99, 0.001),
+        ({"protocol": "diloco", "dataset": "text"}, 0.99, 0.003),
+        ({"protocol": "diloco", **TASK}, 0.5, 0.05),
+        ({"protocol": QG}, 0.0, 0.03),
+        ({"protocol": QG, "dataset": "text"}, 0.0, 0.003),
+        ({"protocol": QG, **TASK}, 0.0, 0.05),
+    ],
+)
+def test_a_protocols_momentum_and_rate_are_a_pair_for_sgd(given, momentum, rate):
+    config = Config(**given).checked()
+    assert (config["momentum"], config["learning_rate"]) == (momentum, rate)
+
+
+def test_adam_adds_no_second_momentum_unless_it_is_given():
+    config = Config(protocol=QG, dataset="text")
+    assert config.checked().checked()["optimizer_args"] == ("b1=0.0",)
+    assert config.replace(optimizer_args=("b1=0.5",)).checked()["optimizer_args"] == ("b1=0.5",)
+
+
+@pytest.mark.parametrize("given", [{"peers": "pairing"}, {"routes": "at_random"}])
+def test_a_protocol_that_needs_every_step_communicates_at_every_step(given):
+    assert Config(protocol="gradient_tracking", **given).checked()["p"] == 1
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:with only 5 synchronisation")
+@pytest.mark.parametrize("protocol", [name for name, spec in SPECS.items() if spec.defaults])
+def test_a_narrow_model_learns_digits_with_the_defaults(protocol, tmp_path):
+    config = Config(protocol=protocol, width=64, epochs=60, validate_every=60, backend="vmap")
+    scores = runner.train(None, config.replace(out=tmp_path / "run"), quiet=True).scores
+    assert scores["aggregate_accuracy"] > 0.82
