@@ -12,7 +12,7 @@ import tyro
 
 from gossip_jax.cli import _auto_workers, _passes, train
 from gossip_jax.runner import resume
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import DEFAULTS, Config
 from gossip_jax.runner.config.groups import (
     AsynchronousConfig,
     CommunicationConfig,
@@ -319,7 +319,9 @@ def _configured(options: Options, steps: int | None) -> Config:
         "eval_every": min(steps, max(steps // 10, 10), 500),
     }
     given = _run_settings(options) | {"steps": steps}
-    return Config(**given | {name: value for name, value in defaults.items() if given[name] is None})
+    given |= {name: value for name, value in defaults.items() if given[name] is None}
+    # A setting that is named would replace the default with which a stored run has begun.
+    return Config(**{name: value for name, value in given.items() if value != DEFAULTS[name]})
 
 
 def _show_data(

@@ -20,6 +20,7 @@ from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.elastic import survey
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.messages import Data, Inventory
+from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
 from gossip_jax.runner.tasks.pretrained import llama, loss, token_cache, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.trainer import capacity
@@ -306,7 +307,9 @@ def test_by_default_every_record_is_used_in_about_three_passes(configured, tmp_p
 def as_in_0_8_0(config):
     later = ("shared_held_out", "worker_texts", "base_bits", "legacy_weights")
     kept = [one for one in config["task_args"] if not one.startswith(later)]
-    return config.replace(task_args=tuple(re.sub(r"^(revision=\w+)-\w+", r"\1", one) for one in kept))
+    return config.replace(
+        **BEFORE_0_9_0, task_args=tuple(re.sub(r"^(revision=\w+)-\w+", r"\1", one) for one in kept)
+    )
 
 
 @pytest.mark.slow
@@ -324,6 +327,7 @@ def test_the_same_command_continues_or_joins_a_run_with_the_defaults_of_its_rele
     names = ("task", "task_args", "steps", "eval_every", "warmup")
     assert portable(config.checked().select(names)) == portable(begun.checked().select(names))
     assert config.load().about == begun.load().about
+    assert resume.located(config.checked(), config)["shuffle_intervals"] == is_stored
 
 
 @pytest.mark.slow
