@@ -66,7 +66,7 @@ from gossip_jax import cli
 from gossip_jax.runner.asynchronous import pool
 
 backend.register_backend_factory("device", lambda: sys.exit("opened"), priority=1000)
-pool.connect = lambda config: sys.exit("connects")
+pool.connect = lambda *_: sys.exit("connects")
 sys.argv[0] = "gossip-jax"
 cli.main()
 """

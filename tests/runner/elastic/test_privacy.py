@@ -7,6 +7,7 @@ import ctypes
 import os
 import socket
 import subprocess
+from contextlib import nullcontext
 from ipaddress import ip_address
 from types import SimpleNamespace
 
@@ -15,6 +16,8 @@ import pytest
 
 from experiments.links import namespaces
 from gossip_jax.cli import doctor, launch, train
+from gossip_jax.runner.asynchronous import pool
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.elastic import address, transport
 from gossip_jax.runner.elastic.address import Address, UntrustedNetworkError, free_port, plain
 from gossip_jax.runner.elastic.options import ProcessOptions
@@ -100,6 +103,21 @@ def test_the_gpus_of_one_process_stay_on_loopback_and_wait_for_each_other(monkey
     cli.require_devices()
     assert os.environ["NCCL_SOCKET_IFNAME"] == "=lo"
     assert "first_collective_call_terminate_timeout" in os.environ["XLA_FLAGS"]
+
+
+@pytest.mark.parametrize("trusts", [False, True])
+def test_a_ray_cluster_with_a_public_node_must_be_trusted(trusts, monkeypatch):
+    nodes = [
+        {"Alive": is_alive, "NodeManagerHostname": name, "NodeManagerAddress": host}
+        for is_alive, name, host in [(True, "a", "10.0.0.1"), (False, "b", PUBLIC), (True, "c", PUBLIC)]
+    ]
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setattr(pool, "_trust_network", False)
+    monkeypatch.setattr(pool.extras, "require", lambda *_: None)
+    monkeypatch.setattr(pool, "connect_to_ray", lambda *_, **__: None)
+    monkeypatch.setattr(pool, "import_ray", lambda: SimpleNamespace(nodes=lambda: nodes))
+    with nullcontext() if trusts else pytest.raises(UntrustedNetworkError, match="Ray node c has"):
+        pool.connect(Config(ray="auto"), trusts)
 
 
 def print_listeners(*_):
