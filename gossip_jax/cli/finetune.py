@@ -181,7 +181,7 @@ def _new_run(options: Options) -> tuple[Config, ProcessOptions]:
         raise ValueError("give --steps or --epochs, not both")
     options = _with_commits(options)
     finetuning, own = _read(options)
-    _fetch_weights(finetuning, options.text.dry_run)  # before other processes wait for this one
+    _fetch_weights(finetuning, options.text.dry_run, is_new=begun is None)  # before others wait for it
     config, processes = _configured(options, options.training.steps), options.processes
     texts = [own.text] * config.training.workers
     if processes.is_distributed and options.text.dry_run:
@@ -238,20 +238,25 @@ def _read(options: Options, must_fit: bool = False) -> tuple["Finetuning", _pass
     )
 
 
-def _fetch_weights(finetuning: "Finetuning", is_dry_run: bool) -> None:
-    """Downloads the weights, and warns of what they cannot learn."""
+def _fetch_weights(finetuning: "Finetuning", is_dry_run: bool, is_new: bool) -> None:
+    """Downloads the weights. Raises ValueError if a new run cannot learn the model's template."""
     from gossip_jax.runner.tasks.pretrained import hub
 
     base = finetuning.base
     if not is_dry_run:
         base.download(*hub.WEIGHT_FILES)
+    tokens = list[str]()
     with contextlib.suppress(*[ValueError] * is_dry_run):  # which needs no weights
-        for token in finetuning.unlearnable():
-            announce(
-                f"warning: answers end with {token!r}, which this model has not been trained on, and "
-                f"LoRA cannot learn: the result will not stop. Use the model's instruction-tuned "
-                f"version, --lora-rank 0, or a --chat-template that ends answers with its eos_token"
-            )
+        tokens = finetuning.unlearnable()
+    for token in tokens:
+        problem = (
+            f"answers end with {token!r}, which this model has not been trained on, and LoRA cannot "
+            f"learn: the result would not stop. Use the model's instruction-tuned version, "
+            f"--lora-rank 0, or a --chat-template that ends answers with its eos_token"
+        )
+        if is_new and not finetuning.config.chat_template_text:
+            raise ValueError(problem)
+        announce(f"warning: {problem}")
     if base.architecture.is_quantised and not (is_dry_run or base.is_quantised):
         announce(
             f"warning: the weights of {base.name} are not quantised, so the quantization_config in its "

@@ -21,7 +21,7 @@ from gossip_jax.runner.elastic import survey
 from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.elastic.messages import Data, Inventory
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
-from gossip_jax.runner.tasks.pretrained import llama, loss, token_cache, weights
+from gossip_jax.runner.tasks.pretrained import llama, loss, stopping, token_cache, weights
 from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.optimizer import local_optimizer
@@ -302,6 +302,17 @@ def test_by_default_every_record_is_used_in_about_three_passes(configured, tmp_p
     assert config["warmup"] == config["steps"] // 10
     monkeypatch.delattr(token_cache, "_write")
     assert configured(*DEFAULTS)[0] == config
+
+
+def test_an_end_token_that_cannot_be_learnt_is_refused_unless_the_user_chose_it(
+    command, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(stopping, "indistinct", lambda checkpoint, tokens: tokens)
+    code, printed, _ = command(*DEFAULTS, "--dry-run")
+    assert (code, "warning: answers end with '</s>'" in printed) == (0, True)
+    (tmp_path / "template.jinja").rename(tmp_path / "model" / "chat_template.jinja")
+    code, _, error = command("model", "--text-file", "chats.jsonl", "--dry-run")
+    assert (code, "error: answers end with '</s>'" in error) == (2, True)
 
 
 def as_in_0_8_0(config):
