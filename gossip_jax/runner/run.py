@@ -173,6 +173,9 @@ class Run:
                         self._saver(self.progress)
                     if is_epoch := not self.progress[0].offset:
                         shown.update(after)
+                    if after[0].metrics is not None and len(self.journals[0].metrics) == 1:
+                        for warning in evaluation.batching_warnings(self.setup, self.progress[0]):
+                            self._say(f"warning: {warning}")
                     if (is_epoch and on_epoch(after)) or self._saver.is_stopped:
                         break
                     if self.epoch < self.setup.config.training.epochs:  # steps need the mean's memory

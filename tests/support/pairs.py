@@ -102,7 +102,7 @@ EXEMPT = {
     "chooses the data or the model, which the loop does not look into": (
         "dataset task task_args task_dir task_info task_object task_digest data_dir image_size "
         "text_file text_encoding text_field legacy_reader partial_reader text_bytes augment "
-        "validation_examples train_examples dirichlet_alpha model width context layers features"
+        "validation_examples train_examples dirichlet_alpha model width dropout context layers features"
     ),
     "changes only the arithmetic of one exchange, which tests/protocols compares with NumPy": (
         "variant phase start global_period slow_momentum slow_learning_rate fragments delay merge "
@@ -117,7 +117,8 @@ EXEMPT = {
     ),
     "is derived from the protocol": "protocol_info",
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
-    "changes no model": "log profile cache download accept_changes",
+    "changes no model": "log profile cache download accept_changes layer_metrics",
+    "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task",
     "is only for the runs of earlier releases; see tests/compat": "shuffle_intervals",
     "is given in every run's life": "out resume if_exists",
 }

@@ -8,20 +8,21 @@ import jax
 import numpy as np
 from jax import Array
 
-from gossip_jax import keys, training
+from gossip_jax import keys
 from gossip_jax._util._typing import Jitted
 from gossip_jax.keys import Purpose
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.tasks.data import batch_shapes
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import scoring
-from gossip_jax.runner.trainer.accumulation import accumulated
+from gossip_jax.runner.trainer import scoring, usage
 from gossip_jax.runner.trainer.inputs.partition import ShardStream, partition, read_stream
-from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY
 from gossip_jax.runner.trainer.program import make_learner
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.util import xla
 from gossip_jax.training import WorkerState
 
@@ -44,7 +45,9 @@ class LocalTraining(NamedTuple):
         """Shares the data and the model that this process has loaded."""
         program = setup.program
         stream = setup.stream or ShardStream(setup.shards)
-        step = _make_step(setup.config, program.learner, setup.updates_per_epoch)
+        step = _compiled(
+            Step(setup.config, program.learner, setup.updates_per_epoch, program.step.usage)
+        )
         return cls(setup.config, step, program.frozen, stream)
 
     @classmethod
@@ -68,8 +71,19 @@ class LocalTraining(NamedTuple):
         def learner(frozen: Any) -> Learner:
             return fixed or make_learner(config, None, frozen)
 
-        step = _make_step(config, learner, parts.updates_per_epoch)
-        stream = parts.stream or ShardStream(parts.shards)
+        stream, used = parts.stream or ShardStream(parts.shards), GRADIENTS_ONLY
+        if config.data.task is not None:
+            settings = config.training
+            size = settings.batch_size // settings.workers // settings.accumulate
+            batch = batch_shapes(read_stream(stream, settings, 0, range(1, 2)), size)
+
+            def shapes(frozen: Any, batch: Any, key: Array) -> tuple[Any, Array]:
+                model = learner(frozen).init(key)
+                return model[0], learner(frozen).loss(*model, batch, key)[0]
+
+            params, loss = jax.eval_shape(shapes, frozen, batch, keys.run_key(0))
+            used = usage.find(config, parts.updates_per_epoch, params, loss)
+        step = _compiled(Step(config, learner, parts.updates_per_epoch, used))
         return cls(config, step, frozen, stream, _make_validation(config, learner, parts.validation))
 
     def batches(self, worker: int, steps_done: int) -> Iterator[Any]:
@@ -94,28 +108,30 @@ def _make_validation(
     def validate(state: WorkerState, frozen: Any) -> tuple[dict[str, float], float]:
         model, metrics = (state.params, state.model_state), config.task.metrics
         batches = scoring.batches_of(learner(frozen), examples)
-        *sums, units = scoring.sums_of(metrics, (score(frozen, model, one) for one in batches)).tolist()
-        return {one.name: total / units for one, total in zip(metrics, sums, strict=True)}, units
+        scored, task = [score(frozen, model, one) for one in batches], learner(frozen)
+        sums = scoring.sums_of(None if task.finish else metrics, scored)
+        return scoring.finished(task, metrics, sums, scored[0].scores), float(sums[-1])
 
     return validate
 
 
-def _make_step(config: Config, learner: Callable[[Any], Learner], updates_per_epoch: int) -> Any:
+def _compiled(whole: Step) -> Any:
     """Returns the synchronous trainer's step in a round without communication.
 
     The optimizer's state therefore has the same structure, and checkpoints the same format.
     """
 
     def step(state: WorkerState, frozen: Any, batch: Any, worker: Any, own: Any, shared: Any) -> Any:
-        key = keys.run_key(config.training.seed)
-        task = learner(frozen)
-        loss = accumulated(task.loss, config.training.accumulate, task.count)
-        update = training.train_update(
-            loss, make_optimizer(config, config.traced, updates_per_epoch, key)
-        )
+        key, traced = keys.run_key(whole.config.training.seed), {**whole.config.traced, FROZEN: frozen}
         inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
         # The protocol needs a worker axis, even one of size 1.
-        return jax.vmap(lambda: update(*inputs), out_axes=None, axis_size=1, axis_name="workers")()
+        state, measured = jax.vmap(
+            lambda: whole.on_batch(traced, key, *inputs),
+            out_axes=None,
+            axis_size=1,
+            axis_name="workers",
+        )()
+        return state, measured[0]
 
     options = xla.compiler_options(jax.default_backend())
     return jax.jit(step, donate_argnums=0, compiler_options=options)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 
 from gossip_jax.asynchronous import Event, Group, Peer
@@ -92,6 +93,7 @@ class Worker:
         self._kept: dict[int, Report] = {}  # with the states that were not sent, by epoch
         self._events = collections.deque[Event]()
         self._error: Exception | None = None
+        self._masks: list[bool] = []  # whether each parameter has held an infinity from the start
 
     def start(self, checkpoint: Report, steps: int) -> None:
         """Starts the loop from a checkpoint, with the batch that follows `steps` of its own steps."""
@@ -158,6 +160,7 @@ class Worker:
             list[float](),
             time.monotonic() - self._order.seconds,
         )
+        self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
         if self._order.must_fetch:
             state = state._replace(params=peer.fetch(state.params))
         while True:
@@ -232,7 +235,10 @@ class Worker:
         if local.validate and (is_last or report.epoch // every > previous // every):
             validation = local.validate(report.state, local.frozen)
         seconds, state = time.monotonic() - began, _on_host(report.state)
-        is_finite = all(np.isfinite(leaf).all() for leaf in jax.tree.leaves(state.params))
+        is_finite = all(
+            not np.isnan(leaf).any() if is_mask else np.isfinite(leaf).all()
+            for leaf, is_mask in zip(jax.tree.leaves(state.params), self._masks, strict=True)
+        )
         report = report._replace(state=state, is_finite=is_finite, validation=validation)
         with self._changed:
             if local.validate and not is_last:

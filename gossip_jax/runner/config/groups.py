@@ -70,6 +70,11 @@ class DataConfig:
     task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED | ADDED)
     """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
 
+    plain_task: tyro.conf.Suppress[bool] = field(default=True, metadata=COMPILED | added(False))
+    """False in the runs of a `task` that began before 0.9.0. All-reduce then ignores its counts, its
+    optimizer gets a schedule's value and no loss, and the trained point is scored, also by a loss in
+    training mode."""
+
     task_object: tyro.conf.Suppress[Task | None] = field(
         default=None, metadata=PLACE_COMPILED | NOT_STORED
     )
@@ -146,6 +151,10 @@ class ModelConfig:
     width: int = field(default=1024, metadata=COMPILED)
     """Units in each hidden layer of the MLP."""
 
+    dropout: float = field(default=0.5, metadata=COMPILED | ADDED)
+    """Dropout rate after each hidden layer of the MLP. Its input has the same rate, but at most 0.2.
+    0 turns dropout off."""
+
     context: int = field(default=64, metadata=COMPILED | ADDED)
     """Context length of the transformer, in bytes."""
 
@@ -196,6 +205,10 @@ class TrainingConfig:
 
     shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT | added(True))
     """Shuffle all examples between two evaluations together, as runs begun before 0.9.0 do."""
+
+    layer_metrics: bool = field(default=False, metadata=COMPILED | ADDED)
+    """At each validation, also record the norm of the workers' gradients, in total and for each layer,
+    and each layer's consensus distance."""
 
     seed: int = field(default=0, metadata=RESULT)
     """Random seed. It gives the same rounds on every backend, and the same result up to rounding."""

@@ -103,6 +103,8 @@ def completed(settings: dict[str, Any]) -> dict[str, Any]:
     for name, one in FIELDS.items():
         if "added" in one.metadata:
             found.setdefault(name, as_json(one.metadata.get("earlier", one.default)))
+    if found["task"] is None:
+        found["plain_task"] = True  # it changes nothing for a built-in task
     if "overlap" not in settings and found["task"] is not None:
         found["task_args"] = earlier_task_args(found["task"], typed("task_args", found["task_args"]))
     if "layerwise" not in settings and found["optimizer"] in LAYERWISE:

@@ -57,6 +57,7 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "pace": ((),),
     "on_nan": ("stop", "continue"),
     "profile": (None,),
+    "layer_metrics": (False,),
     "devices_per_worker": (1,),
     "steps_per_launch": ("auto", 1),
 }
@@ -76,6 +77,7 @@ def check_ranges(config: "Config") -> None:
             checks.at_least_one("train", flag(name), number)
     features, seed = config.architecture.features, config.training.seed
     _require(features % 32 == 0, "features", "a multiple of 32", features)
+    _require(0 <= config["dropout"] < 1, "dropout", "at least 0 and below 1", config["dropout"])
     _require(0 <= seed < 2**32, "seed", "in [0, 2^32)", seed)
     for name, choices in BUILT_IN.items():
         is_known = config[name] in choices or own.is_own(config[name])

@@ -13,18 +13,16 @@ from typing import NamedTuple, NoReturn
 import jax
 import numpy as np
 
-from gossip_jax import axis
-from gossip_jax.health import finite_workers
 from gossip_jax.runner.recovery import restore, snapshots
 from gossip_jax.runner.storage import parts, states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import layout, loop
+from gossip_jax.runner.trainer import finite, layout, loop
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.pauses import Watch
 from gossip_jax.runner.trainer.plan import Muted
-from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.position import Position
@@ -140,15 +138,18 @@ def watched_epoch(
 
 def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
     """Returns the workers whose state is NaN or infinite, except those that are already isolated."""
+    suspects = _unhealthy(setup, progress, finite.Infinite())
+    # Only now is it worth finding out which infinities were there from the start.
+    if suspects and (expected := infinite(setup)):
+        return _unhealthy(setup, progress, expected)
+    return suspects
+
+
+def _unhealthy(setup: Setup, progress: Progress, expected: finite.Infinite) -> list[int]:
     local, state = setup.program.local, setup.program.to_local(progress.state)
-    if axis.is_on_cpu():  # NumPy reads the same memory, and compiles nothing
-        finite = np.ones(local.num_workers, bool)
-        for leaf in jax.tree.leaves(state):
-            if jax.numpy.issubdtype(leaf.dtype, np.inexact):
-                finite &= [np.isfinite(row).all() for row in local.gather(leaf)]
-    else:
-        finite = np.asarray(finite_workers(state))
-    every = setup.group.barrier("the check for NaN", finite.tolist())
+    every = setup.group.barrier(
+        "the check for NaN", finite.healthy_workers(local, state, expected).tolist()
+    )
     rows = np.flatnonzero(~np.concatenate(every))
     return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]
 

@@ -92,6 +92,8 @@ def epoch_scalars(metrics: EpochMetrics, previous: tuple[int, float]) -> dict[st
         # Asynchronous workers can pass several epochs between two reports.
         **({"speed/updates_per_second": steps / seconds} if seconds > 0 else {}),
     }
+    for name, value in (metrics.measurements or {}).items():
+        scalars[name.replace("_", "/", name.startswith(("training_", "protocol_")))] = value
     if metrics.bytes_needed_per_worker not in (None, metrics.bytes_sent_per_worker):
         scalars["traffic/bytes_needed_per_worker"] = metrics.bytes_needed_per_worker
     if metrics.other_bytes_sent_per_worker:

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.trainer import randomness
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.training import WorkerState
 
@@ -77,7 +78,7 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
     """Returns the states after some workers have copied a healthy one's. All processes must call it.
 
     What the protocol keeps for each worker is not copied. It stays as it is in `states`, or gets its
-    initial value if the worker has no state there.
+    initial value if the worker has no state there. Random streams in the state get new keys.
     """
     if not workers:
         return states
@@ -88,6 +89,8 @@ def restarted(setup: Setup, states: States, workers: Collection[int], healthy: S
         given = leaves.views(states[donor]) if donor in states else None
         if (copy := send(setup, given, setup.rank_of(donor), setup.rank_of(worker))) is not None:
             state = leaves.to_tree(copy, like)
+            own_keys = randomness.derived(randomness.select(state, setup.own_keys), worker)
+            state = randomness.replaced(state, own_keys)
             found[worker] = adopt(state, own[worker], kept) if kept else state
     return found
 

@@ -72,7 +72,7 @@ def _activations(setup: Setup) -> int:
     size = program.learner(frozen).eval_batch_size or max(map(data.number_of, sets))
     scored = data.batch_shapes(sets[0], size)
     total = 0
-    for function, batch in ((gradient, setup.batch), (score, scored)):
+    for function, batch in ((gradient, setup.micro_batch), (score, scored)):
         lowered = jax.jit(function).lower(frozen, state.params, state.model_state, batch)
         sizes = lowered.compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0

@@ -1,7 +1,10 @@
 """Checks of what a user's functions return, so that a mistake is named before JAX fails on it."""
 
+from collections.abc import Mapping
+
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import PyTree
 
 
@@ -47,6 +50,27 @@ def require_loss(value: object) -> None:
         raise ValueError(f"the task's loss function must return a scalar; got {got}")
     if not jnp.issubdtype(dtype, jnp.floating):  # pyright: ignore[reportArgumentType]
         raise ValueError(f"the task's loss function must return a floating-point scalar; got {dtype}")
+
+
+def is_scalar(value: object) -> bool:
+    """Returns whether a value is a number, or an array without axes."""
+    return isinstance(value, jax.Array | np.ndarray | np.generic | float | int) and not jnp.ndim(value)
+
+
+def require_values(values: object) -> None:
+    """Raises ValueError unless the further values of a loss are named scalars."""
+    if not isinstance(values, Mapping):
+        got = type(values).__name__
+    elif wrong := [name for name in values if not (isinstance(name, str) and is_scalar(values[name]))]:
+        got = f"something else for {wrong[0]!r}"
+    elif "loss" in values:
+        got = "that name"
+    else:
+        return
+    raise ValueError(
+        f"the task's loss function must return a scalar, and any further values as a dict of scalars "
+        f"with names other than 'loss'; got {got}"
+    )
 
 
 def require_same_state(before: PyTree, after: PyTree) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 from jax.extend import core
 from jaxtyping import PyTree
@@ -49,7 +50,7 @@ def digest(task: Task, dataset: Dataset, examples: PyTree, batch_size: int, froz
         )
         units = learner.count and learner.count(batch)
         scores = learner.score(params, state, scored)
-        return trained, units, scores, custom.optimizer_step(task, params, count)
+        return trained, units, scores, _optimizer_step(task, params, count, described)
 
     scored = min(task.eval_batch_size, data.number_of(dataset.test))
     traced = jax.make_jaxpr(compute)(
@@ -61,6 +62,20 @@ def digest(task: Task, dataset: Dataset, examples: PyTree, batch_size: int, froz
     )
     parts = [fingerprint.of(described), *_parts(traced)]
     return hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16]
+
+
+def _optimizer_step(task: Task, params: PyTree, count: Array, described: list[object]) -> PyTree:
+    """Runs the schedule and the optimizer. What needs more than a gradient is `described` instead."""
+    described.extend(filter(None, (task.wrapper, task.eval_params, task.finish)))
+    try:
+        rate = jnp.asarray(1.0 if task.schedule is None else task.schedule(count), jnp.float32)
+        if task.optimizer is None:
+            return rate, params
+        made = custom.optimizer(task, rate)
+        return rate, optax.apply_updates(params, made.update(params, made.init(params), params)[0])
+    except Exception:  # the trainer reports a real fault
+        described.extend([task.schedule, task.optimizer])
+        return None
 
 
 def _parts(value: object) -> Iterator[str]:

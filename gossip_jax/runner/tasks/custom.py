@@ -26,6 +26,8 @@ from gossip_jax.runner.util import keywords, memory
 OWN = "task"
 """The value of the settings `optimizer` and `schedule` if the task brings its own."""
 
+_TAKES_STATE = "the task's loss function takes a state, so its"
+
 
 @dataclasses.dataclass(frozen=True)
 class TaskInfo:
@@ -77,8 +79,8 @@ def spec(source: Source, info: TaskInfo | None) -> TaskSpec:
         stacked=functools.partial(_marks, source, "stacked"),
         outputs_first=functools.partial(_marks, source, "outputs_first"),
         frozen=functools.partial(_load_frozen, source),
-        optimizer=lambda rate: _optimizer(source.load(), rate),
         schedule=lambda: source.load().schedule,
+        own=source.load,
     )
 
 
@@ -157,30 +159,54 @@ def _load_frozen(source: Source, memory_limit: int | None = None) -> Any:
     return frozen
 
 
-def _optimizer(task: Task, rate: Array) -> optax.GradientTransformation:
-    with user_code("the task's optimizer"):
-        made = task.optimizer(rate) if callable(task.optimizer) else task.optimizer
-    if isinstance(made, optax.MultiSteps):
-        made = made.gradient_transformation()
+def optimizer(task: Task, rate: optax.ScalarOrSchedule) -> optax.GradientTransformation:
+    """Builds the task's own optimizer."""
+    made = task.optimizer(rate) if callable(task.optimizer) else task.optimizer
+    return _transformation(
+        made,
+        "optimizer must be an optax transformation, or a function of the rate that returns one",
+    )
+
+
+def wrapped(
+    task: Task, inner: optax.GradientTransformation, rate: optax.ScalarOrSchedule
+) -> optax.GradientTransformation:
+    """Puts the task's wrapper around an optimizer."""
+    assert task.wrapper is not None
+    made = keywords.call(task.wrapper, inner, learning_rate=rate)
+    return _transformation(made, "wrapper must return an optax transformation")
+
+
+def _transformation(made: object, expected: str) -> optax.GradientTransformation:
+    if isinstance(made, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
+        steps: Any = made
+        return optax.GradientTransformationExtraArgs(steps.init, steps.update)
     if not isinstance(made, optax.GradientTransformation):
-        raise ValueError(
-            f"the task's optimizer must be an optax transformation, or a function of the learning rate "
-            f"that returns one; got {type(made).__name__}"
-        )
+        raise ValueError(f"the task's {expected}; got {type(made).__name__}")
     return made
 
 
-def optimizer_step(task: Task, params: PyTree, count: Array) -> tuple[Array, PyTree]:
-    """Runs the task's schedule and optimizer, if it has any, with the parameters as the gradient."""
-    with user_code("the task's schedule"):
-        rate = jnp.asarray(1.0 if task.schedule is None else task.schedule(count), jnp.float32)
-    if rate.ndim:
-        raise ValueError(f"the task's schedule must return a scalar; got shape {rate.shape}")
-    if task.optimizer is None:
-        return rate, params
-    made = _optimizer(task, rate)
-    with user_code("the task's optimizer"):
-        return rate, optax.apply_updates(params, made.update(params, made.init(params), params)[0])
+def eval_params(task: Task, params: PyTree, state: optax.OptState) -> PyTree:
+    """Calls the task's function of that name, or raises ValueError."""
+    assert task.eval_params is not None
+    with user_code("the task's eval_params function"):
+        found = task.eval_params(params, state)
+    checks.require_arrays(found, "the task's eval_params function")
+    if jax.tree.map(jnp.shape, found) != jax.tree.map(jnp.shape, params):
+        raise ValueError(
+            "the task's eval_params function must return a tree like that of the parameters"
+        )
+    return found
+
+
+def check_schedule(task: Task) -> None:
+    """Raises ValueError if the task has a schedule that fails."""
+    if (schedule := task.schedule) is not None:
+        with user_code("the task's schedule"):
+            step = jax.ShapeDtypeStruct((), jnp.int32)
+            rate = jax.eval_shape(lambda step: jnp.asarray(schedule(step)), step)
+        if rate.ndim:
+            raise ValueError(f"the task's schedule must return a scalar; got shape {rate.shape}")
 
 
 def _labels(source: Source, examples: Any) -> Any:
@@ -229,67 +255,98 @@ def _marks(source: Source, name: str, params: PyTree) -> PyTree:
 
 def _learner(task: Task, frozen: Any) -> Learner:
     has_state = keywords.takes(task.loss, "state")
-    count = functools.partial(_count, task)
 
     def call(name: str, *arguments: Any, **offered: Any) -> Any:
+        function = getattr(task, name)
+        offered |= {"frozen": frozen}
+        if "state" in offered:  # Equinox invalidates the containers that a layer has read
+            offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
+        # What the task does not have must not replace an argument's default.
+        for unset in ["frozen"] * (frozen is None) + ["state"] * (not has_state):
+            if keywords.has_default(function, unset):
+                offered.pop(unset, None)
         with user_code(f"the task's {name} function"):
-            return keywords.call(getattr(task, name), *arguments, frozen=frozen, **offered)
+            return keywords.call(function, *arguments, **offered)
 
     def init(key: Array) -> tuple[Any, Any]:
         made = call("init", key)
-        params, state = _pair(made, "init", "(params, state)") if has_state else (made, {})
+        if has_state and not (isinstance(made, tuple) and len(made) == 2):
+            raise ValueError(f"{_TAKES_STATE} init function must return (params, state)")
+        params, state = made if has_state else (made, {})
         checks.require_parameters(params)
         checks.require_arrays(state, "the task's init function")
-        step = functools.partial(optimizer_step, task)  # protocols would raise its errors deep inside
-        jax.eval_shape(step, params, jax.ShapeDtypeStruct((), jnp.int32))
         return params, state
 
-    def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+    def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[Any, Any, Any]:
         result = call("loss", params, batch, key=key, state=state)
-        value, state = _pair(result, "loss", "(loss, state)") if has_state else (result, state)
+        if has_state and not (isinstance(result, tuple) and len(result) in (2, 3)):
+            raise ValueError(
+                f"{_TAKES_STATE} loss function must return (loss, state), or (loss, state, values)"
+            )
+        if has_state:
+            value, state, values = (*result, {})[:3]
+        else:
+            value, values = result if isinstance(result, tuple) and len(result) == 2 else (result, {})
         checks.require_loss(value)
-        return value, state
+        return value, state, values
+
+    def with_values(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
+        value, new_state, values = forward(params, state, batch, key)
+        checks.require_same_state(state, new_state)
+        checks.require_values(values)
+        return value, (new_state, {name: jnp.asarray(one, jnp.float32) for name, one in values.items()})
 
     def loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        value, new_state = forward(params, state, batch, key)
-        checks.require_same_state(state, new_state)
+        value, (new_state, _) = with_values(params, state, batch, key)
         return value, new_state
 
-    def loss_or_zero(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        # A mean over nothing may be NaN. Selecting, unlike multiplying by 0, also drops its gradient.
-        if_counted = functools.partial(jax.tree.map, functools.partial(jnp.where, count(batch) > 0))
-        value, new_state = loss(if_counted(params, jax.lax.stop_gradient(params)), state, batch, key)
-        return if_counted((value, new_state), (0, state))
-
-    def score(params: Any, state: Any, batch: Any) -> dict[str, Array]:
-        if task.score is None:
-            scores = {"loss": forward(params, state, batch, jax.random.key(0))[0]}
+    def score(params: Any, state: Any, batch: Any) -> PyTree:
+        if task.score in (None, task.loss):
+            value, _, values = forward(params, state, batch, jax.random.key(0))
+            checks.require_values(values)
+            listed = {metric.name for metric in task.metrics}
+            scores = {"loss": value} | {name: one for name, one in values.items() if name in listed}
         else:
             scores = call("score", params, batch, state=state)
-        names = [metric.name for metric in task.metrics]
-        found = {name: scores.get(name) if isinstance(scores, Mapping) else None for name in names}
-        if not all(
-            isinstance(one, (Array, np.ndarray, np.generic, float, int)) and not jnp.ndim(one)
-            for one in found.values()
-        ):
-            raise ValueError(
-                f"the task's score function must return a dict with a scalar for each of its metrics: "
-                f"{', '.join(names)}"
-            )
+        if task.finish is not None:
+            checks.require_arrays(scores, "the task's score function")
+            return jax.tree.map(jnp.asarray, scores)
+        _require_metrics(task, scores, "score")
         unlisted: dict[str, Any] = dict.fromkeys(map(str, scores))  # named, for a warning
         return unlisted | {
-            one.name: jnp.asarray(found[one.name], jnp.float32)
+            one.name: jnp.asarray(scores[one.name], jnp.float32)
             * (number_of(batch) if one.is_mean else 1)
             for one in task.metrics
         }
 
+    def finish(totals: PyTree) -> Mapping[str, float]:
+        with np.errstate(all="ignore"):  # a class without examples, or a model that has diverged
+            scores = call("finish", totals)
+        _require_metrics(task, scores, "finish")
+        return scores
+
     def write(params: Any, state: Any, key: Array) -> str:
         return call("sample", params, key=key, state=state)
 
-    learner = Learner(
-        init, loss, score, None if task.sample is None else write, None, task.eval_batch_size
+    return Learner(
+        init,
+        loss,
+        score,
+        write=task.sample and write,
+        count=task.count and functools.partial(_count, task),
+        eval_batch_size=task.eval_batch_size,
+        with_values=with_values,
+        finish=task.finish and finish,
     )
-    return learner if task.count is None else learner._replace(loss=loss_or_zero, count=count)
+
+
+def _require_metrics(task: Task, scores: object, function: str) -> None:
+    names = [metric.name for metric in task.metrics]
+    if not (isinstance(scores, Mapping) and all(checks.is_scalar(scores.get(name)) for name in names)):
+        raise ValueError(
+            f"the task's {function} function must return a dict with a scalar for each of its metrics: "
+            f"{', '.join(names)}"
+        )
 
 
 def _count(task: Task, examples: Any) -> Array:
@@ -299,11 +356,3 @@ def _count(task: Task, examples: Any) -> Array:
     if units.ndim:
         raise ValueError(f"the task's count function must return a scalar; got shape {units.shape}")
     return units
-
-
-def _pair(result: Any, function: str, expected: str) -> tuple[Any, Any]:
-    if not (isinstance(result, tuple) and len(result) == 2):
-        raise ValueError(
-            f"the task's loss function takes a state, so its {function} function must return {expected}"
-        )
-    return result

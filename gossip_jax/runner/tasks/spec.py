@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.task import Task
 from gossip_jax.training import Loss
 
 
@@ -29,6 +30,23 @@ class Learner(NamedTuple):
     """examples -> float32, the number of units that `loss` and `score` average over; None: examples"""
     eval_batch_size: int | None = None
     """The examples that `score` gets at once; None: all"""
+    with_values: Callable[[PyTree, PyTree, PyTree, Array], tuple[Array, PyTree]] | None = None
+    """Like `loss`, but -> (mean loss, (model_state, further float32 scalars by name))"""
+    finish: Callable[[PyTree], Mapping[str, float]] | None = None
+    """The total of all results of `score`, which are then sums -> each metric; called on the host"""
+
+    def measured_loss(
+        self, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
+    ) -> tuple[Array, tuple[PyTree, dict[str, Array]]]:
+        """Like `with_values`, for any task."""
+        if self.with_values is not None:
+            return self.with_values(params, model_state, batch, key)
+        value, model_state = self.loss(params, model_state, batch, key)
+        return value, (model_state, {})
+
+
+def _built_in() -> Task:
+    raise AssertionError("a built-in task has no Task")
 
 
 class Arguments(NamedTuple):
@@ -58,8 +76,8 @@ class TaskSpec:
       outputs_first: likewise.
       defaults: defaults of settings, by name, such as `learning_rate`.
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
-      optimizer: `learning rate -> transformation`, used if the setting `optimizer` is "task".
       schedule: loads the task's own learning-rate schedule, or returns None.
+      own: imports a user's task. Only for `--task`.
     """
 
     name: str
@@ -76,8 +94,8 @@ class TaskSpec:
     outputs_first: Callable[[PyTree], PyTree] = lambda params: None
     defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     frozen: Callable[..., Any] = lambda memory_limit=None: None
-    optimizer: Callable[[Array], optax.GradientTransformation] | None = None
     schedule: Callable[[], optax.Schedule | None] = lambda: None
+    own: Callable[[], Task] = _built_in
 
     @property
     def metric(self) -> Metric:

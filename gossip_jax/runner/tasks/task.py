@@ -9,8 +9,10 @@ import optax
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
+from gossip_jax.runner.tasks import nnx
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.util import keywords
 
 
 @runtime_checkable
@@ -37,7 +39,7 @@ class Task:
     """Data, a model and a loss, for `runner.train` or `gossip-jax train --task FILE.py:NAME`.
 
     The functions see one worker's parameters. Beyond the arguments below, each receives those of these
-    keyword arguments that its signature names:
+    keyword arguments that its signature names, unless `functools.partial` has bound them:
 
     - `key` (`loss`, `sample`): a random key that differs between workers and steps;
     - `frozen`: the frozen parameters;
@@ -50,26 +52,36 @@ class Task:
     Args:
       data: `() -> Dataset`, or the dataset itself.
       init: `key -> params`, any pytree of arrays.
-      loss: `(params, batch) -> scalar`, the mean loss of a batch.
-      score: `(params, batch) -> {name: scalar}`, each metric's mean over a batch. Default: the loss.
+      loss: `(params, batch) -> scalar`, the mean loss of a batch. It may return `(loss, values)`, or
+        `(loss, new_state, values)`, with a dict of scalars that are recorded as `training_NAME`.
+      score: `(params, batch) -> {name: scalar}`, each metric's mean over a batch. Default: the loss,
+        unless that runs in training mode. `score=loss` says that it is the right score in any case.
+      finish: `totals -> {name: scalar}`, for metrics that are no means, such as F1. `score` then
+        returns any pytree of sums over its batch, and `finish` gets their totals as NumPy arrays.
       count: `batch -> scalar`, the number of units, such as unmasked tokens, that `loss` and `score`
-        average over. Micro-batches and evaluation batches are weighted by it. A batch with a count of
-        0 has loss and gradient 0, even if `loss` divides by it. Default: the number of examples.
-      metrics: describes the results of `score`; the first is the main one.
+        average over. It weights micro-batches, evaluation batches, and workers that average their
+        gradients. A batch with a count of 0 has loss and gradient 0, even if `loss` divides by it.
+        Default: the number of examples.
+      metrics: describes the results of `score` or `finish`; the first is the main one.
       frozen: `() -> pytree`. These parameters are held once a device, and never trained, exchanged or
         saved.
       labels: `examples -> int [n]`, the classes by which `--shards` makes non-IID shards.
       groups: `examples -> [n]`, integers or strings such as the ID of each example's user or site.
         `--shards by_group` gives worker i the i-th in ascending order.
       stacked: `params -> booleans`, a prefix of their tree that marks arrays whose first axis counts
-        layers. An `--optimizer` that works on a matrix or a layer then sees each by itself.
+        layers. A named `--optimizer` that works on a matrix or a layer then sees each by itself.
       outputs_first: `params -> booleans`, likewise for weights of the shape [outputs, inputs, ...], as
         in Equinox and PyTorch. Muon takes all others for [..., inputs, outputs], as in Flax.
       sample: `params -> str`, called on the host with the mean replica and printed after training.
       export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
       optimizer: each worker's optimizer, instead of `--optimizer`. Either a function
-        `learning_rate -> optax transformation`, which follows `--learning-rate` and the schedule, or a
-        transformation that has its own learning rate.
+        `learning_rate -> optax transformation`, which gets the run's rate or schedule, or a
+        transformation that has its own learning rate. It may take `value=` and `grad_fn=`.
+      wrapper: `optimizer -> optax transformation`, around the optimizer and the protocol, as
+        `schedule_free`, `sam` and master weights need it. It may name `learning_rate`.
+      eval_params: `(params, optimizer_state) -> params`, the model that is scored and exported. The
+        state is the wrapper's, if there is one. Default: `params`, or with a schedule-free optimizer
+        `schedule_free_eval_params`.
       schedule: `steps done -> learning rate`, an optax schedule, instead of `--learning-rate`,
         `--schedule` and `--warmup`.
       defaults: defaults of the optimizer's settings, and of `steps` and `eval_every`, such as
@@ -92,7 +104,7 @@ class Task:
     data: Callable[..., Dataset] | Dataset
     init: Callable[..., Any]
     loss: Callable[..., Any]
-    score: Callable[..., Mapping[str, Any]] | None = None
+    score: Callable[..., Any] | None = None
     count: Callable[[Any], Any] | None = None
     metrics: Sequence[Metric] = (Metric(name="loss"),)
     frozen: Callable[..., Any] | None = None
@@ -107,6 +119,33 @@ class Task:
     groups: Callable[[PyTree], ArrayLike] | None = None
     stacked: Callable[[PyTree], PyTree] | None = None
     outputs_first: Callable[[PyTree], PyTree] | None = None
+    wrapper: Callable[..., optax.GradientTransformation | optax.MultiSteps] | None = None
+    eval_params: Callable[[PyTree, Any], PyTree] | None = None
+    finish: Callable[[PyTree], Mapping[str, ArrayLike]] | None = None
+
+    @classmethod
+    def from_nnx(
+        cls,
+        make_model: Callable[..., Any],
+        loss: Callable[..., Any],
+        *,
+        data: Callable[..., Dataset] | Dataset,
+        wrt: Any = None,
+        **parts: Any,
+    ) -> "Task":
+        """Returns the task of a Flax NNX model. Its keys, statistics and modes need no further code.
+
+        Args:
+          make_model: `nnx.Rngs -> nnx.Module`.
+          loss: `(model, batch) -> scalar`. It may also name `key`.
+          data: as for `Task`.
+          wrt: an NNX filter of the variables to train. Any other `nnx.Param` is frozen. Default:
+            `nnx.Param`.
+          **parts: further arguments of `Task`, except `init` and `frozen`. `score`, `sample` and
+            `export` get the model, in evaluation mode, in place of the parameters. The default score
+            is the loss in that mode.
+        """
+        return cls(data=data, **nnx.parts(make_model, loss, wrt, **parts))
 
     def __post_init__(self) -> None:
         if not self.metrics or not all(isinstance(metric, Metric) for metric in self.metrics):
@@ -125,11 +164,19 @@ class Task:
         if not isinstance(self.eval_batch_size, numbers.Integral) or self.eval_batch_size < 1:
             raise ValueError(f"Task: eval_batch_size must be 1 or more; got {self.eval_batch_size}")
         optional = ("score", "count", "labels", "groups", "stacked", "sample", "export", "schedule")
-        for name in ("init", "loss", *optional, "outputs_first"):
+        for name in ("init", "loss", *optional, "outputs_first", "wrapper", "eval_params", "finish"):
             value = getattr(self, name)
             if not callable(value) and (value is not None or name in ("init", "loss")):
                 raise ValueError(f"Task: {name} must be a function; got {type(value).__name__}")
-        if not (self.optimizer is None or callable(self.optimizer)) and self.schedule is not None:
+        if self.finish is not None and self.score in (None, self.loss):
+            raise ValueError("Task: finish needs a score function, which returns the sums to finish")
+        has_own_rate = not (self.optimizer is None or callable(self.optimizer))
+        if has_own_rate and self.wrapper is not None and keywords.takes(self.wrapper, "learning_rate"):
+            raise ValueError(
+                "Task: the optimizer has its own learning rate, which the wrapper cannot get. Give the "
+                "optimizer as a function of the learning rate"
+            )
+        if has_own_rate and self.schedule is not None:
             raise ValueError(
                 "Task: the optimizer has its own learning rate, so schedule would have no effect. Give "
                 "the schedule to optax, or the optimizer as a function of the learning rate"

@@ -1,63 +1,113 @@
-"""Gradient accumulation within one step."""
+"""A worker's gradient of one step, summed over micro-batches."""
 
-from collections.abc import Callable
-from typing import Any
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import Array
+from jaxtyping import PyTree
 
-from gossip_jax.training import Loss
+from gossip_jax.runner.tasks.spec import Learner
 
 
-def micro_batch_loss(
-    loss: Loss, micro_batches: int, count: Callable[[Any], Array] | None, index: Array
-) -> Loss:
-    """Returns the loss of one of equal parts of a batch. The losses of all parts sum to the batch's.
+class Gradient(NamedTuple):
+    """The result of a backward pass. Except for the model state, those of micro-batches add up."""
 
-    With `count`, a part is weighted by its share of the batch's count.
-    """
+    loss: Array  # float32, or float64 if that is enabled
+    grads: PyTree  # of micro-batches: in float32 or wider
+    units: Array | None  # float32: the task's `count`, if it has one
+    values: Array | None  # float32 [n]: the loss's further values, in the order of their names
+    model_state: PyTree
+
+    @classmethod
+    def zero(cls, learner: Learner, params: PyTree, model_state: PyTree, num_values: int) -> "Gradient":
+        """Returns what the gradients of micro-batches are added to."""
+        units = None if learner.count is None else jnp.float32(0)
+        values = jnp.zeros(num_values, jnp.float32) if num_values else None
+        return cls(jnp.zeros((), float), _zeros(params), units, values, model_state)
+
+    def plus(self, later: "Gradient") -> "Gradient":
+        """Adds the next micro-batch."""
+        return Gradient._make((*jax.tree.map(jnp.add, self[:-1], later[:-1]), later.model_state))
+
+
+def of_batch(
+    learner: Learner, micro_batches: int, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
+) -> Gradient:
+    """Returns the gradient of a batch. Only one micro-batch's activations exist at a time."""
     if micro_batches == 1:
-        return loss
+        return _backward(learner, params, model_state, batch, key)
 
-    def of_part(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        part = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:])[index], batch)
-        value, state = loss(params, state, part, jax.random.split(key, micro_batches)[index])
-        if count is None:
-            return value / micro_batches, state
-        units = count(batch)
-        return value * (count(part) / jnp.where(units > 0, units, 1)).astype(value.dtype), state
+    def add(carry: tuple[PyTree, PyTree], index: Array) -> tuple[tuple[PyTree, PyTree], Gradient]:
+        total, state = carry
+        found = of_micro_batch(learner, micro_batches, params, state, batch, key, index)
+        carry = jax.tree.map(jnp.add, total, found.grads), found.model_state
+        return carry, found._replace(grads=None, model_state=None)
 
-    return of_part
+    start = _zeros(params), model_state
+    (grads, model_state), each = jax.lax.scan(add, start, jnp.arange(micro_batches))
+    sums: Gradient = jax.tree.map(lambda leaf: leaf.sum(axis=0), each)
+    return sums._replace(grads=grads, model_state=model_state)
 
 
-def accumulated(loss: Loss, micro_batches: int, count: Callable[[Any], Array] | None = None) -> Loss:
-    """Returns the same loss, whose gradient is summed over equal parts of the batch, one at a time.
-
-    The gradient is computed in the forward pass, so only one micro-batch's activations exist at once
-    and nothing is recomputed.
-    """
+def of_micro_batch(
+    learner: Learner,
+    micro_batches: int,
+    params: PyTree,
+    model_state: PyTree,
+    batch: PyTree,
+    key: Array,
+    index: Array,
+) -> Gradient:
+    """Returns the gradient of one of equal parts of a batch, times its share of the batch's count."""
     if micro_batches == 1:
-        return loss
+        return _backward(learner, params, model_state, batch, key)
+    part = jax.tree.map(lambda leaf: leaf.reshape(micro_batches, -1, *leaf.shape[1:])[index], batch)
+    found = _backward(learner, params, model_state, part, jax.random.split(key, micro_batches)[index])
+    share = 1 / micro_batches if learner.count is None else ratio(found.units, learner.count(batch))
+    loss, grads, values = scaled((found.loss, found.grads, found.values), share)
+    return found._replace(loss=loss, grads=grads, values=values)
 
-    def forward(params: Any, state: Any, batch: Any, key: Array) -> tuple[tuple[Array, Any], Any]:
-        def add(carry: tuple[Any, Any], index: Array) -> tuple[tuple[Any, Any], Array]:
-            total, state = carry
-            of_part = micro_batch_loss(loss, micro_batches, count, index)
-            (value, state), grads = jax.value_and_grad(of_part, has_aux=True)(params, state, batch, key)
-            return (jax.tree.map(jnp.add, total, grads), state), value
 
-        start = jax.tree.map(jnp.zeros_like, params), state
-        (total, state), values = jax.lax.scan(add, start, jnp.arange(micro_batches))
-        return (values.sum(), state), total
+def ratio(part: PyTree, whole: Array) -> PyTree:
+    """Divides by a count. If that is 0, so are the parts."""
+    return jax.tree.map(lambda leaf: leaf / jnp.where(whole > 0, whole, 1).astype(leaf.dtype), part)
 
-    def backward(total: Any, cotangents: tuple[Array, Any]) -> tuple[Any, None, None, None]:
-        scale = cotangents[0]
-        return jax.tree.map(lambda leaf: leaf * scale.astype(leaf.dtype), total), None, None, None
 
-    @jax.custom_vjp
-    def mean_loss(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        return forward(params, state, batch, key)[0]
+def scaled(tree: PyTree, factor: Array | float) -> PyTree:
+    """Multiplies in float32 or wider."""
+    return jax.tree.map(
+        lambda leaf: leaf.astype(wide_dtype(leaf)) * jnp.asarray(factor, wide_dtype(leaf)), tree
+    )
 
-    mean_loss.defvjp(forward, backward)
-    return mean_loss
+
+def _backward(
+    learner: Learner, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
+) -> Gradient:
+    with jax.named_scope("gradient"):
+        backward = jax.value_and_grad(learner.measured_loss, has_aux=True)
+        (loss, (new_state, named)), grads = backward(params, model_state, batch, key)
+    values = jnp.stack([named[name] for name in sorted(named)]) if named else None
+    found = Gradient(loss.astype(float), grads, None, values, new_state)
+    if learner.count is None:
+        return found
+    # A mean over nothing may be NaN, which multiplying by 0 would keep.
+    units, nothing = (
+        learner.count(batch),
+        jax.tree.map(jnp.zeros_like, found._replace(model_state=None)),
+    )
+    found = jax.tree.map(
+        lambda new, old: jnp.where(units > 0, new, old),
+        found,
+        nothing._replace(model_state=model_state),
+    )
+    return found._replace(units=units)
+
+
+def wide_dtype(leaf: Array) -> jnp.dtype:
+    """Returns the dtype in which gradients like this are summed."""
+    return leaf.dtype if leaf.dtype.itemsize >= 4 else jnp.dtype(jnp.float32)
+
+
+def _zeros(params: PyTree) -> PyTree:
+    return jax.tree.map(lambda leaf: jnp.zeros_like(leaf, wide_dtype(leaf)), params)

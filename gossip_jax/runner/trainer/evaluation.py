@@ -5,6 +5,7 @@ processes with the same data divide that work. Forming the mean replica sends pa
 hosts it is left out of an evaluation if it costs too much.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -12,12 +13,15 @@ import numpy as np
 
 from gossip_jax import keys, traffic
 from gossip_jax.keys import Purpose
-from gossip_jax.runner.trainer import capacity, fsdp, replicas
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.trainer import capacity, fsdp, replicas, reports
 from gossip_jax.runner.trainer.inputs import resident
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.state import Epoch, MeanReplica, Progress, Scores
 from gossip_jax.training import WorkerState
+
+_ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
 
 
 def is_due(setup: Setup, epoch: int) -> bool:
@@ -66,11 +70,27 @@ def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | No
         mean_age=steps - measured_at,
         bytes_needed_per_worker=_bytes_needed(progress),
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
+        measurements=_measurements(setup, progress, mean is not None) or None,
     )
     is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
     is_kept = is_costly or progress.epoch == setup.config.training.epochs
     progress = progress._replace(mean=mean if is_kept else None, scores=None if reported else scored)
     return Epoch(progress._replace(metrics=measured), measured)
+
+
+def _measurements(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, float]:
+    """Returns what the user has asked for, as means over the active workers."""
+    found = progress.loss.means
+    if progress.state is not None and (parts := reports.reporting(progress.state.opt_state)):
+        every = setup.group.barrier(
+            "the protocol's values", reports.of_stacked(setup.program.to_local(parts))
+        )
+        for name in every[0]:
+            values = np.array([value for of_process in every for value in of_process[name]], float)
+            found[name] = float(values[setup.rows(progress.workers)].mean())
+    if setup.config["layer_metrics"] and has_mean:
+        found |= replicas.distances_by_layer(setup, progress)
+    return found
 
 
 def _of_all_workers(setup: Setup, scores: np.ndarray) -> list[float]:
@@ -115,7 +135,8 @@ def result(setup: Setup, progress: Progress) -> Result:
         found |= {f"aggregate_initial_{name}": score for name, score in initial.items()}
     steps = setup.steps_after(progress.epoch)
     bytes_sent = float(progress.traffic.bytes_sent.mean())
-    all_reduce = traffic.expected_all_reduce(num_workers, mean.params, steps)
+    averaged = setup.program.step.num_gradients(steps)
+    all_reduce = traffic.expected_all_reduce(num_workers, mean.params, averaged)
     full, needed = max(float(all_reduce.bytes_sent.mean()), 1.0), _bytes_needed(progress)
     return Result(
         scores=found,
@@ -146,6 +167,33 @@ def scores(setup: Setup, state: WorkerState, examples: Any) -> dict[str, np.ndar
     return _score(setup, state, None, examples).by_metric
 
 
+def batching_warnings(setup: Setup, progress: Progress) -> list[str]:
+    """Scores two batches in two groupings, and names the metrics that are no means over examples."""
+    config, program = setup.config, setup.program
+    if config.data.task is None or progress.state is None:
+        return []
+    task = config.task.own()
+    examples = max(setup.validation, setup.test, key=data.number_of)
+    total, size = data.number_of(examples), task.eval_batch_size
+    if task.finish or task.score in (None, task.loss) or total <= size:
+        return []
+    chosen = np.linspace(0, total - 1, min(total, 2 * size)).astype(int)
+    model = replicas.row_of(
+        setup, program.to_local((progress.state.params, progress.state.model_state)), 0
+    )
+    one, other = (
+        program.scorer.finished(program.scorer.of_one(model, data.take(examples, order)), None)
+        for order in (chosen, np.concatenate([chosen[::2], chosen[1::2]]))
+    )
+    return [
+        f"the task's score {name} depends on how examples are grouped into batches ({one[name]:.3g} or "
+        f"{other[name]:.3g}), so its mean over batches is not its value on the whole set: let score "
+        f"return sums, and compute it from their totals in Task(finish=...)"
+        for name in one
+        if abs(one[name] - other[name]) > _ROUNDING * abs(one[name]) + 1e-6
+    ]
+
+
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
     stacked = setup.program.to_local(setup.program.init_model(*init_arguments(setup)))
     model = replicas.row_of(setup, stacked, 0)
@@ -170,17 +218,21 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
     if are_all_equal:
         workers = [share] * len(setup.local_workers)
     every = group.barrier("the scores", [workers, share])
-    names = [metric.name for metric in setup.config.task.metrics]
-    sums = np.array([row for rows, _ in every for row in rows], float).reshape(-1, len(names) + 1)
-    total = np.array([share for _, share in every], float).sum(axis=0)
+    sums = [np.array(row, float) for rows, _ in every for row in rows]
+    total = sum(np.array(share, float) for _, share in every)
     if are_all_equal and not has_own_data:
-        sums[:] = total
+        sums = [np.asarray(total)] * len(sums)
     elif equals and not share:
         total = sums[setup.rows(equals)[0]]
+    finish = functools.partial(program.scorer.finished, like=setup.sums)
+    of_workers = [*map(finish, sums)]
     return Scores(
-        {name: sums[:, i] / sums[:, -1] for i, name in enumerate(names)},
-        sums[:, -1] if has_own_data else None,
-        mean and {name: float(total[i] / total[-1]) for i, name in enumerate(names)},
+        {
+            one.name: np.array([row[one.name] for row in of_workers])
+            for one in setup.config.task.metrics
+        },
+        np.array([row[-1] for row in sums]) if has_own_data else None,
+        mean and finish(np.asarray(total)),
     )
 
 

@@ -133,7 +133,7 @@ class Loop:
             )
             ended = awake.seconds()
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
-            own = pauses.local_losses(setup, carry).astype(str).tolist()
+            own = pauses.local_sums(setup, carry).astype(str).tolist()
             collect = setup.group.post([own, seconds], f"the losses of {epoch}")
         self._polls.read()
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.

@@ -1,40 +1,119 @@
-"""Builds a run's optimizer: the local optimizer, its learning-rate schedule, and the protocol."""
+"""Builds a run's optimizer: the local optimizer, its learning rate, the protocol, and any wrapper."""
 
-from collections.abc import Callable, Mapping
-from typing import Any
+import functools
+from collections.abc import Callable, Mapping, Set
+from types import MappingProxyType
+from typing import Any, Literal, NamedTuple
 
+import jax
 import jax.numpy as jnp
 import optax
-from jax import Array
+from jax import Array, lax
+from jax.core import Tracer
+from jaxtyping import PyTree
 
 import gossip_jax as gj
+from gossip_jax._core import _accumulation
 from gossip_jax.runner.config import Config, optimizers
+from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.spec import Protocol
 
+Optimizer = optax.GradientTransformationExtraArgs
+Join = Callable[[optax.GradientTransformation, Protocol], Optimizer]
+
+Inputs = Mapping[str, Any]
+"""What an optimizer may need of a step, by optax's names: `value`, `value_fn`, `grad_fn`, `obj_fn`."""
+
+
+class Usage(NamedTuple):
+    """How a task's optimizer and wrapper are called. `usage.find` finds that out by tracing them."""
+
+    rate: float | None = None
+    """The peak learning rate, if it is compiled in as a Python number."""
+    schedule: Literal["itself", "held", "value"] = "value"
+    """What the task's optimizer gets of a schedule: that function, which it reads by its own count; or
+    its value at the run's step, as a constant function or as a number."""
+    accepted: frozenset[str] = frozenset()
+    """The extra arguments that the optimizer's `update` accepts."""
+    accepted_by_wrapper: frozenset[str] | None = None  # None without a wrapper
+    is_around: bool = False
+    """Whether the wrapper goes around the protocol. Behind an all-reduce it does not."""
+    value_dtype: str | None = None
+    """That of the loss, if either reads `value`."""
+    calls: tuple[str, ...] = ()
+    """Each call that a step makes to one of the functions among the `Inputs`."""
+    evaluated: Any = None
+    """The structure of the state from which the model is computed, if that is not the trained point."""
+
+
+GRADIENTS_ONLY = Usage()
+
 
 def make_optimizer(
-    compiled: Config, traced: Mapping[str, Array], updates_per_epoch: int, key: Array | None = None
-) -> optax.GradientTransformationExtraArgs:
-    """Returns `decentralise(local optimizer, protocol)`. Its `update` takes `round=`.
+    compiled: Config,
+    traced: Mapping[str, Array],
+    updates_per_epoch: int,
+    key: Array | None = None,
+    usage: Usage = GRADIENTS_ONLY,
+    inputs: Inputs = MappingProxyType({}),
+    join: Join | None = None,
+) -> Optimizer:
+    """Returns the local optimizer with its protocol and the task's wrapper. It takes `round=`.
 
     Args:
       compiled: the settings that are compiled in.
       traced: the learning rate and the protocol's traced options, by name.
       updates_per_epoch: converts the milestones of the learning rate to steps.
       key: the run's key, for protocols that are random themselves. Default: that of `compiled`'s seed.
+      usage: that of the task's optimizer and wrapper.
+      inputs: those of this step. They bypass the protocol.
+      join: combines the local optimizer and the protocol. Default: `decentralise`.
     """
-    return gj.decentralise(*make_parts(compiled, traced, updates_per_epoch, key), explicit_rounds=True)
+    rate, protocol = make_parts(compiled, traced, updates_per_epoch, key, usage)
+    joined = join or functools.partial(decentralised, compiled)
+    local = functools.partial(local_optimizer, compiled, rate, usage)
+    if usage.is_around:
+        return wrapped(compiled, rate, usage, lambda given: joined(local(given), protocol), inputs)
+    return joined(wrapped(compiled, rate, usage, local, inputs), protocol)
 
 
 def make_parts(
-    compiled: Config, traced: Mapping[str, Array], updates_per_epoch: int, key: Array | None = None
-) -> tuple[optax.GradientTransformation, Protocol]:
-    """Returns the local optimizer and the protocol that `make_optimizer` combines."""
+    compiled: Config,
+    traced: Mapping[str, Array],
+    updates_per_epoch: int,
+    key: Array | None = None,
+    usage: Usage = GRADIENTS_ONLY,
+) -> tuple[optax.ScalarOrSchedule, Protocol]:
+    """Returns the learning rate and the protocol. The arguments are those of `make_optimizer`."""
     options: dict[str, Any] = dict(traced)
-    rate = learning_rate(compiled, options.pop("learning_rate"), updates_per_epoch)
-    local = _by_round(compiled, rate) if callable(rate) else local_optimizer(compiled, rate)
-    return local, compiled.spec.build(**offered(compiled, rate, key) | options)
+    peak = options.pop("learning_rate")
+    rate = learning_rate(compiled, usage.rate or like_a_number(peak), updates_per_epoch)
+    return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
+
+
+def decentralised(config: Config, local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+    """Combines both. A worker that is alone may use the optimizers that `decentralise` refuses."""
+    if is_alone(config):
+        return protocol.join(local)
+    return gj.decentralise(local, protocol, explicit_rounds=True)
+
+
+def is_alone(config: Config) -> bool:
+    """Returns whether only a worker's own optimizer changes its parameters."""
+    needs_others = config.spec.needs_schedule or config.spec.averages_gradients
+    return config["protocol"] == "no_communication" or (config["workers"] == 1 and needs_others)
+
+
+def like_a_number(scalar: Any) -> Any:
+    """Returns a traced scalar that, like a Python number, takes the dtype of what it multiplies."""
+    is_traced = isinstance(scalar, Tracer) and not has_float64()
+    return lax.full_like(0.0, scalar) if is_traced else scalar
+
+
+def has_float64() -> bool:
+    """Returns whether a Python number has more digits in JAX than a traced rate, which is float32."""
+    return jnp.result_type(float) == jnp.float64
 
 
 def offered(config: Config, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
@@ -68,28 +147,106 @@ def learning_rate(config: Config, peak: Any, updates_per_epoch: int) -> optax.Sc
     return optimizers.schedule(rate, config["warmup"], decay_steps)
 
 
-def local_optimizer(config: Config, rate: Any) -> optax.GradientTransformation:
-    """Returns one worker's optimizer, without the protocol."""
+def local_optimizer(
+    config: Config, rate: Any, usage: Usage = GRADIENTS_ONLY, inputs: Inputs = MappingProxyType({})
+) -> Optimizer:
+    """Returns one worker's optimizer, without the protocol and the wrapper."""
     name, arguments, momentum, clip = config.select(
         ("optimizer", "optimizer_args", "momentum", "clip")
     ).values()
-    if name == OWN and (own := config.task.optimizer):
-        return optimizers.clipped(own(rate), clip)
-    stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
-    return optimizers.make(name, arguments, rate, momentum, clip, stacked, config.task.outputs_first)
 
+    def made(rate: Any) -> Optimizer:
+        if name == OWN:
+            own = optimizers.clipped(custom.optimizer(config.task.own(), rate), clip)
+            return _called(own, usage.accepted, inputs)
+        stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
+        found = optimizers.make(
+            name, arguments, rate, momentum, clip, stacked, config.task.outputs_first
+        )
+        return _called(found, frozenset(), inputs)
 
-def _by_round(config: Config, rate: Callable[[Any], Any]) -> optax.GradientTransformationExtraArgs:
-    """Reads the schedule at the round's step: an optimizer's own count stops while its worker skips."""
+    form = "value" if name in optimizers.SCALAR_RATE_ONLY else "held"
+    form = usage.schedule if name == OWN else form
+    if not callable(rate) or form == "itself":
+        return made(rate)
 
-    def at(count: Any) -> optax.GradientTransformationExtraArgs:
+    def at(count: Any) -> Optimizer:
         now = rate(count)
-        is_scalar = config.optimization.optimizer in (*optimizers.SCALAR_RATE_ONLY, OWN)
-        return optax.with_extra_args_support(
-            local_optimizer(config, now if is_scalar else lambda _: now)
+        return made((lambda _: now) if form == "held" else like_a_number(now))
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
+        # An optimizer's own count stops while its worker skips steps.
+        return at(extra["round"].step - 1).update(updates, state, params)
+
+    return Optimizer(lambda params: at(jnp.int32(0)).init(params), update)
+
+
+def wrapped(
+    config: Config, rate: Any, usage: Usage, inner: Callable[[Inputs], Optimizer], inputs: Inputs
+) -> Optimizer:
+    """Returns `inner(inputs)` in the task's wrapper, if it has one."""
+    if (accepted := usage.accepted_by_wrapper) is None:
+        return inner(inputs)
+
+    def made(**extra: Any) -> Optimizer:
+        # Many wrappers pass on no extra arguments, so the round goes past them.
+        def update(updates: PyTree, state: PyTree, params: PyTree = None, **given: Any) -> Any:
+            return inner({**inputs, **given}).update(updates, state, params, **extra)
+
+        whole = custom.wrapped(config.task.own(), Optimizer(inner(inputs).init, update), rate)
+        return _called(whole, accepted, inputs)
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **extra: Any) -> Any:
+        return made(**extra).update(updates, state, params)
+
+    return Optimizer(lambda params: made().init(params), update)
+
+
+def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs: Inputs) -> Optimizer:
+    """Returns an optimizer that is called as in a loop of one's own, whatever the protocol passes."""
+    if (steps := _accumulation.as_multi_steps(optimizer)) is not None:  # `all_reduce` must recognise it
+        inner = _called(steps.inner_opt, accepted, inputs)
+        changed: Any = _accumulation.with_inner_update(steps, inner.update)
+        return Optimizer(changed.init, changed.update)
+    optimizer = optax.with_extra_args_support(optimizer)
+
+    def update(updates: PyTree, state: PyTree, params: PyTree = None, **_: Any) -> Any:
+        if isinstance(updates, optax.LookaheadParams):
+            updates = updates.fast
+        given = {name: one for name, one in {"grad": updates, **inputs}.items() if name in accepted}
+        return optimizer.update(updates, state, params, **given)
+
+    return Optimizer(optimizer.init, update)
+
+
+def nodes_of(state: PyTree, is_wanted: Callable[[PyTree], bool]) -> list[PyTree]:
+    """Returns the outermost parts of a state that pass a test."""
+    return [*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))]
+
+
+def eval_params(config: Config, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
+    """Returns the parameters that are scored and exported, given those that are trained."""
+    if not usage.is_around:
+        state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]
+    if (task := config.task.own()).eval_params is not None:
+        found = custom.eval_params(task, params, state)
+    else:
+        found = functools.reduce(_schedule_free_params, schedule_free_states(state), params)
+    return optax.tree.cast_like(found, params)
+
+
+def schedule_free_states(state: PyTree) -> list[optax.contrib.ScheduleFreeState]:
+    """Returns those in an optimizer's state: one, or one for each part of the parameters."""
+    return nodes_of(state, lambda node: isinstance(node, optax.contrib.ScheduleFreeState))
+
+
+def _schedule_free_params(params: PyTree, state: optax.contrib.ScheduleFreeState) -> PyTree:
+    def is_masked(node: PyTree) -> bool:
+        return isinstance(node, optax.MaskedNode)
+
+    def evaluated(z: PyTree, leaf: PyTree) -> PyTree:
+        return (
+            leaf if is_masked(z) else optax.contrib.schedule_free_eval_params(state._replace(z=z), leaf)
         )
 
-    def update(updates: Any, state: Any, params: Any = None, **extra: Any) -> Any:
-        return at(extra["round"].step - 1).update(updates, state, params, **extra)
-
-    return optax.GradientTransformationExtraArgs(lambda params: at(0).init(params), update)
+    return jax.tree.map(evaluated, state.z, params, is_leaf=is_masked)

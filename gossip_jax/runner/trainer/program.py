@@ -15,11 +15,11 @@ from gossip_jax import keys
 from gossip_jax.runner.config import Config, TrainingConfig
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
-from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, fsdp, layout
+from gossip_jax.runner.trainer import capacity, finite, fsdp, layout
+from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage
 from gossip_jax.runner.trainer.options.participation import Cohorts
-from gossip_jax.runner.trainer.scoring import Model, Scorer, batches_of
+from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
@@ -31,12 +31,18 @@ class Programs:
 
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
-        self._programs: dict[tuple[Config, int], Program] = {}
+        self._programs: dict[tuple[Config, int, Usage, tuple[str, ...]], Program] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
-    def __call__(self, config: Config, updates_per_epoch: int) -> "Program":
-        """Returns the program for these settings. Raises ValueError if the devices do not fit."""
-        key = config.compiled(), updates_per_epoch
+    def __call__(
+        self,
+        config: Config,
+        updates_per_epoch: int,
+        usage: Usage = GRADIENTS_ONLY,
+        values: tuple[str, ...] = (),
+    ) -> "Program":
+        """Returns the program of such a `Step`. Raises ValueError if the devices do not fit."""
+        key = config.compiled(), updates_per_epoch, usage, values
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -48,7 +54,7 @@ class Programs:
                 self._frozen[where] = fsdp.for_all_workers(placement, frozen)
             is_uniform = _is_uniform(config, placement, self._group)
             self._programs[key] = Program(
-                *key, self._dataset, placement, self._frozen[where], is_uniform
+                *key[:2], self._dataset, placement, self._frozen[where], is_uniform, usage, values
             )
         return self._programs[key]
 
@@ -71,6 +77,8 @@ class Program:
         placement: gj.Placement,
         frozen: Any = None,
         is_uniform: bool = True,
+        usage: Usage = GRADIENTS_ONLY,
+        values: tuple[str, ...] = (),
     ):
         """Builds the functions.
 
@@ -82,6 +90,8 @@ class Program:
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
           is_uniform: whether all processes compile the same gradient.
+          usage: see `Step`.
+          values: likewise.
         """
         self._config, self.is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
@@ -91,10 +101,11 @@ class Program:
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
         self.cohorts = Cohorts(self.stepping, share)
         self._learner = make_learner(compiled, dataset, frozen)
-        self.step = Step(compiled, self._data_parallel, updates_per_epoch)
+        self.step = Step(compiled, self._data_parallel, updates_per_epoch, usage, values)
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
         self._init_model = placement.map(self.step.init_model, in_axes=(None, None))
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
+        self._infinite: finite.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
         self.steps: dict[Hashable, Compiled] = {}  # those of `Compiler`
         self.too_large: set[Hashable] = set()  # its ways that do not fit in memory
@@ -142,22 +153,23 @@ class Program:
         assert write is not None
         return write(params, model_state, key)
 
-    def trace_task(self, key: Array, batch: Any, *evaluation_sets: Any) -> set[str]:
-        """Traces the task's functions to raise their errors, and returns the names of its scores."""
-        names = set[str]()
+    @functools.cached_property
+    def measured(self) -> tuple[str, ...]:
+        """The recorded names of what each step measures beside the loss."""
+        norms = jax.eval_shape(self.step.gradient_norms, self.worker_state.params)
+        return *(f"training_{name}" for name in self.step.values), *sorted(norms)
 
-        def trace(frozen: Any, batch: Any, evaluation_sets: Any) -> None:
-            learner = self.learner(frozen)
-            params, model_state = learner.init(key)
-            with user_code("the gradient of the task's loss function"):
-                jax.grad(learner.loss, has_aux=True)(params, model_state, batch, key)
-            for examples in evaluation_sets:
-                names.update(learner.score(params, model_state, examples))
+    def infinite(self, key: Array, traced: dict[str, Any]) -> finite.Infinite:
+        """Finds the infinities that `init` returns, once. All processes must call it."""
 
-        scored = [one for examples in evaluation_sets for one in batches_of(self._learner, examples)]
-        by_shape = {str(jax.tree.map(np.shape, one)): one for one in scored}
-        jax.eval_shape(trace, self.local_frozen, batch, [*by_shape.values()])
-        return names
+        def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
+            model = self.step.init_model(key, traced.get(FROZEN))
+            return finite.infinities(self.step.init(*model, traced))
+
+        if self._infinite is None:
+            found = self.placement.map(of_worker, in_axes=(None, None))(key, traced)
+            self._infinite = finite.Infinite.of(self.local.gather(self.to_local(found)))
+        return self._infinite
 
     @functools.cached_property
     def worker_state(self) -> WorkerState:
@@ -171,15 +183,17 @@ class Program:
         """Classifies a worker's step on batches like this one."""
 
         def loss(state: WorkerState, batch: PyTree, frozen: PyTree) -> PyTree:
-            return self.learner(frozen).loss(state.params, state.model_state, batch, keys.run_key(0))
+            part = jax.tree.map(lambda leaf: leaf[: len(leaf) // parts], batch)
+            return self.learner(frozen).loss(state.params, state.model_state, part, keys.run_key(0))
 
+        parts = self._config.training.accumulate
         if (shapes := signature(batch)) not in self._workloads:
             state = self.worker_state
             if self._config.exchanges_apart:
                 state = state._replace(opt_state=state.opt_state[0])
             rest = jax.tree.map(_abstract, (batch, self.frozen))
             traced = jax.make_jaxpr(loss)(state, *rest)
-            self._workloads[shapes] = workload.of(traced.jaxpr, capacity.num_bytes(state))
+            self._workloads[shapes] = workload.of(traced.jaxpr, capacity.num_bytes(state), parts)
         return self._workloads[shapes]
 
     @property
@@ -189,7 +203,7 @@ class Program:
 
     def _data_parallel(self, frozen: Any) -> Learner:
         learner = self.learner(frozen)
-        return learner._replace(loss=fsdp.data_parallel(self.placement, learner.loss))
+        return learner._replace(with_values=fsdp.data_parallel(self.placement, learner.measured_loss))
 
     def learner(self, frozen: Any) -> Learner:
         """Returns the task's functions, reading these (usually traced) frozen parameters."""

@@ -19,7 +19,7 @@ from gossip_jax import axis, metrics
 from gossip_jax._util import _groups
 from gossip_jax._util._typing import jitted
 from gossip_jax.runner.elastic.packing import digest
-from gossip_jax.runner.trainer import bill, fsdp
+from gossip_jax.runner.trainer import bill, fsdp, layers
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import MeanReplica, Progress
 
@@ -52,6 +52,26 @@ def mean(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None
         return MeanReplica(common, model_state, 0.0, (*equals,))
     params, distance = _averaged(setup, state.params, rows, weights)
     return MeanReplica(params, model_state, distance)
+
+
+def distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
+    """Returns each layer's consensus distance. All processes must call it."""
+    weights, stacked = (
+        setup.mean_weights(progress),
+        setup.config.task.stacked(setup.worker_state.params),
+    )
+    active = _select(progress.state.params, setup.rows(progress.workers))
+    if setup.group.spans_hosts:
+        setup.bill.add(
+            bill.of_mean(
+                setup.worker_state._replace(model_state={}), len(setup.workers), setup.group.size
+            )
+        )
+    found = {}
+    for name, layer in layers.by_name(active, stacked, axis=1).items():
+        center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
+        found[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
+    return found
 
 
 def row_of(setup: Setup, stacked: PyTree, row: int) -> PyTree:

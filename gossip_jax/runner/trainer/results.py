@@ -3,6 +3,7 @@
 from typing import Any, NamedTuple
 
 _OF_WORKERS = "worker_validation_"
+_MEASURED = ("training_", "protocol_", "gradient_norm", "consensus_distance/")
 
 
 class EpochMetrics(NamedTuple):
@@ -27,14 +28,21 @@ class EpochMetrics(NamedTuple):
     worker_scores: dict[str, list[float]] | None = None
     """Each worker's validation score by metric, NaN if it is lost; stored as
     `worker_validation_accuracy`. Older records lack it."""
+    measurements: dict[str, float] | None = None
+    """What the user has asked for: `training_NAME` of the loss, `protocol_NAME`, and with
+    `--layer-metrics` `gradient_norm`, `gradient_norm/LAYER` and `consensus_distance/LAYER`."""
 
     def flat(self) -> dict[str, Any]:
         """Returns all values by their stored names."""
         values = self._asdict()
         step = self.updates - values.pop("mean_age")
         values["mean_updates"] = None if self.other_bytes_sent_per_worker is None else step
-        by_worker = values.pop("worker_scores") or {}
-        return _flat(values) | {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
+        by_worker, measured = values.pop("worker_scores") or {}, values.pop("measurements") or {}
+        return (
+            _flat(values)
+            | measured
+            | {_OF_WORKERS + name: scores for name, scores in by_worker.items()}
+        )
 
     @classmethod
     def of(cls, flat: dict[str, Any]) -> "EpochMetrics":
@@ -45,6 +53,8 @@ class EpochMetrics(NamedTuple):
         values["worker_scores"] = {
             one.removeprefix(_OF_WORKERS): values.pop(one) for one in names
         } or None
+        names = [name for name in flat if name.startswith(_MEASURED) and name not in cls._fields]
+        values["measurements"] = {name: values.pop(name) for name in names} or None
         return cls(**_divided(values, cls._fields, ("validation_",)))
 
 

@@ -3,7 +3,7 @@
 import dataclasses
 import itertools
 import operator
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -30,7 +30,7 @@ Model = tuple[PyTree, PyTree]
 class Scored(NamedTuple):
     """The results of a task's `score` and `count` on a batch."""
 
-    scores: Mapping[str, ArrayLike]
+    scores: PyTree
     units: ArrayLike
     examples: ArrayLike
 
@@ -48,15 +48,47 @@ def batches_of(learner: Learner, examples: PyTree) -> list[PyTree]:
     return [data.take(examples, slice(start, start + size)) for start in range(0, total, size)]
 
 
-def sums_of(metrics: Sequence[Metric], batches: Iterable[Scored]) -> np.ndarray:
-    """Returns each metric's sum over all units, and then their number. Such sums can be added."""
-    total = np.zeros(len(metrics) + 1)
+def sums_of(metrics: Sequence[Metric] | None, batches: Iterable[Scored]) -> np.ndarray:
+    """Returns each metric's sum over all units, and then their number. Such sums can be added.
+
+    Without `metrics`, the scores are sums already, and their entries are laid end to end. No batch at
+    all gives a single 0.
+    """
+    total = np.zeros(1)
     for scores, *sizes in batches:
         units, examples = np.array(sizes, float)
-        if units > 0:  # else the scores may be NaN
-            weights = [units / examples if metric.is_mean else units for metric in metrics]
-            total += [*np.array([scores[one.name] for one in metrics], float) * weights, units]
+        if metrics is None:
+            sums = [np.asarray(leaf, float).ravel() for leaf in jax.tree.leaves(scores)]
+        elif units > 0:
+            sums = [
+                float(scores[one.name]) * (units / examples if one.is_mean else units)
+                for one in metrics
+            ]
+        else:  # the scores may be NaN
+            sums = [0.0] * len(metrics)
+        total = total + np.hstack([*sums, units])
     return total
+
+
+def finished(
+    learner: Learner, metrics: Sequence[Metric], sums: np.ndarray, like: PyTree
+) -> dict[str, float]:
+    """Returns the metrics, given `sums_of` a whole set, and with `finish` the shapes of a score."""
+    if learner.finish is None:
+        return {
+            one.name: float(total / sums[-1]) for one, total in zip(metrics, sums[:-1], strict=True)
+        }
+    scores = learner.finish(totals(sums[:-1], like))
+    return {one.name: float(scores[one.name]) for one in metrics}
+
+
+def totals(sums: np.ndarray, like: PyTree) -> PyTree:
+    """Cuts sums that lie end to end into arrays of these shapes."""
+    leaves, structure = jax.tree.flatten(like)
+    parts = np.split(sums, np.cumsum([leaf.size for leaf in leaves])[:-1])
+    return structure.unflatten(
+        [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
+    )
 
 
 class Scorer:
@@ -96,7 +128,8 @@ class Scorer:
             found = lax.map(lambda batch: of_batch(batch[0], batch[1], size), batches)
             if not rest:
                 return found
-            return jax.tree.map(jnp.append, found, of_batch(full * size, is_chosen[full], rest))
+            last = of_batch(full * size, is_chosen[full], rest)
+            return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
 
         self._is_vmapped = local.mesh is None
         self._score, self._score_chosen = self._mapped(score, 2), self._mapped(score_chosen, 3)
@@ -109,11 +142,15 @@ class Scorer:
     def of_workers(self, models: Model, examples: Rows | PyTree) -> np.ndarray:
         """Returns `sums_of` each of this process's workers, given their stacked models."""
         count, batches = self._devices.num_workers, range(len(self._sizes(examples)))
-        found = np.zeros((count, self._rows, len(self._metrics) + 1))
+        found = []
         for row in range(self._rows):
             chosen = models if self._rows == 1 else _row_of_each_device(models, row, self._rows)
-            found[:, row] = self._sums(chosen, examples, [[batch] * count for batch in batches])
-        return found.reshape(count * self._rows, -1)
+            found.append(self._sums(chosen, examples, [[batch] * count for batch in batches]))
+        return np.stack(found, axis=1).reshape(count * self._rows, -1)
+
+    def finished(self, sums: np.ndarray, like: PyTree) -> dict[str, float]:
+        """See the function of that name."""
+        return finished(self._learner, self._metrics, sums, like)
 
     def of_one(self, model: Model, examples: Rows | PyTree, share: slice = slice(None)) -> np.ndarray:
         """Returns `sums_of` one model on a share of the batches, which the devices divide."""
@@ -164,7 +201,8 @@ class Scorer:
                 scored = jax.device_get(self._score(models, stacked, self._frozen))
                 for device in range(len(group)):
                     found[device].append(jax.tree.map(operator.itemgetter(device), scored))
-        return np.array([sums_of(self._metrics, of_device) for of_device in found])
+        metrics = None if self._learner.finish else self._metrics
+        return np.array(np.broadcast_arrays(*(sums_of(metrics, of_device) for of_device in found)))
 
     def _mapped(self, function: Callable[..., Scored], num_stacked: int) -> Mapped:
         """Runs a function on each device. Its last argument is the frozen parameters."""

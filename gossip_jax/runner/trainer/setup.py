@@ -1,12 +1,14 @@
 """The fixed parts of a run, and how they are built from its settings."""
 
+import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 from jax import Array
+from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax import keys, traffic
@@ -17,7 +19,15 @@ from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import capacity, protocol_check
+from gossip_jax.runner.trainer import (
+    capacity,
+    finite,
+    inspection,
+    protocol_check,
+    randomness,
+    reports,
+    usage,
+)
 from gossip_jax.runner.trainer.bill import Bill
 from gossip_jax.runner.trainer.inputs.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.inputs.resident import Resident
@@ -61,6 +71,8 @@ class Setup(NamedTuple):
     group: ProcessGroup = SINGLE_PROCESS
     examples: np.ndarray | None = None  # float32 [W], of each worker; with --worker-weights examples
     warnings: tuple[str, ...] = ()  # about the data and the task
+    own_keys: frozenset[str] = frozenset()  # the paths of the keys that differ between workers' states
+    sums: PyTree = None  # the shapes of the result of a task's `score`, if it has `finish`
     scores_initial: bool = False  # see `Dataset`
     host: capacity.Host = capacity.UNSHARED
     local_bytes: int = 0  # of the states of this process's workers
@@ -70,6 +82,15 @@ class Setup(NamedTuple):
         """The program's arguments that all workers share: traced settings and frozen parameters."""
         settings = {name: np.float32(value) for name, value in self.config.traced.items()}
         return settings if self.program.frozen is None else settings | {FROZEN: self.program.frozen}
+
+    @property
+    def micro_batch(self) -> PyTree:
+        """The shapes of what the loss gets in training."""
+        parts = self.config.training.accumulate
+        return jax.tree.map(
+            lambda leaf: jax.ShapeDtypeStruct((len(leaf) // parts, *leaf.shape[1:]), leaf.dtype),
+            self.batch,
+        )
 
     @property
     def are_all_there(self) -> bool:
@@ -187,7 +208,10 @@ def set_up(
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     local_batch = settings.batch_size // settings.workers
     present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
-    program = (programs or Programs(dataset, group))(present, parts.updates_per_epoch)
+    program_for = functools.partial(
+        programs or Programs(dataset, group), present, parts.updates_per_epoch
+    )
+    program = program_for()
     about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
     if parts.shards is None:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
@@ -215,6 +239,9 @@ def set_up(
         warnings=parts.warnings,
         scores_initial=scores_initial,
     )
+    if config.data.task is not None:
+        setup = _with_own_task(setup, program_for)
+        program = setup.program
     if protocol_check.own_flags(config):
         params, _ = jax.eval_shape(
             lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
@@ -230,7 +257,8 @@ def set_up(
     )
     with capacity.with_task_remedy(setup.config.data.task, program.frozen):
         capacity.require_fit(state, program.placement, program.frozen, setup.host)
-    return setup if config.data.task is None else _with_checked_task(setup)
+    jax.eval_shape(reports.of, setup.worker_state.opt_state)
+    return setup
 
 
 def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> np.ndarray:
@@ -293,20 +321,19 @@ def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> An
     return batch_shapes(examples, settings.batch_size // settings.workers)
 
 
-def _with_checked_task(setup: Setup) -> Setup:
-    """Traces a user's functions, so that their errors appear before anything is written."""
-    parts = setup.config.training.accumulate
-    batch = jax.tree.map(
-        lambda leaf: jax.ShapeDtypeStruct((len(leaf) // parts, *leaf.shape[1:]), leaf.dtype),
-        setup.batch,
+def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
+    """Traces a user's functions, and returns the setup with a program that suits them."""
+    config, scored = setup.config, (setup.validation, setup.test)
+    found = inspection.inspect(config, setup.program, setup.micro_batch, *scored)
+    program = program_for(
+        usage.find(config, setup.updates_per_epoch, found.params, found.loss), found.values
     )
-    names = setup.program.trace_task(setup.key, batch, setup.validation, setup.test)
-    unlisted = sorted(names - {metric.name for metric in setup.config.task.metrics})
-    warnings = (
-        f"the task's score {name} is not recorded: add Metric(name={name!r}) to its metrics"
-        for name in unlisted
+    return setup._replace(
+        program=program,
+        warnings=(*setup.warnings, *found.warnings),
+        own_keys=inspection.own_keys(program, found.streams),
+        sums=found.sums,
     )
-    return setup._replace(warnings=(*setup.warnings, *warnings))
 
 
 def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
@@ -314,10 +341,21 @@ def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
     return setup.program.placement.share((keys.derive(setup.key, Purpose.INITIALISE), setup.traced))
 
 
+def infinite(setup: Setup) -> finite.Infinite:
+    """Returns the arrays of a state that may hold infinities. All processes must call it."""
+    return setup.program.infinite(*init_arguments(setup))
+
+
 def initial_progress(setup: Setup) -> Progress:
     """Returns the state before the first step: every worker holds the same replica."""
     num_workers = setup.config.training.workers
     state = setup.program.init(*init_arguments(setup))
+    if setup.own_keys:
+        placement, common = setup.program.placement, randomness.select(state, setup.own_keys)
+        own = placement.map(randomness.initial)(
+            common, placement.scatter(np.array(setup.workers, np.int32))
+        )
+        state = randomness.replaced(state, own)
     lost = {worker: 1 for worker in range(num_workers) if worker not in setup.workers}
     shares = Shares.initial(setup.config) if setup.config.communication.balance else None
     return Progress(state, 0, traffic.Traffic.zero(num_workers), 0.0, lost, shares=shares)
@@ -326,8 +364,11 @@ def initial_progress(setup: Setup) -> Progress:
 def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts what the workers of stacked rounds send: for the protocol, and their shared statistics."""
     config, state = setup.config, setup.worker_state
-    found = config.spec.count(rounds, state.params, **config.protocol_options)
-    if config["share_statistics"] and (turns := setup.program.step.turns):
+    step, steps, sending = setup.program.step, np.asarray(rounds.step), rounds
+    if (averages := steps <= step.averages_until).any():
+        sending = traffic.select_rounds(rounds, ~averages | step.completes_gradient(steps))
+    found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
+    if config["share_statistics"] and (turns := step.turns):
         found += statistics.count_traffic(turns, rounds, state.model_state)
     return found
 

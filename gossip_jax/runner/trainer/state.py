@@ -35,11 +35,20 @@ class EpochLoss(NamedTuple):
 
     sums: tuple[str, ...] = ()  # of each of the W workers; as text, since JSON has no infinity
     steps: int = 0  # in these sums
+    measurements: dict[str, tuple[str, ...]] | None = None  # like `sums`, by recorded name
 
     @property
     def mean(self) -> float:
         """The mean over workers and steps."""
-        return sum(map(float, self.sums)) / (self.steps or math.nan)
+        return self._mean(self.sums)
+
+    @property
+    def means(self) -> dict[str, float]:
+        """Likewise for the measurements."""
+        return {name: self._mean(sums) for name, sums in (self.measurements or {}).items()}
+
+    def _mean(self, sums: tuple[str, ...]) -> float:
+        return sum(map(float, sums)) / (self.steps or math.nan)
 
 
 class Progress(NamedTuple):

@@ -2,28 +2,33 @@
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from jax import Array, lax
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis, health, keys, training
+from gossip_jax import axis, exchange, keys, training
+from gossip_jax._core import _accumulation
 from gossip_jax._core._protocol import Turns
 from gossip_jax.absence import skip_inactive
-from gossip_jax.exchange import varying
 from gossip_jax.keys import Purpose
 from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer.accumulation import accumulated, micro_batch_loss
+from gossip_jax.runner.trainer import accumulation, layers, optimizer, usage
+from gossip_jax.runner.trainer.accumulation import Gradient
+from gossip_jax.runner.trainer.finite import Infinite, is_healthy
 from gossip_jax.runner.trainer.inputs.resident import batch_at
-from gossip_jax.runner.trainer.optimizer import make_parts
+from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
 from gossip_jax.spec import Protocol
 from gossip_jax.training import WorkerState
 
@@ -39,6 +44,8 @@ class Tally(NamedTuple):
 
     loss: Array  # float32: the sum over its steps in this epoch
     first_nonfinite: Array | None  # int32: that step, or 0; None if the state is not watched
+    measurements: Array | None = None  # float32 [n]: likewise the sums of `Program.measured`
+    infinite: Infinite | None = None  # if the state is watched
 
 
 class Shared(NamedTuple):
@@ -60,12 +67,19 @@ class Apart(NamedTuple):
     correction: PyTree  # of the last exchange; None without --overlap
 
 
-class Gradient(NamedTuple):
-    """The result of a backward pass."""
+class Trained(NamedTuple):
+    """The optimizer's state, if the model is not the point at which gradients are taken.
 
-    loss: Array  # float32
-    grads: PyTree
-    model_state: PyTree
+    `WorkerState.params` is always the model, so scoring and exporting need no optimizer.
+    """
+
+    params: PyTree
+    state: PyTree
+
+
+def trained_params(state: WorkerState) -> PyTree:
+    """Returns the point at which gradients are taken."""
+    return state.opt_state.params if isinstance(state.opt_state, Trained) else state.params
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,17 +90,57 @@ class Step:
       config: the settings that are compiled in.
       learner: maps the frozen parameters to the task's functions.
       updates_per_epoch: the length of an epoch, for the learning-rate schedule.
+      usage: that of the task's optimizer.
+      values: the names of the further values that the loss returns, sorted.
     """
 
     config: Config
     learner: Callable[[PyTree], Learner]
     updates_per_epoch: int
+    usage: Usage = GRADIENTS_ONLY
+    values: tuple[str, ...] = ()
 
     @functools.cached_property
+    def _parts(self) -> tuple[optax.ScalarOrSchedule, Protocol]:
+        """The learning rate and the protocol, where the traced settings do not matter."""
+        return self.parts(dict.fromkeys(self.config.traced, 1.0))
+
+    @property
     def turns(self) -> Turns | None:
         """The steps of a periodic protocol."""
-        traced = dict.fromkeys(self.config.traced, 1.0)  # their values do not matter here
-        return self.parts(traced)[1].turns
+        return self._parts[1].turns
+
+    @functools.cached_property
+    def averages_until(self) -> float:
+        """The last step at which the workers average their gradients."""
+        if self.config.spec.name == "post_local_sgd" and self.config.spec.has("start"):
+            return self.config["start"]
+        return math.inf if self.config.spec.averages_gradients else 0
+
+    def exchanged(self, params: PyTree) -> PyTree:
+        """Returns the shapes of what the protocol exchanges, given those of the parameters."""
+        found = usage.exchanged(self.config, self._parts[0], self.usage, params)
+        further = self.usage.calls.count("grad_fn") * self.config.spec.averages_gradients
+        return (found,) * (1 + further) if further else found
+
+    def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
+        """Returns whether All-reduce sends at each step: behind it, `optax.MultiSteps` sums first."""
+        ends = self._ends_of_sums(int(steps.max()))
+        return np.ones(steps.shape, bool) if ends is None else np.isin(steps, ends)
+
+    def num_gradients(self, steps: int) -> int:
+        """Returns how often All-reduce would send in a run's first steps."""
+        return steps if (ends := self._ends_of_sums(steps)) is None else int((ends <= steps).sum())
+
+    def _ends_of_sums(self, count: int) -> np.ndarray | None:
+        """Returns the first steps at which `optax.MultiSteps` emits, if the task has one."""
+        if self.config["optimizer"] != OWN or self.usage.accepted_by_wrapper is not None:
+            return None
+        local = optimizer.local_optimizer(self.config, self._parts[0], self.usage)
+        if (summing := _accumulation.as_multi_steps(local)) is None:
+            return None
+        lengths = jax.vmap(summing._every_k_schedule)(np.arange(count, dtype=np.int32))
+        return np.cumsum(np.asarray(lengths, np.int64))
 
     def kinds_of_update(self, rounds: gj.Round, has_seeds: bool) -> dict[str, range | None]:
         """Returns the `counts` of each kind of `update` that such rounds can need."""
@@ -107,28 +161,56 @@ class Step:
 
     def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
         """Returns the state before the first step."""
-        optimizer = gj.decentralise(*self.parts(traced), explicit_rounds=True)
+
+        def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+            joined = optimizer.decentralised(self.config, _widened(local), protocol)
+            return Optimizer(joined.init, lambda updates, state, *_, **__: (updates, state))
+
+        inputs = usage.stand_ins(jnp.zeros((), self.usage.value_dtype or float))
+        made = self._optimizer(traced, None, inputs, join)
         with equal_starts():
-            state = training.init_worker(params, model_state, optimizer)
-        if not self.config.exchanges_apart:
-            return state
-        correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
-        return state._replace(opt_state=(state.opt_state[0], Apart(state.opt_state[1], correction)))
+            state: PyTree = (_widened(made) if self.usage.is_around else made).init(params)
+        if self.usage.evaluated is not None:
+            jax.eval_shape(
+                functools.partial(optimizer.eval_params, self.config, self.usage), params, state
+            )
+            state = Trained(jax.tree.map(jnp.copy, params), state)
+        if self.config.exchanges_apart:
+            correction = optax.tree.zeros_like(params) if self.config.communication.overlap else None
+            state = state[0], Apart(state[1], correction)
+        return WorkerState(params, state, model_state)
 
     def parts(
         self, traced: Traced, key: Array | None = None
-    ) -> tuple[optax.GradientTransformation, Protocol]:
-        """Returns the local optimizer and the protocol."""
-        settings = {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
-        return make_parts(self.config, settings, self.updates_per_epoch, key)
+    ) -> tuple[optax.ScalarOrSchedule, Protocol]:
+        """Returns the learning rate and the protocol."""
+        return optimizer.make_parts(
+            self.config, _settings(traced), self.updates_per_epoch, key, self.usage
+        )
+
+    def on_batch(
+        self,
+        traced: Traced,
+        run_key: Array,
+        state: WorkerState,
+        batch: PyTree,
+        round: gj.Round,
+        key: Array,
+    ) -> tuple[WorkerState, Array]:
+        """Takes a step, whatever its round. Returns float32 [1 + n]: the loss and the measurements."""
+        learner, parts = self.learner(traced.get(FROZEN)), self.config.training.accumulate
+
+        def gradient_at(params: PyTree) -> Gradient:
+            return accumulation.of_batch(learner, parts, params, state.model_state, batch, key)
+
+        found = gradient_at(trained_params(state))
+        return self._apply(traced, run_key, state, found, round, False, gradient_at)
 
     def whole(
         self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
     ) -> tuple[WorkerState, Tally]:
-        """Takes a step, whatever its round."""
-        learner = self.learner(shared.traced.get(FROZEN))
-        loss = accumulated(learner.loss, self.config.training.accumulate, learner.count)
-        update = training.train_update(loss, self._optimizer(shared, is_silent=False))
+        """Takes a step of a block."""
+        update = functools.partial(self.on_batch, shared.traced, shared.key)
         # On CPU, transfers do not overlap with computation, and the branches would copy the state.
         if axis.bound("workers").devices is not None and not axis.is_on_cpu():
             update = training.by_route(update)
@@ -155,7 +237,8 @@ class Step:
 
     def no_gradient(self, state: WorkerState, shared: Shared) -> Gradient:
         """Returns what the gradients of a step's parts are added to."""
-        return Gradient(jnp.float32(0), optax.tree.zeros_like(state.params), state.model_state)
+        learner = self.learner(shared.traced.get(FROZEN))
+        return Gradient.zero(learner, state.params, state.model_state, len(self.values))
 
     def gradient(
         self,
@@ -171,12 +254,9 @@ class Step:
         if self.config.communication.participation < 1 and workers.replicas is None:
             assert shared.absent is not None
             backward = functools.partial(_unless, shared.absent[index, workers.worker()], backward)
-        own = state.params, (total or state).model_state, batches, workers.worker()
+        own = trained_params(state), (total or state).model_state, batches, workers.worker()
         found = backward(*own, shared, index, micro_batch)
-        if total is None:
-            return found
-        grads = optax.tree.add(total.grads, found.grads)
-        return Gradient(total.loss + found.loss, grads, found.model_state)
+        return found if total is None else total.plus(found)
 
     def backward(
         self,
@@ -191,13 +271,8 @@ class Step:
         """Returns a micro-batch's gradient for the worker at a `position`. It needs no worker axis."""
         learner, worker = self.learner(shared.traced.get(FROZEN)), _worker(shared, position)
         key = keys.derive(shared.key, Purpose.MODEL, shared.rounds.step[index], worker)
-        loss = micro_batch_loss(
-            learner.loss, self.config.training.accumulate, learner.count, micro_batch
-        )
-        with jax.named_scope("gradient"):
-            backward = jax.value_and_grad(loss, has_aux=True)
-            (value, model_state), grads = backward(params, model_state, batch_at(batches, index), key)
-        return Gradient(value.astype(jnp.float32), grads, model_state)
+        parts, batch = self.config.training.accumulate, batch_at(batches, index)
+        return accumulation.of_micro_batch(learner, parts, params, model_state, batch, key, micro_batch)
 
     def update(
         self,
@@ -210,18 +285,14 @@ class Step:
         counts: range | None,
     ) -> tuple[WorkerState, Tally]:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
-        optimizer, round = self._optimizer(shared, counts is None), _at(shared.rounds, index)
+        round = _at(shared.rounds, index)
         if counts is None:
             round = silent_round(round.num_workers, round.step)
         else:
             round = round.replace(num_routes=counts)
 
         def apply(state: WorkerState, found: Gradient, round: gj.Round, key: Array):
-            with jax.named_scope("optimizer"):
-                params, opt_state = gj.apply_gradients(
-                    optimizer, found.grads, state.opt_state, state.params, round=round
-                )
-            return WorkerState(params, opt_state, found.model_state), found.loss
+            return self._apply(shared.traced, shared.key, state, found, round, counts is None)
 
         return _tallied(apply, state, tally, gradient, round, shared)
 
@@ -245,13 +316,122 @@ class Step:
             is_at_once, exchanged, gj.overlap.correction(snapshot, exchanged)
         ), state
 
-    def _optimizer(self, shared: Shared, is_silent: bool) -> optax.GradientTransformationExtraArgs:
-        local, protocol = self.parts(shared.traced, shared.key)
-        if self.config.exchanges_apart:
-            return optax.chain(local, optax.identity())
-        if is_silent and protocol.turns is not None:
-            return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
-        return gj.decentralise(local, protocol, explicit_rounds=True)
+    def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
+        """Returns those that `--layer-metrics` asks for."""
+        is_wanted = self.config["layer_metrics"]
+        return layers.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
+
+    def _apply(
+        self,
+        traced: Traced,
+        run_key: Array,
+        state: WorkerState,
+        found: Gradient,
+        round: gj.Round,
+        is_silent: bool,
+        gradient_at: Callable[[PyTree], Gradient] | None = None,
+    ) -> tuple[WorkerState, Array]:
+        """Runs the optimizer. Only one that calls the loss itself needs `gradient_at`."""
+        params, opt_state = trained_params(state), state.opt_state
+        norms = self.gradient_norms(found.grads).values()
+        found, weight = (found, None) if is_silent else self._pooled(found, round)
+
+        def weighted(grads: PyTree) -> PyTree:
+            grads = grads if weight is None else accumulation.scaled(grads, weight)
+            return optax.tree.cast_like(grads, params)
+
+        value = found.loss.astype(self.usage.value_dtype or float)
+        inputs = {**usage.stand_ins(value)}
+        if gradient_at is not None:
+
+            def grad_fn(params: PyTree, _: int) -> PyTree:
+                grads = weighted(gradient_at(params).grads)
+                return exchange.mean(grads, "workers") if self.config.spec.averages_gradients else grads
+
+            inputs |= dict.fromkeys(
+                ("value_fn", "obj_fn"), lambda at: gradient_at(at).loss.astype(value.dtype)
+            )
+            inputs["grad_fn"] = grad_fn
+
+        def join(local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+            if self.config.exchanges_apart:
+                return optax.chain(local, optax.identity())
+            if is_silent and protocol.turns is not None:
+                return gj.decentralise(local, protocol.turns.idle, explicit_rounds=True)
+            return optimizer.decentralised(self.config, local, protocol)
+
+        made, has_two = self._optimizer(traced, run_key, inputs, join), isinstance(opt_state, Trained)
+        with jax.named_scope("optimizer"):
+            params, opt_state = gj.apply_gradients(
+                made,
+                weighted(found.grads),
+                opt_state.state if has_two else opt_state,
+                params,
+                round=round,
+            )
+        if has_two:
+            model = optimizer.eval_params(self.config, self.usage, params, opt_state)
+            params, opt_state = model, Trained(params, opt_state)
+        measured = [
+            one.astype(jnp.float32) for one in (found.loss, found.values, *norms) if one is not None
+        ]
+        return WorkerState(params, opt_state, found.model_state), jnp.hstack(measured)
+
+    def _pooled(self, found: Gradient, round: gj.Round) -> tuple[Gradient, Array | None]:
+        """Where gradients are averaged, a step is that of one worker on all workers' batches.
+
+        Returns:
+          The result with the loss of all batches, and the weight of this worker's gradient in the mean.
+        """
+        is_counted = found.units is not None and self.config["plain_task"]
+        if not self.averages_until or not (is_counted or self.usage.value_dtype):
+            return found, None
+        units = found.units if is_counted else jnp.float32(1)
+        assert units is not None
+        sums = exchange.varying(
+            (units, accumulation.scaled((found.loss, found.values), units)), "workers"
+        )
+        mean = functools.partial(exchange.mean, axis_name="workers")
+        if self.averages_until == math.inf:
+            mean_units, sums = mean(sums)
+        else:
+            mean_units, sums = exchange.when(round.step <= self.averages_until, mean, sums, "workers")
+        (loss, values), weight = accumulation.ratio((sums, units), mean_units)
+        return found._replace(loss=loss, values=values), weight if is_counted else None
+
+    def _optimizer(
+        self, traced: Traced, key: Array | None, inputs: Inputs, join: optimizer.Join
+    ) -> Optimizer:
+        return optimizer.make_optimizer(
+            self.config, _settings(traced), self.updates_per_epoch, key, self.usage, inputs, join
+        )
+
+
+def _settings(traced: Traced) -> Traced:
+    return {name: value for name, value in traced.items() if name not in (WORKERS, FROZEN)}
+
+
+def _widened(made: optax.GradientTransformation) -> Optimizer:
+    """Starts the state in the dtypes that steps give it: with 16-bit parameters, they may be wider."""
+    made = optax.with_extra_args_support(made)
+
+    def init(params: PyTree) -> PyTree:
+        state = made.init(params)
+        if all(leaf.dtype.itemsize >= 4 for leaf in jax.tree.leaves(params)):
+            return state
+        update = functools.partial(made.update, round=silent_round(1, 1))
+        for _ in range(2):  # one part may widen another in the next step
+            _, after = jax.eval_shape(update, params, state, params)
+            state = jax.tree.map(
+                lambda old, new: (
+                    old if jnp.result_type(old) == new.dtype else jnp.asarray(old, new.dtype)
+                ),
+                state,
+                after,
+            )
+        return state
+
+    return Optimizer(init, made.update)
 
 
 def _tallied(
@@ -266,18 +446,20 @@ def _tallied(
     key = keys.derive(shared.key, Purpose.MODEL, round.step, _worker(shared, axis.worker_index()))
     if shared.absent is not None:
         update = skip_inactive(update, shared.absent, shared.rounds.step[0])
-    if (first := tally.first_nonfinite) is None:
-        state, loss = update(state, given, round, key)
-    else:
-        tracked = health.Tracked(state, first)
-        (state, first), loss = health.track_nonfinite(update)(tracked, given, round, key)
-    return state, Tally(tally.loss + loss.astype(jnp.float32), first)
+    state, measured = update(state, given, round, key)
+    tally = tally._replace(loss=tally.loss + measured[0])
+    if tally.measurements is not None:
+        tally = tally._replace(measurements=tally.measurements + measured[1:])
+    if (first := tally.first_nonfinite) is not None:
+        is_first = (first == 0) & ~is_healthy(state, tally.infinite or Infinite())
+        tally = tally._replace(first_nonfinite=jnp.where(is_first, round.step, first))
+    return state, tally
 
 
 def _unless(is_skipped: Array, function: Callable[..., PyTree], *arguments: PyTree) -> PyTree:
     """Returns the result of a function, or zeros without computing it."""
     zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(function, *arguments))
-    typed = functools.partial(varying, axis_name="workers")
+    typed = functools.partial(exchange.varying, axis_name="workers")
     return lax.cond(is_skipped, lambda: typed(zeros), lambda: typed(function(*arguments)))
 
 

@@ -154,6 +154,7 @@ def task(scale=1.0):
         data=Dataset(data, data),
         init=lambda key: (jnp.arange(8.0).reshape(2, 2, 2), jnp.zeros(())),
         loss=loss,
+        score=loss,
         labels=lambda batch: batch["site"],
         groups=lambda batch: batch["site"],
         stacked=lambda params: True,
@@ -174,6 +175,7 @@ CHANGES = {
     "shards": ("by_label", {}),
     "dirichlet_alpha": (0.1, {"shards": "dirichlet"}),
     "width": (3, IMAGES),
+    "dropout": (0.1, IMAGES),
     "workers": (2, {}),
     "epochs": (3, {}),
     "steps": (3, {}),
@@ -211,7 +213,8 @@ CHANGES = {
 ONLY_NAMED = {"balance"}  # it compares processes, and there is one
 EXEMPT = {
     "is derived from a user's code": "task_info protocol_info",
-    "must not change the model": "accumulate eval_every validate_every",
+    "must not change the model": "accumulate eval_every validate_every layer_metrics",
+    "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task",
     "matters only if a worker diverges; see tests/runner/recovery": "on_nan",
     "makes the result depend on timing; see tests/runner/asynchronous": "asynchronous",
     "needs files; see tests/runner/tasks": (

@@ -133,6 +133,7 @@ task = Task(
     data=Dataset(train=x[:64], test=x[64:]),
     init=lambda key: ({"w": jnp.ones(4), "none": jnp.ones((0, 3))}, {"mean": jnp.zeros(4), "key": key}),
     loss=lambda params, x, state: (jnp.mean((x @ params["w"]) ** 2), state | {"mean": x.mean(0)}),
+    score=lambda params, x: {"loss": jnp.mean((x @ params["w"]) ** 2)},
 )
 """
 

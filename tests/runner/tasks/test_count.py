@@ -1,17 +1,22 @@
 """`Task(count=...)`: losses and scores are means over counted units, however a batch is divided."""
 
 import dataclasses
+import functools
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 from gossip_jax.runner import Config, Dataset, Task
-from gossip_jax.runner.trainer import scoring
-from gossip_jax.runner.trainer.accumulation import accumulated
+from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.trainer import accumulation, scoring
 from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.trainer.steps import workload
 from tests.runner.test_own_task import SMALL, trained_params
+from tests.support import regression
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(40, 5)).astype(np.float32)
@@ -30,10 +35,8 @@ PARAMS = np.ones(5, np.float32)
 
 
 def loss_and_gradient(batch, micro_batches):
-    loss = accumulated(LEARNER.loss, micro_batches, LEARNER.count)
-    function = jax.jit(jax.value_and_grad(loss, has_aux=True))
-    (value, _), gradient = function(PARAMS, {}, batch, jax.random.key(0))
-    return value, gradient
+    function = jax.jit(functools.partial(accumulation.of_batch, LEARNER, micro_batches))
+    return function(PARAMS, {}, batch, jax.random.key(0))[:2]
 
 
 @pytest.mark.parametrize("micro_batches", [1, 4])
@@ -68,6 +71,73 @@ def test_a_sharded_run_with_micro_batches_equals_one_with_whole_batches():
     divided = SMALL.replace(backend="auto", accumulate=2, devices_per_worker=2)
     assert np.isfinite(whole).all()
     np.testing.assert_allclose(trained_params(TASK, divided)[1].state.params, whole, atol=1e-5)
+
+
+class Rows:
+    """Every step sees the first 16 examples. The first of four workers gets no unit."""
+
+    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+        rows = np.tile(
+            np.arange(16).reshape(4, 4)[worker] if batch_size == 4 else np.arange(16), (num_steps, 1)
+        )
+        return X[rows], MASK[rows]
+
+
+def one_step_epochs(present=None, **settings):
+    """Returns the first worker's parameters and the training loss after three steps."""
+    task = dataclasses.replace(TASK, data=Dataset(Rows(), TASK.data.test, validation=TASK.data.test))
+    config = SMALL.replace(task="task", task_object=task, protocol="all_reduce", batch_size=16)
+    config = config.replace(**{"steps": 3, "eval_every": 1, "workers": 4} | settings)
+    setup = set_up(config, config.load(), workers=present)
+    progress, metrics = regression.trained(setup)
+    return progress.state.params[0], metrics.training_loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"backend": "pmap", "accumulate": 2},
+        {"present": (1, 2, 3)},
+        {"protocol": "post_local_sgd", "start": 3, "period": 5},
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("is_light", [True, False])
+def test_workers_that_average_gradients_equal_one_worker_on_their_batches(
+    settings, is_light, monkeypatch
+):
+    right = one_step_epochs(workers=1)
+    if not is_light:
+        monkeypatch.setattr(workload, "_LIGHT_OPERATIONS", 0)
+    regression.assert_close(one_step_epochs(**settings), right)
+
+
+@pytest.mark.slow
+def test_a_run_of_an_earlier_release_keeps_equal_weights():
+    stored = to_stored(SMALL.replace(task="task", task_object=TASK).checked())
+    del stored["plain_task"]
+    _, found = one_step_epochs(plain_task=from_stored(stored)["plain_task"], steps=1)
+    parts = zip(X[4:16].reshape(3, -1), MASK[4:16].reshape(3, -1), strict=True)
+    assert found == pytest.approx(
+        sum(np.sum(mask * (1 - x) ** 2) / mask.sum() for x, mask in parts) / 4
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_light", [True, False])
+def test_micro_batches_of_bfloat16_are_summed_in_float32(is_light, monkeypatch):
+    if not is_light:
+        monkeypatch.setattr(workload, "_LIGHT_OPERATIONS", 0)
+    task = Task(
+        data=Dataset(*[np.ones(800, np.float32)] * 2),
+        init=lambda key: jnp.zeros((), jnp.bfloat16),
+        loss=lambda weight, batch: weight.astype(jnp.float32) * batch.mean(),
+        optimizer=optax.sgd(1.0),
+    )
+    config = SMALL.replace(batch_size=600, accumulate=300, steps=1)
+    assert trained_params(task, config)[1].state.params.tolist() == [-1, -1]
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,7 @@ def loss(w, site, state):
 
 
 DATA = runner.Dataset(SITES, SITES, validation=SITES)
-TASK = runner.Task(data=DATA, init=init, loss=loss, groups=lambda site: site)
+TASK = runner.Task(data=DATA, init=init, loss=loss, score=loss, groups=lambda site: site)
 COMMON = {
     "protocol": "local_sgd",
     "period": 2,

@@ -9,6 +9,7 @@ _BEFORE_0_7_0 = {"layerwise": False, "share_statistics": False}
 BEFORE_0_9_0 = {
     "aggregate_statistics": "rank0",
     "partial_reader": True,
+    "plain_task": False,
     "shuffle_intervals": True,
     "text_bytes": 200_000,
 }

@@ -42,6 +42,8 @@ def choose(
     can_loop = can_fuse and not ((has_seeds and len(updates) > 1) or config.communication.balance)
     if workload.is_light and can_loop:
         plain = Way(fused.Looped, _SHORT, _SHORT.steps if wanted == "auto" else wanted)
+    elif program.step.usage.calls:  # the optimizer needs the batch
+        plain = Way(fused.Single, _SHORT)
     elif not axis.is_on_cpu():
         is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not has_seeds
         plain = Way(fused.Single if can_fuse and is_whole else split.Split, _SHORT)

@@ -9,6 +9,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 import gossip_jax as gj
+from gossip_jax.runner.trainer.accumulation import wide_dtype
 from gossip_jax.runner.trainer.capacity import Memory, on_device
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Step, Tally
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
@@ -123,8 +124,21 @@ class Compiled(abc.ABC):
             temporary = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
             if name != "gradient":  # which alone is not given the state to overwrite
                 temporary -= sizes.alias_size_in_bytes
-            most = max(most, temporary + self._runs_beside_gradient(name) * on_device(state.params))
+            most = max(
+                most,
+                temporary
+                + self._runs_beside_gradient(name) * on_device(self._grads_like(state.params)),
+            )
         return Memory(on_device((state, inputs)), most)
+
+    def _grads_like(self, params: PyTree) -> PyTree:
+        """Returns arrays or shapes like those of a step's stacked gradient."""
+        if self._step.config.training.accumulate == 1:
+            return params
+        return jax.tree.map(
+            lambda leaf: jax.ShapeDtypeStruct(leaf.shape, wide_dtype(leaf), sharding=leaf.sharding),
+            params,
+        )
 
     def _runs_beside_gradient(self, name: str) -> bool:
         """Returns whether a program runs while all workers' gradients are held outside it."""

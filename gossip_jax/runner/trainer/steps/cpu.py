@@ -15,7 +15,8 @@ from jaxtyping import PyTree
 from typing_extensions import override
 
 import gossip_jax as gj
-from gossip_jax.runner.trainer.step import OVER_SEEDS, Gradient, Shared, Tally
+from gossip_jax.runner.trainer.accumulation import Gradient
+from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Tally, trained_params
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
 from gossip_jax.runner.trainer.steps.split import Split
 from gossip_jax.runner.util import threads, xla
@@ -77,11 +78,12 @@ class InPlace(Split):
             # JAX would drop an unused argument, and XLA drops this select.
             return found._replace(grads=optax.tree.where(True, found.grads, spare))
 
-        return self._compile(name, in_spare, (stacked[0].params, *stacked), shared, num_indices)
+        spare = self._grads_like(stacked[0].params)
+        return self._compile(name, in_spare, (spare, *stacked), shared, num_indices)
 
     @override
     def _run_first(self, name: str, state: WorkerState, *arguments: PyTree) -> Gradient:
-        return self._run(name, self._take_spare(state.params), state, *arguments)
+        return self._run(name, self._take_spare(self._grads_like(state.params)), state, *arguments)
 
     @override
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
@@ -134,7 +136,7 @@ class ByRow(InPlace):
             shape = placement.num_workers, *row.shape[1:]
             return jax.ShapeDtypeStruct(shape, row.dtype, sharding=row.sharding)
 
-        own = state.params, state.model_state, inputs.batches, self._positions
+        own = trained_params(state), state.model_state, inputs.batches, self._positions
         gradient = _compile_for_rows(placement, of_row, (own,), (zero, inputs.shared, zero, zero))
         self._shapes = jax.tree.map(of_all, gradient.out_info)
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
@@ -152,7 +154,7 @@ class ByRow(InPlace):
 
         def add(micro_batch: Array, row: Array) -> None:
             nonlocal total
-            own = state.params, model_state, inputs.batches, self._positions
+            own = trained_params(state), model_state, inputs.batches, self._positions
             found = self.programs["gradient"](own, row, inputs.shared, index, micro_batch)
             if self._bytes_each >= _LEAST_BYTES:
                 jax.block_until_ready(found)
@@ -192,14 +194,13 @@ class SideBySide(ByRow):
 
 
 def _put(total: Gradient, found: Gradient, row: Array, micro_batch: Array, adds: bool) -> Gradient:
-    """Writes a row in place. Later micro-batches add to the loss and the gradient."""
+    """Writes a row in place. Later micro-batches add to all but the model state."""
 
     def added(stacked: Array, new: Array) -> Array:
         return jnp.where(micro_batch > 0, stacked[row][None] + new, new)
 
     if adds:
-        loss, grads = jax.tree.map(added, total[:2], found[:2])
-        found = found._replace(loss=loss, grads=grads)
+        found = Gradient._make((*jax.tree.map(added, total[:-1], found[:-1]), found.model_state))
     return jax.tree.map(
         lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, found
     )

@@ -13,7 +13,17 @@ _SECONDS = 1.5  # of a launch, for which a signal may have to wait
 _MAX_GROWTH = 8  # from one launch to the next, since a few steps may all have been silent
 
 
-class Single(Compiled):
+class Fused(Compiled):
+    """Steps of one program."""
+
+    @property
+    @override
+    def may_skip(self) -> bool:
+        """All processes must launch a program that holds collectives."""
+        return not self._placement.has_several_processes
+
+
+class Single(Fused):
     """One launch takes one step, in which XLA can overlap the transfers with the gradient."""
 
     @override
@@ -28,7 +38,7 @@ class Single(Compiled):
         return state, tally, 1
 
 
-class Looped(Compiled):
+class Looped(Fused):
     """One launch takes many steps.
 
     The bounds of the loop are arguments. So one program serves launches of all lengths, and where they
@@ -67,9 +77,3 @@ class Looped(Compiled):
             (began, count), self._running = self._running, None
             affordable = count * _SECONDS / max(awake.seconds() - began, 1e-9)
             self._affordable = max(int(min(affordable, max(_MAX_GROWTH * count, self._affordable))), 1)
-
-    @property
-    @override
-    def may_skip(self) -> bool:
-        """All processes must launch a program that holds collectives."""
-        return not self._placement.has_several_processes

@@ -7,7 +7,8 @@ import jax
 from jaxtyping import PyTree
 from typing_extensions import override
 
-from gossip_jax.runner.trainer.step import Gradient, Shared, Tally
+from gossip_jax.runner.trainer.accumulation import Gradient
+from gossip_jax.runner.trainer.step import Shared, Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Inputs
 from gossip_jax.training import WorkerState

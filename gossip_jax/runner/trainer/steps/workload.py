@@ -22,20 +22,20 @@ class Workload(NamedTuple):
     """Whether even an accelerator takes far longer for it than the host takes to launch it."""
 
 
-def of(loss: Jaxpr, state_bytes: int) -> Workload:
-    """Classifies a step by its traced loss and the size of a worker's state."""
-    equations = [*_equations(loss)]
-    names = {equation.primitive.name for equation, _ in equations}
+def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
+    """Classifies a step by the traced loss of a micro-batch, and the size of a worker's state."""
+    found = [*equations(loss, micro_batches)]
+    names = {equation.primitive.name for equation, _ in found}
     # On CPU, XLA computes the gradient of a convolution with naive code inside any loop.
     has_convolution = "conv_general_dilated" in names
     is_unbounded = any(name == "while" or name.endswith(("callback", "ffi_call")) for name in names)
-    operations = sum(times * _operations(equation) for equation, times in equations)
+    operations = sum(times * _operations(equation) for equation, times in found)
     is_small = operations <= _LIGHT_OPERATIONS and state_bytes <= _LIGHT_STATE
     is_large = operations > _LARGE_OPERATIONS or state_bytes > _LARGE_STATE
     return Workload(is_small and not (has_convolution or is_unbounded), has_convolution, is_large)
 
 
-def _equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
+def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
     """Yields all equations, nested ones too, and how often each runs."""
     for equation in jaxpr.eqns:
         yield equation, times
@@ -43,7 +43,7 @@ def _equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
         for value in equation.params.values():
             for one in value if isinstance(value, tuple) else (value,):
                 if isinstance(inner := getattr(one, "jaxpr", one), Jaxpr):
-                    yield from _equations(inner, times * length)
+                    yield from equations(inner, times * length)
 
 
 def _operations(equation: JaxprEqn) -> int:

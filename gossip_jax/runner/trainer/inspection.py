@@ -1,0 +1,154 @@
+"""Traces a user's task before anything is written: its errors appear, and what it needs is known."""
+
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.interpreters.partial_eval import dce_jaxpr
+from jaxtyping import PyTree
+
+from gossip_jax import keys
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.trainer import randomness, scoring
+from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.steps.workload import equations
+
+
+class Findings(NamedTuple):
+    """What tracing tells about a task."""
+
+    params: PyTree  # their shapes
+    loss: jax.ShapeDtypeStruct
+    values: tuple[str, ...]  # the names of the loss's further values, sorted
+    sums: PyTree  # the shapes of the result of `score`, if the task has `finish`
+    streams: frozenset[str]  # the paths in the model's state of the keys from which the loss draws
+    warnings: tuple[str, ...]
+
+
+class _Effects(NamedTuple):
+    """What a loss does beside computing its value."""
+
+    changes_state: bool = False  # that its value reads
+    collects_statistics: bool = False  # it updates floating-point state that its value does not read
+    is_random: bool = False
+    has_dropout: bool = False
+    streams: frozenset[str] = frozenset()
+
+
+def inspect(config: Config, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
+    """Traces the task's functions for a micro-batch's shapes, and for those of the scored batches.
+
+    Raises:
+      ValueError: a function fails, or the scores would not be those of the exported model.
+    """
+    task, key, frozen = config.task.own(), keys.run_key(0), program.local_frozen
+    names = set[str]()
+
+    def trace(frozen: PyTree, batch: PyTree, scored: list[PyTree]) -> PyTree:
+        learner = program.learner(frozen)
+        model = learner.init(key)
+        with user_code("the gradient of the task's loss function"):
+            backward = jax.value_and_grad(learner.measured_loss, has_aux=True)
+            (loss, (_, values)), _ = backward(*model, batch, key)
+        scores = [learner.score(*model, examples) for examples in scored]
+        if task.finish is None:
+            names.update(*scores)
+        return model, loss, values, scores
+
+    learner = program.learner(frozen)
+    scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
+    by_shape = {str(jax.tree.map(np.shape, one)): one for one in scored}
+    model, loss, values, scores = jax.eval_shape(trace, frozen, batch, [*by_shape.values()])
+    sums = None
+    if learner.finish is not None:
+        sums = scores[0]
+        if any(jax.tree.map(np.shape, one) != jax.tree.map(np.shape, sums) for one in scores):
+            raise ValueError(
+                "the task has a finish function, so its score function must return sums over a batch, "
+                "whose shapes do not depend on the number of examples"
+            )
+        names.update(learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums)))
+    effects = _Effects()
+    if task.score is None or randomness.paths_of_keys(model[1]):
+        effects = _effects(program, model, batch)
+    warnings = [
+        f"the task's score {name} is not recorded: add Metric(name={name!r}) to its metrics"
+        for name in sorted(names - {metric.name for metric in task.metrics})
+    ]
+    warnings += _as_score(config, effects) if task.score is None else []
+    if config["optimizer"] == OWN and (task.stacked or task.outputs_first):
+        warnings.append(
+            "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
+            "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
+        )
+    if values and config["asynchronous"]:
+        warnings.append(f"--asynchronous does not record the loss's values {', '.join(sorted(values))}")
+    return Findings(model[0], loss, (*sorted(values),), sums, effects.streams, (*warnings,))
+
+
+def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
+    """Returns the paths of the keys in a worker's state that must differ between workers."""
+    state, step = program.worker_state, program.step
+    found = {f".model_state{path}" for path in streams}
+    # Behind an all-reduce, other noise would make the replicas differ.
+    if (paths := randomness.paths_of_keys(state.opt_state)) and not step.config.spec.averages_gradients:
+        init = step.parts(dict.fromkeys(step.config.traced, 1.0))[1].join(optax.identity()).init
+        bound = jax.make_jaxpr(init, axis_env=[("workers", step.config["workers"])], return_shape=True)
+        shared = randomness.paths_of_keys(bound(step.exchanged(state.params))[1])
+        # The protocol's keys stay equal. Past the first entry, their paths are the same in any state.
+        tails = tuple(path.partition("]")[2] or path for path in shared)
+        found |= {f".opt_state{path}" for path in paths if not path.endswith(tails)}
+    return frozenset(found)
+
+
+def _effects(program: Program, model: scoring.Model, batch: PyTree) -> _Effects:
+    def loss(state: PyTree, params: PyTree, batch: PyTree, frozen: PyTree, key: jax.Array) -> PyTree:
+        return program.learner(frozen).loss(params, state, batch, key)
+
+    params, state = model
+    jaxpr = jax.make_jaxpr(loss)(state, params, batch, program.local_frozen, keys.run_key(0)).jaxpr
+    of_value, is_read = dce_jaxpr(jaxpr, [True] + [False] * (len(jaxpr.outvars) - 1))
+    leaves = jax.tree.leaves_with_path(state)
+    is_changed = [new is not old for old, new in zip(jaxpr.invars, jaxpr.outvars[1:], strict=False)]
+    changed = [(leaf, is_read[i]) for i, (_, leaf) in enumerate(leaves) if is_changed[i]]
+    used = {str(one.params.get("name", one.primitive.name)) for one, _ in equations(of_value)}
+    # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.
+    has_counter = any(jnp.issubdtype(leaf.dtype, jnp.integer) for leaf, _ in changed)
+    streams = {
+        jax.tree_util.keystr(path)
+        for (path, leaf), advances in zip(leaves, is_changed, strict=True)
+        if randomness.is_typed_key(leaf) or (randomness.may_be_key(leaf) and "random_wrap" in used)
+        if advances or has_counter
+    }
+    return _Effects(
+        changes_state=any(read for _, read in changed),
+        collects_statistics=any(
+            jnp.issubdtype(leaf.dtype, jnp.floating) and not read for leaf, read in changed
+        ),
+        is_random=bool(used & {"random_bits", "random_gamma"}),
+        has_dropout="_bernoulli" in used,
+        streams=frozenset(streams),
+    )
+
+
+def _as_score(config: Config, effects: _Effects) -> list[str]:
+    """Refuses a loss in training mode as the score. Returns a warning if it may be in that mode."""
+    if effects.collects_statistics:
+        does = "collects statistics that it does not use, as batch norm does in training"
+    elif effects.has_dropout:
+        does = "draws a random mask, as dropout does in training"
+    elif effects.changes_state or effects.is_random:
+        does = "changes the model's state" if effects.changes_state else "draws random numbers"
+    else:
+        return []
+    text = (
+        f"the task has no score, and its loss {does}: give Task(score=...) a function that runs the "
+        f"model in evaluation mode, or score=loss if the loss is the right score as it is"
+    )
+    if (effects.collects_statistics or effects.has_dropout) and config["plain_task"]:
+        raise ValueError(text)
+    return [text]

@@ -1,0 +1,58 @@
+"""Gives each worker its own random streams, where the model's or the optimizer's state holds keys."""
+
+from collections.abc import Set
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jax.typing import ArrayLike
+from jaxtyping import PyTree
+
+from gossip_jax import keys
+from gossip_jax.keys import Purpose
+
+
+def is_typed_key(leaf: Array | jax.ShapeDtypeStruct) -> bool:
+    """Returns whether an array holds keys as `jax.random.key` makes them."""
+    return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+
+
+def may_be_key(leaf: Array | jax.ShapeDtypeStruct) -> bool:
+    """Returns whether an array holds such keys, or looks like those of `jax.random.PRNGKey`."""
+    return is_typed_key(leaf) or (leaf.dtype == jnp.uint32 and leaf.shape[-1:] == (2,))
+
+
+def paths_of_keys(tree: PyTree) -> set[str]:
+    """Returns the paths of the arrays that may be keys."""
+    leaves = jax.tree.leaves_with_path(tree)
+    return {jax.tree_util.keystr(path) for path, leaf in leaves if may_be_key(leaf)}
+
+
+def select(tree: PyTree, paths: Set[str]) -> dict[str, Array]:
+    """Returns some arrays by their paths."""
+    named = {jax.tree_util.keystr(path): leaf for path, leaf in jax.tree.leaves_with_path(tree)}
+    return {path: named[path] for path in paths}
+
+
+def replaced(tree: PyTree, by_path: dict[str, Array]) -> PyTree:
+    """Inverts `select`."""
+    return jax.tree.map_with_path(
+        lambda path, leaf: by_path.get(jax.tree_util.keystr(path), leaf), tree
+    )
+
+
+def derived(tree: PyTree, worker: ArrayLike) -> PyTree:
+    """Returns a worker's own keys in place of another's."""
+
+    def own(leaf: Array) -> Array:
+        typed = leaf if is_typed_key(leaf) else jax.random.wrap_key_data(leaf)
+        each = jax.vmap(lambda key: keys.derive(key, Purpose.MODEL, worker))(typed.reshape(-1))
+        each = each.reshape(typed.shape)
+        return each if is_typed_key(leaf) else jax.random.key_data(each)
+
+    return jax.tree.map(own, tree)
+
+
+def initial(tree: PyTree, worker: Array) -> PyTree:
+    """Like `derived`, but worker 0 keeps the user's keys, and so draws what their own loop draws."""
+    return jax.tree.map(lambda old, new: jnp.where(worker == 0, old, new), tree, derived(tree, worker))
