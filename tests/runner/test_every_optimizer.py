@@ -56,6 +56,9 @@ OPTIMIZERS = {
     "noisy_sgd": lambda rate: optax.noisy_sgd(rate, key=0),
     "dpsgd": lambda rate: contrib.dpsgd(rate, 1.0, 0.5, key=0),
     "polyak_sgd": lambda rate: optax.polyak_sgd(scaling=rate),
+    # These two divide by the first rate.
+    "dadapt_adamw": lambda rate: contrib.dadapt_adamw(lambda step: rate(step + 1), estim_lr0=0.5),
+    "prodigy": lambda rate: contrib.prodigy(lambda step: rate(step + 1), estim_lr0=0.5),
     "MultiSteps": around(optax.MultiSteps, 2),
     "apply_if_finite": around(optax.apply_if_finite, 3),
     "conditionally_mask": around(optax.conditionally_mask, is_odd),
@@ -66,10 +69,11 @@ OPTIMIZERS = {
     "lookahead": around(optax.lookahead, 2, 0.5),
     "masked": around(optax.masked, True),
     "mechanize": around(contrib.mechanize, s_init=0.1),
+    "monitor": lambda rate: optax.chain(optax.sgd(rate), optax.monitor({"sum": optax.trace(1.0)})),
     "partition": lambda rate: optax.partition({"all": optax.adam(rate)}, "all"),
     "selective_transform": around(optax.selective_transform, freeze_mask=False),
     "split_real_and_imaginary": around(contrib.split_real_and_imaginary),
-    "inject_hyperparams": optax.inject_hyperparams(optax.adamw),
+    "inject_hyperparams": optax.inject_hyperparams(optax.adamw, hyperparam_dtype=jnp.float32),
     "schedule_free": lambda rate: contrib.schedule_free(optax.sgd(rate), rate),
     "sam": around(contrib.sam, optax.sgd(0.05)),
     "opaque_sam": around(contrib.sam, optax.sgd(0.05), opaque_mode=True),
@@ -102,7 +106,7 @@ def loss(params, batch):
 def by_optax(name, params):
     factory = OPTIMIZERS[name]
     if name in WITHOUT_SCHEDULE:
-        factory = optax.inject_hyperparams(factory, static_args=("momentum",) * (name == "sm3"))
+        factory = optax.inject_hyperparams(lambda rate: OPTIMIZERS[name](rate), hyperparam_dtype=float)
     optimizer = factory(SCHEDULE)
 
     def objective(params):
@@ -161,7 +165,7 @@ def test_one_worker_and_all_reduce_equal_a_plain_loop(name):
                 found = by_the_trainer(name, params, workers)
                 for rows, leaf in zip(*map(jax.tree.leaves, (found, right)), strict=True):
                     assert rows.dtype == dtype
-                    assert (rows == rows[:1]).all()
+                    assert (rows == rows[:1]).all()  # which no NaN passes
                     np.testing.assert_allclose(np.float32(rows[0]), np.float32(leaf), atol=tolerance)
 
 

@@ -142,8 +142,8 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
         try:
             return usage, trace(usage)
         except TypeError as error:
-            rejected = accepted & {*re.findall(r"unexpected keyword argument '(\w+)'", str(error))}
-            if not rejected:
+            rejected = accepted & {*re.findall(r"'(\w+)'", str(error))}
+            if not rejected or "unexpected keyword argument" not in str(error).lower():
                 raise
             accepted -= rejected
 
