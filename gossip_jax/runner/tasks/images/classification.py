@@ -16,7 +16,7 @@ from gossip_jax.metrics import num_correct
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.augmentation import random_crop_and_flip
-from gossip_jax.runner.tasks.images.models import MODELS, make_model
+from gossip_jax.runner.tasks.images.models import MLP, MODELS, make_model
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 
@@ -101,11 +101,13 @@ def own_task(dataset: str, built_in: tuple[str, ...]) -> TaskSpec:
     return _task(name, load, datasets.may_be_prepared(dataset), (*reads, "partial_reader"))
 
 
-def _make(dataset: Images, model: str, width: int, augment: bool) -> Learner:
+def _make(
+    dataset: Images, model: str, width: int, augment: bool, dropout: float = MLP.dropout
+) -> Learner:
     if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
         setting = "--augment" if augment else f"--model {model}"
         raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
-    return classification(make_model(model, dataset.num_classes, width), dataset, augment)
+    return classification(make_model(model, dataset.num_classes, width, dropout), dataset, augment)
 
 
 def _task(
@@ -117,7 +119,7 @@ def _task(
         models=MODELS,
         load=load,
         make=_make,
-        options=("model", "width", "augment"),
+        options=("model", "width", "dropout", "augment"),
         reads=reads,
         uses_data_dir=uses_data_dir,
         labels=lambda examples: examples.label,

@@ -24,7 +24,7 @@ _uniform_by_fan_in = nn.initializers.variance_scaling(1 / 3, "fan_in", "uniform"
 
 
 class MLP(nn.Module):
-    """Three hidden ReLU layers, dropout 0.2 on the input and 0.5 on each hidden layer.
+    """Three hidden ReLU layers, each with `dropout`. The input has that rate too, but at most 0.2.
 
     Weights start He-normal (fan-in, not truncated), biases uniform(±1/√fan_in). With a width of 1024
     and MNIST's images it has 2,913,290 parameters.
@@ -32,15 +32,16 @@ class MLP(nn.Module):
 
     num_classes: int
     width: int = 1024
+    dropout: float = 0.5
 
     @nn.compact
     def __call__(self, images: Array, train: bool) -> Array:
         """Maps float32 images [B, ...] to logits [B, num_classes]."""
         x = images.reshape(images.shape[0], -1)
-        x = nn.Dropout(0.2, deterministic=not train)(x)
+        x = nn.Dropout(min(self.dropout, 0.2), deterministic=not train)(x)
         for _ in range(3):
             x = nn.relu(_dense(x, self.width))
-            x = nn.Dropout(0.5, deterministic=not train)(x)
+            x = nn.Dropout(self.dropout, deterministic=not train)(x)
         return _dense(x, self.num_classes)
 
 
@@ -218,6 +219,8 @@ FIXED_WIDTH_MODELS = tuple(_IMAGE_MODELS)
 MODELS = ("mlp", *FIXED_WIDTH_MODELS)
 
 
-def make_model(name: str, num_classes: int, width: int) -> nn.Module:
-    """Returns one of `MODELS`. Only the MLP uses `width`."""
-    return _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width)
+def make_model(name: str, num_classes: int, width: int, dropout: float = MLP.dropout) -> nn.Module:
+    """Returns one of `MODELS`. Only the MLP uses `width` and `dropout`."""
+    return (
+        _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width, dropout)
+    )
