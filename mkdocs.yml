@@ -59,6 +59,7 @@ nav:
   - Command:
       - start.md
       - own-task.md
+      - nnx.md
       - data.md
       - finetune.md
       - models.md

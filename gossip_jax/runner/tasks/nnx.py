@@ -100,8 +100,8 @@ def parts(
 
     def score(params: PyTree, batch: PyTree, state: PyTree, frozen: PyTree) -> Any:
         model = evaluated(params, state, frozen)
-        if own["score"] is not None:
-            return own["score"](model, batch)
+        if own["score"] not in (None, loss):
+            return given["score"](model, batch)
         before = _trace_of_training(model)
         result = keywords.call(loss, model, batch, key=jax.random.key(1))
         if any(old is not new for old, new in zip(before, _trace_of_training(model), strict=False)):
@@ -109,7 +109,9 @@ def parts(
                 "the loss runs the model in training mode even after model.eval(), so it cannot be the "
                 "score: leave the mode to Task.from_nnx, or give it a score function"
             )
-        return {"loss": result[0] if isinstance(result, tuple) else result}
+        value, values = result if isinstance(result, tuple) else (result, {})
+        listed = {metric.name for metric in given.get("metrics", ())}
+        return {"loss": value} | {name: one for name, one in values.items() if name in listed}
 
     def sample(params: PyTree, state: PyTree, frozen: PyTree, key: Array) -> str:
         streams_key, key = jax.random.split(key)
