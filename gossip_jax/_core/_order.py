@@ -6,16 +6,23 @@ import inspect
 import traceback
 import warnings
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from types import CodeType, FunctionType
+from typing import ParamSpec, TypeVar, cast
 
 import jax
+import jax.numpy as jnp
 import optax
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_CHAIN = optax.chain(optax.identity()).update.__code__
-_SCALINGS = optax.scale(1.0).update.__code__, optax.scale_by_schedule(abs).update.__code__
+
+def _code_of(transformation: optax.GradientTransformation) -> CodeType:
+    return cast(FunctionType, transformation.update).__code__
+
+
+_CHAIN = _code_of(optax.chain(optax.identity()))
+_SCALINGS = _code_of(optax.scale(1.0)), _code_of(optax.scale_by_schedule(jnp.ones_like))
 
 
 @dataclasses.dataclass

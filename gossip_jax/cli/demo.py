@@ -64,10 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if not options.protocols:
             raise ValueError("demo: --protocols needs a name; leave it out for the usual ones")
         common = SETTINGS.replace(epochs=options.epochs, seed=options.seed)
-        configs = {
-            name: common.replace(**{**SPECS[name].defaults, **at_frequency(name, _FREQUENCY)}).checked()
-            for name in options.protocols
-        }
+        configs = {name: common.replace(**_settings_of(name)).checked() for name in options.protocols}
         dataset = SETTINGS.load()
         RunDirectory(out).make()
     records = {}
@@ -88,6 +85,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     results = {name: record.result for name, record in records.items()}
     console.print(result_grid(results, SETTINGS.task.metric).rich(console.width))
     console.print(f"plot: {out / 'accuracy.png'}", soft_wrap=True)
+
+
+def _settings_of(protocol: str) -> dict[str, object]:
+    spec = SPECS[protocol]
+    return {**spec.defaults, **at_frequency(protocol, 1 if spec.is_of_every_update else _FREQUENCY)}
 
 
 def _warm_up(config: Config, dataset: Dataset) -> Setup:

@@ -159,6 +159,8 @@ OUTER = (
     Option("outer_learning_rate", float, "Learning rate of the outer SGD.", 0.7),
     Option("outer_momentum", float, "Nesterov momentum of the outer SGD.", 0.9),
 )
+DEFAULTS = SGD_DEFAULTS | {"learning_rate": 0.005}
+"""The outer SGD makes steps seven times as long. At 0.01, runs with small batches diverge."""
 
 
 def _make(
@@ -206,5 +208,5 @@ SPEC = Spec(
     can_resize=True,
     can_overlap=True,
     can_sample=True,
-    defaults=SGD_DEFAULTS,
+    defaults=DEFAULTS,
 )

@@ -45,7 +45,7 @@ def quasi_global_momentum(
     pass its schedule as `learning_rate`, and m is rescaled with it.
 
     Use a local optimizer without momentum: SGD, or Adam with `b1=0`. Steps become 1 / (1 - β) times as
-    long, as with SGD's own momentum, so lower Adam's learning rate.
+    long, as with SGD's own momentum.
 
     Workers should communicate at every step, or nearly so. The momentum treats the jump of an exchange
     as one step's change, and extrapolates it during silent steps: on a ring, training diverges with a

@@ -35,7 +35,7 @@ from gossip_jax.protocols._fragments import (
 )
 from gossip_jax.protocols._outer import Replica
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
-from gossip_jax.protocols.diloco import OUTER, check_outer, nesterov
+from gossip_jax.protocols.diloco import DEFAULTS, OUTER, check_outer, nesterov
 from gossip_jax.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
 from gossip_jax.traffic import Traffic
@@ -345,5 +345,5 @@ SPEC = Spec(
     make=_make,
     needs_all=True,
     can_resize=True,
-    defaults=_outer.SGD_DEFAULTS,
+    defaults=DEFAULTS,
 )

@@ -41,6 +41,7 @@ DEPENDS_ON = {
 
 _IDLE_WITH = {
     "width": ("model", FIXED_WIDTH_MODELS),
+    "dropout": ("model", FIXED_WIDTH_MODELS),
     "text_encoding": ("text_file", (None,)),
     "text_field": ("text_file", (None,)),
     "fraction": ("compressor", ("quantise", "quantise_std", "sign", "identity")),

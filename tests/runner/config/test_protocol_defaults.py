@@ -1,8 +1,11 @@
 """A protocol's own defaults train well, and leave the choices of a task or a user alone."""
 
+import json
+
 import pytest
 
 from gossip_jax import runner
+from gossip_jax.cli import demo
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config
 from gossip_jax.runner.tasks.custom import TaskInfo
@@ -16,7 +19,7 @@ TASK = {"task": "own.py:task", "task_info": _INFO}
     ("given", "momentum", "rate"),
     [
         ({"protocol": "elastic_gossip"}, 0.99, 0.001),
-        ({"protocol": "diloco"}, 0.9, 0.01),
+        ({"protocol": "diloco"}, 0.9, 0.005),
         ({"protocol": "diloco", "momentum": 0.99}, 0.99, 0.001),
         ({"protocol": "diloco", "learning_rate": 0.1}, 0.9, 0.1),
         ({"protocol": "diloco", "optimizer": "adamw"}, 0.99, 0.001),
@@ -44,9 +47,14 @@ def test_a_protocol_that_needs_every_step_communicates_at_every_step(given):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:with only 5 synchronisation")
 @pytest.mark.parametrize("protocol", [name for name, spec in SPECS.items() if spec.defaults])
 def test_a_narrow_model_learns_digits_with_the_defaults(protocol, tmp_path):
-    config = Config(protocol=protocol, width=64, epochs=60, validate_every=60, backend="vmap")
-    scores = runner.train(None, config.replace(out=tmp_path / "run"), quiet=True).scores
-    assert scores["aggregate_accuracy"] > 0.82
+    config = Config(protocol=protocol, width=64, batch_size=32, epochs=60, validate_every=60)
+    scores = runner.train(None, config.replace(backend="vmap", out=tmp_path / "run"), quiet=True).scores
+    assert scores["aggregate_accuracy"] > 0.88
+
+
+@pytest.mark.slow
+def test_the_demo_lets_a_protocol_that_needs_every_step_have_it(tmp_path):
+    demo.main(["--protocols", QG, "--epochs", "1", "--out", str(tmp_path / "demo")])
+    assert json.loads((tmp_path / "demo" / QG / "config.json").read_text())["p"] == 1
