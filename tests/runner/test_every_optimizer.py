@@ -88,6 +88,7 @@ SAME_AS_ANOTHER = {"multi_transform", "with_extra_args_support", "inject_statefu
 
 REFUSED = {
     "dpsgd": "the gradient of a batch, not that of each example",
+    "monitor": "must keep the structure and the shapes of the state",
     "rprop": "reads its learning rate only at the start",  # it works with a constant rate
 }
 REFUSED_FOR_SEVERAL_WORKERS = {

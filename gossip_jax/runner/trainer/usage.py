@@ -68,7 +68,6 @@ def find(config: Config, updates_per_epoch: int, params: PyTree, loss: jax.Shape
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
     elif config["clip"]:
         own_state = own_state[1]
-    _require_like_params(traced.result[0], params)
     usage = usage._replace(
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
     )
@@ -108,7 +107,11 @@ def _trace(
         rate = optimizer.learning_rate(config, peak, updates_per_epoch)
         local = functools.partial(optimizer.local_optimizer, config, rate, usage)
         made = optimizer.wrapped(config, rate, usage, local, stand_ins(value, calls))
-        return made.update(params, made.init(params), params, round=silent_round(1, count))
+        updates, state = made.update(
+            params, first := made.init(params), params, round=silent_round(1, count)
+        )
+        _require_same_shapes(updates, params, state, first)
+        return updates, state
 
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.float32))
     traced, result = jax.make_jaxpr(step, return_shape=True)(*scalars, params)
@@ -156,8 +159,16 @@ def _may_trace_rate(usage: Usage, trace: Callable[[Usage], _Trace], with_number:
         return False
 
 
-def _require_like_params(updates: PyTree, params: PyTree) -> None:
-    if jax.tree.map(jnp.shape, updates) != jax.tree.map(jnp.shape, params):
+def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before: PyTree) -> None:
+    def shapes(tree: PyTree) -> object:
+        return jax.tree.structure(tree), *map(jnp.shape, jax.tree.leaves(tree))
+
+    if shapes(after) != shapes(before):
+        raise ValueError(
+            "the task's optimizer must keep the structure and the shapes of the state that its init "
+            "returns, as any compiled loop needs; optax.monitor does not"
+        )
+    if shapes(updates) != shapes(params):
         raise ValueError(
             "the task's optimizer must return updates with the shapes of the parameters. It gets the "
             "gradient of a batch, not that of each example, as dpsgd needs"
