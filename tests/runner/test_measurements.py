@@ -150,6 +150,25 @@ def test_measurements_survive_micro_batches_and_a_pause_within_an_epoch(settings
 
 
 @pytest.mark.slow
+def test_asynchronous_workers_record_their_measurements(tmp_path):
+    config = configured(asynchronous=True, workers=2, layer_metrics=True, out=tmp_path / "run")
+    ones = Dataset(train=(one := np.ones(16, np.float32)), test=one, validation=one)
+    (metrics,) = runner.train(dataclasses.replace(LAYERS, data=ones), config, quiet=True).record.metrics
+    assert metrics.measurements.keys() == MEASURED.keys()
+    assert [metrics.measurements[name] for name in ("training_site", "gradient_norm/head")] == [1, 2]
+
+
+@pytest.mark.slow
+def test_seeds_that_train_together_keep_their_own_measurements():
+    setups = [set_up(classifier.task, seed=seed, layer_metrics=True) for seed in (0, 1)]
+    (together,) = loop.epochs(setups, [*map(initial_progress, setups)])
+    for setup, epoch in zip(setups, together, strict=True):
+        assert epoch.metrics.measurements == pytest.approx(
+            trained(setup).metrics.measurements, rel=1e-4
+        )
+
+
+@pytest.mark.slow
 def test_measurements_change_neither_the_model_nor_the_launches():
     plain = dataclasses.replace(LAYERS, loss=lambda params, site: LAYERS.loss(params, site)[0])
     setups = set_up(plain, p=0.5), set_up(LAYERS, p=0.5, layer_metrics=True)

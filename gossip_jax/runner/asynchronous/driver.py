@@ -28,7 +28,7 @@ from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
 from gossip_jax.runner.util.streams import Say
 from gossip_jax.traffic import Traffic
 
@@ -131,8 +131,11 @@ def _evaluate(
         {i: setup.steps_after(one.epoch) + 1 for i, one in enumerate(reports) if one.epoch < epoch},
         last,
     )
-    steps = sum(report.loss_count for report in present)
-    loss = sum(report.loss_sum for report in present) / steps if steps else math.nan
+    names, rows = setup.program.measured, [report.sums for report in present if report.loss_count]
+    losses, *measured = (tuple(str(row[index]) for row in rows) for index in range(1 + len(names)))
+    loss = EpochLoss(
+        losses, sum(one.loss_count for one in present), dict(zip(names, measured, strict=True)) or None
+    )
     return evaluation.measure(setup, progress, loss, _reported_scores(setup, reports))
 
 

@@ -34,7 +34,8 @@ class LocalTraining(NamedTuple):
 
     config: Config
     step: Jitted[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
-    """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, loss)"""
+    """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, measured),
+    as `Step.on_batch` returns them"""
     frozen: Any
     stream: Stream
     validate: Callable[[WorkerState, Any], tuple[dict[str, float], float]] | None = None
@@ -125,13 +126,12 @@ def _compiled(whole: Step) -> Any:
         key, traced = keys.run_key(whole.config.training.seed), {**whole.config.traced, FROZEN: frozen}
         inputs = state, batch, silent_round(1, shared), keys.derive(key, Purpose.MODEL, own, worker)
         # The protocol needs a worker axis, even one of size 1.
-        state, measured = jax.vmap(
+        return jax.vmap(
             lambda: whole.on_batch(traced, key, *inputs),
             out_axes=None,
             axis_size=1,
             axis_name="workers",
         )()
-        return state, measured[0]
 
     options = xla.compiler_options(jax.default_backend())
     return jax.jit(step, donate_argnums=0, compiler_options=options)

@@ -24,7 +24,7 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.training import WorkerState
 
 _POLL_SECONDS = 0.05
-_Step = Callable[[WorkerState], tuple[WorkerState, float]]
+_Step = Callable[[WorkerState], tuple[WorkerState, np.ndarray]]
 
 
 class Report(NamedTuple):
@@ -33,7 +33,7 @@ class Report(NamedTuple):
     epoch: int
     state: Any  # a WorkerState on the host; None if the worker keeps it until it is asked
     counters: dict[str, int]  # the sums of `asynchronous.Stats` since the start of the run
-    loss_sum: float = 0.0  # over the steps since its previous report
+    sums: tuple[float, ...] = ()  # of the loss and `Program.measured`, since its previous report
     loss_count: int = 0
     seconds: float = 0.0  # since the driver released the workers, without pauses for evaluation
     is_finite: bool = True  # its parameters
@@ -157,7 +157,7 @@ class Worker:
         """Trains from the end of `epoch` to that of the last."""
         last, losses, clock = (
             local.config.training.epochs,
-            list[float](),
+            list[np.ndarray](),
             time.monotonic() - self._order.seconds,
         )
         self._masks = [bool(jnp.isinf(leaf).any()) for leaf in jax.tree.leaves(state.params)]
@@ -170,7 +170,8 @@ class Worker:
             if reached == last:
                 state = state._replace(params=peer.leave(state.params))
             if reached > epoch:
-                sums = _added(before, peer), sum(losses), len(losses), time.monotonic() - clock
+                measured = tuple(np.sum(losses, axis=0, dtype=float).tolist()) if losses else ()
+                sums = _added(before, peer), measured, len(losses), time.monotonic() - clock
                 clock += self._send(local, Report(reached, state, *sums), epoch)
                 epoch, losses = reached, []
             if epoch == last:
@@ -191,16 +192,17 @@ class Worker:
         compiled = local.step.lower(like, local.frozen, first, index, 1, 1).compile()
         batches = itertools.chain([first], batches)
 
-        def step(state: WorkerState) -> tuple[WorkerState, float]:
+        def step(state: WorkerState) -> tuple[WorkerState, np.ndarray]:
             began, own, shared = time.monotonic(), self._steps + 1, self._total() // workers + 1
-            state, loss = compiled(state, local.frozen, next(batches), index, own, shared)
-            if not math.isfinite(loss := float(loss)) and config.faults.on_nan == "stop":
+            state, measured = compiled(state, local.frozen, next(batches), index, own, shared)
+            measured = np.array(measured)
+            if not math.isfinite(loss := float(measured[0])) and config.faults.on_nan == "stop":
                 raise Diverged(f"worker {index} diverged: its loss is {loss} at its step {own}")
             if slowdown > 1:
                 time.sleep((slowdown - 1) * (time.monotonic() - began))
             self._order.steps[index] = own  # first, so that a status is never ahead of the shared list
             self._steps = own
-            return state, loss
+            return state, measured
 
         return step
 

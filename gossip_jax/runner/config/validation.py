@@ -57,7 +57,6 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "pace": ((),),
     "on_nan": ("stop", "continue"),
     "profile": (None,),
-    "layer_metrics": (False,),
     "devices_per_worker": (1,),
     "steps_per_launch": ("auto", 1),
 }

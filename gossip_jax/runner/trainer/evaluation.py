@@ -18,7 +18,7 @@ from gossip_jax.runner.trainer import capacity, fsdp, replicas, reports
 from gossip_jax.runner.trainer.inputs import resident
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
-from gossip_jax.runner.trainer.state import Epoch, MeanReplica, Progress, Scores
+from gossip_jax.runner.trainer.state import Epoch, EpochLoss, MeanReplica, Progress, Scores
 from gossip_jax.training import WorkerState
 
 _ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
@@ -30,13 +30,13 @@ def is_due(setup: Setup, epoch: int) -> bool:
     return epoch % settings.validate_every == 0 or epoch == settings.epochs
 
 
-def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | None = None) -> Epoch:
+def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores | None = None) -> Epoch:
     """Validates the active workers after an epoch, if that is due. All processes must call it.
 
     Args:
       setup: the run.
       progress: its state, which may be None if the scores are `reported`.
-      loss: the epoch's mean training loss.
+      loss: the epoch's training loss.
       reported: the validation scores, if the workers have scored themselves.
     """
     if not is_due(setup, progress.epoch):
@@ -60,7 +60,7 @@ def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | No
     measured = EpochMetrics(
         epoch=progress.epoch,
         updates=steps,
-        training_loss=loss,
+        training_loss=loss.mean,
         scores=found | of_mean,
         consensus_distance=distance,
         exchanges=int(progress.traffic.exchanges),
@@ -70,7 +70,7 @@ def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | No
         mean_age=steps - measured_at,
         bytes_needed_per_worker=_bytes_needed(progress),
         worker_scores={name: _of_all_workers(setup, values) for name, values in by_metric.items()},
-        measurements=_measurements(setup, progress, mean is not None) or None,
+        measurements=(loss.means | _of_state(setup, progress, mean is not None)) or None,
     )
     is_costly = setup.program.placement.has_several_processes  # otherwise memory counts for more
     is_kept = is_costly or progress.epoch == setup.config.training.epochs
@@ -78,9 +78,9 @@ def measure(setup: Setup, progress: Progress, loss: float, reported: Scores | No
     return Epoch(progress._replace(metrics=measured), measured)
 
 
-def _measurements(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, float]:
-    """Returns what the user has asked for, as means over the active workers."""
-    found = progress.loss.means
+def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, float]:
+    """Returns the measurements that are taken at a validation, as means over the active workers."""
+    found = dict[str, float]()
     if progress.state is not None and (parts := reports.reporting(progress.state.opt_state)):
         every = setup.group.barrier(
             "the protocol's values", reports.of_stacked(setup.program.to_local(parts))

@@ -85,8 +85,6 @@ def inspect(config: Config, program: Program, batch: PyTree, *evaluation_sets: P
             "the task's own optimizer gets the arrays as they are: stacked and outputs_first apply "
             "only to a named one, as in Task(defaults={'optimizer': 'lamb'})"
         )
-    if values and config["asynchronous"]:
-        warnings.append(f"--asynchronous does not record the loss's values {', '.join(sorted(values))}")
     return Findings(model[0], loss, (*sorted(values),), sums, effects.streams, (*warnings,))
 
 

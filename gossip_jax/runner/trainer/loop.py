@@ -68,7 +68,7 @@ def end(setup: Setup, progress: Progress) -> Epoch:
 
 
 def _validate(setup: Setup, progress: Progress) -> Epoch:
-    return evaluation.measure(setup, progress, progress.loss.mean)
+    return evaluation.measure(setup, progress, progress.loss)
 
 
 def epochs_of_one(setup: Setup, progress: Progress) -> Iterator[Epoch]:

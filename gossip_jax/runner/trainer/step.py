@@ -125,7 +125,9 @@ class Step:
 
     def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
         """Returns whether All-reduce sends at each step: behind it, `optax.MultiSteps` sums first."""
-        ends = self._ends_of_sums(int(steps.max()))
+        protocol = self._parts[1]
+        is_chained = type(protocol) is Protocol and protocol.place == "before"  # a user's own
+        ends = None if is_chained else self._ends_of_sums(int(steps.max()))
         return np.ones(steps.shape, bool) if ends is None else np.isin(steps, ends)
 
     def num_gradients(self, steps: int) -> int:
