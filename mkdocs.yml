@@ -65,6 +65,7 @@ nav:
       - models.md
       - export.md
       - reliability.md
+      - changes.md
       - two-machines.md
       - machines.md
       - overlap.md

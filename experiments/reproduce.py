@@ -21,7 +21,8 @@ from gossip_jax.runner.sweep.outlook import RESUME_HINT
 from gossip_jax.runner.sweep.planned_run import PlannedRun, distinct
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.sweep.table_file import Source
+from gossip_jax.runner.sweep.table_file import Source, with_stored_versions
+from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import make_console, reported
 
@@ -71,7 +72,8 @@ def main() -> None:
         names = options.tables or named_tables.names()
         workers = max(Source.read(named_tables.find(name)).max_workers for name in names)
         outlook = command.train(options, workers, _plan, console, deadline)
-        terminal.show(console, Results(options.out, _tables(options)))
+        shown = [with_stored_versions(table, options.out) for table in _tables(options)]
+        terminal.show(console, Results(options.out, shown))
         _write_report(options)
         if not options.report:
             where = shlex.quote(str(options.out))
@@ -87,17 +89,25 @@ def _tables(options: Options) -> list[Table]:
 
 
 def _plan(options: Options) -> Plan:
-    tables, seeds = _tables(options), range(options.seeds)
+    matcher, seeds = Matcher(options), range(options.seeds)
+    tables = [*map(matcher.matched, _tables(options))]
 
     def expected() -> list[PlannedRun]:
         return [run for table in tables for run in options.runs(table, table.rows, seeds, guess=True)]
 
     expected()  # refuses settings that are out of range
     Results(options.out, tables)  # and records of later stages that are damaged
-    warnings = options.warnings([row for table in tables for row in table.rows])
+    warnings = options.warnings([row for table in tables for row in table.rows]) + matcher.warnings
     if jax.default_backend() == "cpu" and (unused := accelerator.find()):
         warnings.append(unused.warning)
-    return Plan(lambda: stages(options, tables), expected, tables, warnings, is_by_priority=True)
+    return Plan(
+        lambda: stages(options, tables),
+        expected,
+        tables,
+        warnings,
+        matcher.datasets,
+        is_by_priority=True,
+    )
 
 
 def _write_report(options: Options) -> None:

@@ -51,6 +51,9 @@ class Options:
     task_dir: Path | None = None
     """The directory in which the run's --task is looked up, if the file has moved; after
     gossip-jax finetune, where the directory in which the run was started is now."""
+    accept_changes: bool = False
+    """Export although the task's model or frozen parameters have changed since the run. The file
+    records that."""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -68,7 +71,14 @@ def _export(options: Options, console: Console) -> None:
         raise ValueError("--merge-into must be original, or a model's name or folder; got nothing")
     if options.out is not None:
         require_local(options.out, "--out")
-    model = TrainedModel(options.run, options.worker, options.best, options.task, options.task_dir)
+    model = TrainedModel(
+        options.run,
+        options.worker,
+        options.best,
+        options.task,
+        options.task_dir,
+        options.accept_changes,
+    )
     scores = model.test_scores  # first, since it may add a warning
     out = options.out or options.run / f"model{export.SUFFIX * export.is_file(model.task, None)}"
     written = export.write(model, out, options.frozen, options.merge, options.dtype, options.merge_into)

@@ -181,6 +181,7 @@ def load_model(
     frozen: bool = True,
     task: Task | str | None = None,
     task_dir: str | os.PathLike[str] | None = None,
+    accept_changes: bool = False,
 ) -> dict[str, Any]:
     """Returns the trained model of a run, as a pytree of NumPy arrays.
 
@@ -199,14 +200,18 @@ def load_model(
       frozen: include the frozen parameters. Checkpoints lack them, so the task's `frozen` is called.
       task: the run's task, or its FILE.py:NAME, if it was passed from Python, renamed or not yours.
       task_dir: the directory in which to look up `--task`, if the file has moved.
+      accept_changes: return the task's frozen parameters even if they are not those of the run.
 
     Raises:
-      ValueError: there is no usable checkpoint, no such worker, or the task cannot be loaded.
+      ValueError: there is no usable checkpoint, no such worker, or the task cannot be loaded or has
+        other frozen parameters.
       OSError: a file cannot be read.
     """
     directory = None if task_dir is None else Path(os.path.expanduser(task_dir))
     with python_terms.in_errors():
-        model = TrainedModel(Path(os.path.expanduser(run)), worker, best, task=task, task_dir=directory)
+        model = TrainedModel(
+            Path(os.path.expanduser(run)), worker, best, task, directory, accept_changes
+        )
         variables = model.variables(frozen)
     for warning in model.warnings:
         warnings.warn(python_terms.reworded(warning), stacklevel=2)

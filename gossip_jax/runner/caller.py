@@ -14,7 +14,7 @@ from rich.console import Console
 from gossip_jax.runner.config import own
 from gossip_jax.runner.console import python_terms
 from gossip_jax.runner.console.cell import Cell
-from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.sources import is_library
 from gossip_jax.runner.util import memory, progress, xla
 from gossip_jax.runner.util.cli import require_devices
@@ -62,6 +62,7 @@ def call(quiet: bool) -> Iterator[Console]:
         _clear_frames(error)
         raise
     finally:
+        hashing.release_streams()
         loading.forget_tasks()
         free_memory()
 

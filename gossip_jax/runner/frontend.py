@@ -1,6 +1,7 @@
 """One run from settings to result, on the terminal: what the command and `runner.train` share."""
 
 import contextlib
+import functools
 import json
 import math
 import re
@@ -22,7 +23,8 @@ from gossip_jax.runner.console.display import EpochProgress, format_rate, result
 from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.run import OnPhase, Run
-from gossip_jax.runner.storage import export, inputs, logs
+from gossip_jax.runner.storage import changes, export, logs
+from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
@@ -30,6 +32,7 @@ from gossip_jax.runner.tasks.loading import in_child
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import arguments, evaluation, layout
+from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup, set_up
@@ -139,12 +142,7 @@ def prepare(
     dataset = config.load()
     on_phase("compiling")
     setup = set_up(config, dataset, group=group)
-    identified = inputs.with_task_digest(setup.config, dataset, setup.program.local_frozen)
-    setup = setup._replace(config=identified)
     del dataset  # the workers hold their shards now
-    if config["if_exists"] == "resume" and config.output.resume is not None:
-        last = RunDirectory(out).read_last_start()
-        resume.require_unchanged(config, inputs.edited_code(identified, last))
     require_same_data(setup)
     directory = RunDirectory(out, writes=is_first_on_its_disk(out, group))
     if directory.writes and not group.is_first:
@@ -266,21 +264,38 @@ def finished(config: Config, console: Console, may_use_jax: bool = True) -> Reco
     """Shows and returns the record of a finished run that `--if-exists resume` has found, if any.
 
     Raises:
-      ValueError: its code or data have been edited since, or its record is damaged.
+      ValueError: its code or data have changed since, or its record is damaged.
       OSError: a file cannot be read.
     """
     if not resume.has_finished(config):
         return None
     directory = RunDirectory(directory_of(config))
+    compare = functools.partial(_compare_finished, config, directory)
+    if found := compare() if may_use_jax else in_child(compare, "the run's code"):  # a supervisor
+        console.print(f"warning: {found}; the stored result is used", soft_wrap=True)
     record = directory.read_result()
-    if may_use_jax:
-        changed = inputs.changes(config, record.provenance[-1])
-    else:  # a supervisor, whose data may be only that of its own workers
-        changed = in_child(lambda: inputs.edited_code(config, record.provenance[-1]), "the run's code")
-    resume.require_unchanged(config, changed)
     console.print(f"the run in {directory.path} has finished already", soft_wrap=True)
     show_result(config, record, directory.path, console)
     return record
+
+
+def _compare_finished(config: Config, directory: RunDirectory) -> Changes:
+    """Returns and records the changes since a run finished. ValueError unless they are accepted."""
+    record, now = directory.read_result(), None
+    try:
+        if (dataset := changes.load(config)) is None:
+            return Changes()
+        now = Identity(config, dataset, functools.cache(config.task.frozen))
+        # This machine may have had the data of only some workers.
+        by_worker = (changes.since(record.provenance, now, [one]) for one in range(config["workers"]))
+        found = Changes() if not (first := next(by_worker)) or not all(by_worker) else first
+    except (ValueError, OSError) as error:
+        now, found = None, changes.unreadable(error)
+    if found and not config.output.accept_changes:
+        raise ValueError(found.refusal(f"the run in {directory.path}", "name another --out"))
+    if found and now:
+        directory.write_result(changes.accepted_later(record, found, now))
+    return found
 
 
 def show_result(config: Config, record: Record, out: Path, console: Console) -> None:

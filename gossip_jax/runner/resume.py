@@ -3,7 +3,6 @@
 import filecmp
 import os
 import shlex
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -81,16 +80,6 @@ def has_finished(config: Config) -> bool:
         return False
     length, directory = ("epochs", "steps"), RunDirectory(path)
     return directory.has_result and directory.read_config().select(length) == config.select(length)
-
-
-def require_unchanged(config: Config, changed: Iterable[str]) -> None:
-    """Raises ValueError if these inputs of a run that `--if-exists resume` has found were changed."""
-    if names := " and ".join(changed):
-        raise ValueError(
-            f"the run in {config.output.resume} was trained before an edit to its {names}, so "
-            f"--if-exists resume does not take it for this one: name another --out. To continue it "
-            f"regardless, give it to --resume, with --if-exists fail"
-        )
 
 
 def require_writable(path: Path) -> None:

@@ -20,7 +20,9 @@ from gossip_jax.runner.sweep import command, table_dict, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.sweep import Plan
+from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.sweep.table_file import Source
+from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.workers import Backend
@@ -47,12 +49,13 @@ def table(
     data_dir: _Path | None = None,
     download: bool = False,
     cache: bool = True,
+    accept_changes: bool = False,
 ) -> TableResults:
     """Trains the missing runs of a table in this process, as `gossip-jax table` does.
 
-    The same call resumes after an interrupt, and trains nothing if all runs have finished. If a task,
-    its data, a protocol, a compressor or a graph is an object and has been edited, its rows are trained
-    anew. Their earlier runs stay in the folder, and count again if the edit is undone.
+    The same call resumes after an interrupt, and trains nothing if all runs have finished. If the
+    code or the data of a row have changed, it is trained anew. Its earlier runs stay in the folder,
+    and count again if the edit is undone.
 
     Args:
       source: a table file, a name such as "thesis:mnist_protocols", or a dict with the keys of a table
@@ -73,6 +76,7 @@ def table(
       data_dir: the directory that holds the datasets.
       download: download a missing dataset into it.
       cache: cache compiled programs and decoded datasets.
+      accept_changes: use stored runs that cannot be compared, as after an upgrade of JAX.
 
     Returns:
       All of the table's runs in the folder, also those of earlier calls.
@@ -97,6 +101,7 @@ def table(
         "data_dir": data_dir,
         "download": download,
         "cache": cache,
+        "accept_changes": accept_changes,
     }
     if jobs not in (1, "auto"):
         raise ValueError(
@@ -118,7 +123,7 @@ def _options(flags: dict[str, object]) -> TableOptions:
 def _table(
     given: table_dict.TableSource, task: Task | str | None, options: TableOptions, console: Console
 ) -> TableResults:
-    source = table_dict.source_of(given, task, options.data_dir)
+    source = table_dict.source_of(given, task)
     options.make_devices(source.max_workers)
     caller.start_devices(console)
     results, outlook = train_table(source, options, console, is_call=True)
@@ -131,21 +136,36 @@ def train_table(
 ) -> tuple[Results, Outlook]:
     """Trains and shows a table, for `table` and the command. Raises like `command.train`."""
     options.check()
-    make_plan = functools.partial(_plan, source)
+    planned = list[Table]()
+
+    def make_plan(options: TableOptions) -> Plan:
+        planned[:] = (plan := _plan(source, options)).tables
+        return plan
+
     outlook = command.train(options, source.max_workers, make_plan, console, is_call=is_call)
-    results = Results(options.out, [source.table()])
+    # With --jobs, other processes have planned.
+    results = Results(
+        options.out, planned or [table_file.with_stored_versions(source.table(), options.out)]
+    )
     if cell_of(console) is None:  # a cell shows what is returned
         terminal.show(console, results)
     return results, outlook
 
 
 def _plan(source: Source, options: TableOptions) -> Plan:
-    table = source.table()
+    table, matcher = source.table(), Matcher(options)
+    table = matcher.matched(table, {row.label for row in table.select(options.rows)})
     rows = table.select(options.rows)
     runs = functools.partial(options.runs, table, rows, range(options.seeds))
     runs()  # refuses settings that are out of range
     Results(options.out, [table])  # a table that contradicts a record must not replace its copy
-    return Plan(lambda: [runs()], lambda: runs(guess=True), [table], options.warnings(rows))
+    return Plan(
+        lambda: [runs()],
+        lambda: runs(guess=True),
+        [table],
+        [*options.warnings(rows), *matcher.warnings],
+        matcher.datasets,
+    )
 
 
 def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = ()) -> TableResults:

@@ -4,7 +4,6 @@ import dataclasses
 import json
 import shutil
 from pathlib import Path
-from unittest import mock
 
 import jax
 import numpy as np
@@ -14,12 +13,9 @@ from safetensors.numpy import load_file
 
 from gossip_jax import runner
 from gossip_jax.cli import export
-from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage import trust
-from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.training import WorkerState
 
 TASKS = """
@@ -192,15 +188,11 @@ def test_reading_a_config_never_imports_its_task(run):
 
 
 @pytest.mark.slow
-def test_changed_frozen_parameters_are_reported(run, tasks, exported):
-    assert "frozen parameters differ" in exported(run, "--task", f"{tasks}:with_other_body")[2]
-    setup = set_up(config := RunDirectory(run).read_config(), config.load())
-    for change, is_reported in ((1e-7, False), (0.01, True)):
-        with mock.patch.object(
-            setup.program, "frozen", {"body": setup.program.frozen["body"] + change}
-        ):
-            restore.latest([Journal(setup, RunDirectory(run).checkpoints)], (said := []).append)
-        assert ("frozen parameters differ" in "".join(said)) == is_reported
+def test_changed_frozen_parameters_are_refused_unless_they_are_accepted(run, tasks, exported, called):
+    other = ("--task", f"{tasks}:with_other_body")
+    code, _, message = called(export.main, run, *other)
+    assert (code, "the frozen parameters have changed" in message) == (2, True)
+    assert "the frozen parameters have changed" in exported(run, *other, "--accept-changes")[2]
 
 
 @pytest.mark.parametrize("statistics", ["rank0", "mean"])

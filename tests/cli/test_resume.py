@@ -23,6 +23,7 @@ from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.run import Run
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer.setup import set_up
@@ -217,7 +218,7 @@ def test_a_config_without_later_settings_resumes(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
     later = [name for name, f in FIELDS.items() if "added" in f.metadata or name in names_of("place")]
-    older = {name: value for name, value in config.items() if name not in later}
+    older = {name: value for name, value in config.items() if name not in later or name in BEFORE_0_9_0}
     assert len(older) < len(config)
     (out / "config.json").write_text(json.dumps(older))
     assert train_cli("--resume", str(out))[0] == 0

@@ -127,6 +127,7 @@ def test_settings_take_the_values_of_a_cell(tmp_path):
 
 
 @slow
+@pytest.mark.filterwarnings("ignore:.*are left out")
 def test_auto_workers_are_counted_in_this_process(tmp_path, monkeypatch):
     monkeypatch.setattr(jax, "local_device_count", lambda: 3)
     config = runner.Config(dataset="quadratic", workers="auto", epochs=1, out=tmp_path, backend="vmap")

@@ -56,9 +56,9 @@ OTHER_DATA = dataclasses.replace(TASK, data=dataclasses.replace(TASK.data, train
     ("task", "settings", "message"),
     [
         (TASK, {}, "`p` is 0.03125, but 0.5"),
-        (EDITED, {"p": 0.5}, "an edit to its task"),
-        (EDITED, {"p": 0.5, "epochs": 4}, "an edit to its task"),
-        (OTHER_DATA, {"p": 0.5}, "an edit to its data"),
+        (EDITED, {"p": 0.5}, "the loss has changed"),
+        (EDITED, {"p": 0.5, "epochs": 4}, "the loss has changed"),
+        (OTHER_DATA, {"p": 0.5}, "the training data has changed"),
     ],
 )
 def test_another_run_is_not_taken_for_the_stored_one(whole, task, settings, message):
@@ -84,12 +84,6 @@ def test_a_read_only_run_is_refused_with_the_way_to_continue_it(whole, monkeypat
     monkeypatch.setattr(os, "access", lambda path, mode: path != whole.path)
     with pytest.raises(ValueError, match="together with `out`"):
         train(resume=whole, epochs=4)
-
-
-def test_resuming_an_edited_task_warns_even_if_quiet(whole, tmp_path):
-    with pytest.warns(UserWarning, match="was changed since this run was last trained") as caught:
-        train(EDITED, resume=whole, out=tmp_path, epochs=4)
-    assert caught[0].filename == __file__
 
 
 def test_the_command_starts_extends_and_shows_a_run(train_cli, tmp_path):

@@ -101,9 +101,9 @@ def test_an_edit_of_an_imported_module_takes_effect_and_is_noticed(capsys):
     edit("part * ", "my_part.PART * ")
     apart = runner.train(config=SMALL.replace(protocol="mine.py:mixing"), quiet=True)
     edit("0", "1", "my_part.py")
-    mixed = runner.train(config=Config(resume="run", epochs=2))
+    mixed = runner.train(config=Config(resume="run", epochs=2, accept_changes=True))
     assert mixed.record.result.consensus_distance < apart.record.result.consensus_distance
-    assert "mine.py:mixing was changed" in capsys.readouterr().out
+    assert "the protocol has changed" in capsys.readouterr().out
     Path("mine.py").unlink()
     loading.forget_edited()
     cli.main(["watch", "run"])
@@ -112,16 +112,16 @@ def test_an_edit_of_an_imported_module_takes_effect_and_is_noticed(capsys):
 
 
 @pytest.mark.slow
-def test_a_table_tunes_marks_edits_and_is_reported_without_the_code(capsys, monkeypatch):
+def test_a_table_tunes_trains_edits_anew_and_is_reported_without_the_code(capsys, monkeypatch):
     monkeypatch.setattr(static_charts, "write_png", lambda *_: None)
     Path("t.toml").write_text("""
         settings = { dataset = "quadratic", epochs = 1, workers = 16, protocol_args.part = [0, 1] }
         rows.Mine = { protocol = "mine.py:mixing", graph = "mine.py:circle" }
-        rows.Gossip = {}
+        rows.Gossip = { routes = "matchings" }
     """)
     for seeds in "12":
         cli.main(["table", "t.toml", "--backend", "vmap", "--no-cache", "--seeds", seeds])
-        assert ("was changed after runs of Mine" in capsys.readouterr().out) == (seeds == "2")
+        assert ("Mine: the protocol has changed" in capsys.readouterr().out) == (seeds == "2")
         edit("part * ", "0.5 * part * ")
         loading.forget_edited()
     Path("mine.py").unlink()
@@ -129,7 +129,7 @@ def test_a_table_tunes_marks_edits_and_is_reported_without_the_code(capsys, monk
     results = Results.of_folder(Path("runs"))
     grid = comparison.summary(results, *results.tables)
     mine, gossip = (dict(zip(grid.header, line, strict=True)) for line in grid.lines)
-    assert (mine["n"], mine["bytes sent"], gossip["n"]) == ("2*", "unknown", "2")
+    assert (mine["n"], mine["bytes sent"], gossip["n"]) == ("2", "unknown", "2")
     assert float(gossip["bytes needed"][:-1]) < float(gossip["bytes sent"][:-1]) / 4
     *_, last = csv.DictReader(Path("csv/runs.csv").read_text().splitlines())
     assert last["graph"] == last["width"] == ""
@@ -174,6 +174,7 @@ def test_what_would_be_silently_wrong_gets_a_warning(parts, settings, warning):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:without an effect")
 def test_a_model_that_is_loaded_without_its_classes_warns():
     class Model(NamedTuple):
         weight: jnp.ndarray

@@ -190,6 +190,7 @@ class Counted:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:without an effect")
 def test_a_streamed_run_counts_steps_and_resumes_bit_exactly(tmp_path, capsys):
     task = dataclasses.replace(LINE, data=Dataset(Counted(), (X[200:], Y[200:])))
     with pytest.raises(ValueError, match="needs `steps`"):

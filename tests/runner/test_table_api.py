@@ -107,13 +107,14 @@ def test_rows_that_differ_in_p_or_seed_compile_nothing_more_and_programs_are_fre
 def test_an_edited_task_is_trained_anew_and_the_old_runs_are_kept(edit, tmp_path, trained_runs, capsys):
     before = losses(run_table(ONE_ROW, TASK, out=tmp_path))
     edited = run_table(ONE_ROW, dataclasses.replace(TASK, **edit), out=tmp_path, quiet=False)
-    assert "was edited since the last call" in capsys.readouterr().out
+    assert "changed. The runs from before are not used" in capsys.readouterr().out
     assert losses(runner.load_results(tmp_path)) == losses(edited) != before
-    assert losses(run_table(ONE_ROW, dataclasses.replace(TASK), out=tmp_path)) == before
+    assert losses(run_table(ONE_ROW, dataclasses.replace(TASK), out=tmp_path, quiet=False)) == before
     assert len(trained_runs) == 2
 
 
 @slow
+@pytest.mark.filterwarnings("ignore:.*without an effect")
 def test_objects_of_one_name_are_told_apart_and_only_edited_rows_train_again(tmp_path, trained_runs):
     def compared(*alphas):
         rows = {
@@ -122,19 +123,11 @@ def test_objects_of_one_name_are_told_apart_and_only_edited_rows_train_again(tmp
         }
         return losses(run_table({"settings": SETTINGS, "rows": rows}, TASK, out=tmp_path))
 
-    first, second = compared(0.1, 0.2), compared(0.1, 0.3)
+    first = compared(0.1, 0.2)
+    with pytest.warns(UserWarning, match="row 1: the protocol has changed"):
+        second = compared(0.1, 0.3)
     assert first[0] == second[0]
     assert len({*first, *second}) == len(trained_runs) == 3
-
-
-@slow
-def test_an_edited_file_is_named_even_if_quiet(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "mine.py").write_text(text := "from tests.support.regression import TASK\n")
-    run_table(ONE_ROW, "mine.py:TASK")
-    (tmp_path / "mine.py").write_text(text + "edited = True\n")
-    with pytest.warns(UserWarning, match="was changed after runs of A"):
-        run_table(ONE_ROW, "mine.py:TASK")
 
 
 @slow

@@ -27,7 +27,7 @@ from gossip_jax.runner.config.groups import (
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.schedules import communication_schedule
-from gossip_jax.runner.tasks import custom, loading, paths, registry
+from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.runner.util.cli import flag
@@ -256,21 +256,6 @@ class Config:
         """The settings in which a stored run may differ if a user's factories get the same."""
         sizes = own.SIZES if self.has_own_compressor else ()
         return ["protocol_info", *(name for name in sizes if self[name] is None)]
-
-    def code(self) -> dict[str, str]:
-        """Imports the user's code, and returns a digest of it by setting. A graph's is of its edges."""
-        data, found = self.data, dict[str, str | None]()
-        for name in ("task", "protocol", *["compressor"] * self.has_own_compressor):
-            if name == "task" and data.task_object is not None:
-                found[name] = data.task_digest
-            elif isinstance(value := self[name], own.Given):
-                found[name] = value.digest
-            elif own.is_own(value):
-                own.find(name, value, data.task_dir, Spec)
-                found[name] = loading.digest_of(value, data.task_dir)
-        if self.has_own_graph:
-            found["graph"] = f"{hash(own.graph(self['graph'], data.task_dir, self['workers'])):08x}"
-        return {name: digest for name, digest in sorted(found.items()) if digest}
 
     @property
     def skips_steps(self) -> bool:

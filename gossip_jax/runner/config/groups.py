@@ -80,9 +80,6 @@ class DataConfig:
     )
     """A task passed from Python; `task` is then only its name."""
 
-    task_digest: tyro.conf.Suppress[str | None] = field(default=None, metadata=PLACE | NOT_STORED)
-    """Identifies what `task_object` computes, once its data is known."""
-
     data_dir: Path | None = field(default=None, metadata=PLACE | MAY_CHANGE)
     """The directory that holds the dataset: prepared by tensorflow-datasets or, for mnist,
     fashion_mnist and cifar10, the published files, also as torchvision saves them. Default:

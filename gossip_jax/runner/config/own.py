@@ -9,7 +9,7 @@ from typing import Self
 
 import gossip_jax as gj
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.tasks import fingerprint, loading
+from gossip_jax.runner.tasks import loading
 
 SETTINGS = ("protocol", "compressor", "graph")
 SIZES = ("fraction", "bits")
@@ -34,11 +34,6 @@ class Given(str):
         given = cls(text)
         given.value = value
         return given
-
-    @functools.cached_property
-    def digest(self) -> str:
-        """Identifies the object as it was when first asked: training may change what it encloses."""
-        return fingerprint.of(self.value)
 
 
 def is_own(value: object) -> bool:

@@ -111,6 +111,8 @@ def completed(settings: dict[str, Any]) -> dict[str, Any]:
         found["layerwise"] = False
     if "share_statistics" not in settings and typed("participation", found["participation"]) < 1:
         found["share_statistics"] = False
+    if "shuffle_intervals" not in settings:
+        found |= _implied_before_0_9_0(found)
     if own.is_own(settings["protocol"]) and found["protocol_info"] is None:
         raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
     spec = SPECS.get(settings["protocol"])
@@ -119,6 +121,21 @@ def completed(settings: dict[str, Any]) -> dict[str, Any]:
         if found.get(option.name) is None and not is_left:
             found[option.name] = option.default_for(settings["workers"])
     return found
+
+
+def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:
+    """Returns the values that such a run had without storing them."""
+    implied: dict[str, Any] = {}
+    has_peers = found["peers"] in ("uniform", "pairing") and not found["asynchronous"]
+    if has_peers and found["routes"] is None and 8 < typed("workers", found["workers"]) <= 16:
+        spec = SPECS.get(found["protocol"])
+        if spec is None or spec.needs_schedule:
+            implied["routes"] = "matchings"
+    if found["protocol"] == "quasi_global_momentum" and found["optimizer"] in ("adam", "adamw"):
+        arguments = typed("optimizer_args", found["optimizer_args"])
+        if not any(one.startswith("b1=") for one in arguments):
+            implied["optimizer_args"] = [*arguments, "b1=0.9"]
+    return implied
 
 
 @functools.cache  # a report reads tens of thousands of settings

@@ -14,9 +14,11 @@ import jax
 from gossip_jax.runner.recovery import agreement, explanations, history, inventory, models, snapshots
 from gossip_jax.runner.recovery.explanations import Hint
 from gossip_jax.runner.recovery.history import Mark, OtherRuns, Part, State, Undecided
-from gossip_jax.runner.storage import leaves, states
+from gossip_jax.runner.storage import changes, leaves, states
+from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.migrations.starts import is_outdated
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
@@ -45,13 +47,11 @@ def one_run(journal: Journal, say: Say, name: str | None, hint: Hint) -> Restore
     Raises:
       OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
       ValueError: the processes' runs or models differ; every way to continue gives up confirmed work;
-        or the checkpoint has other settings, other data or a newer format.
+        or the checkpoint has other settings, code or data, or a newer format.
     """
     survey = _Survey(journal, say, name)
     chosen = survey.choose(hint)
     progress = survey.resume(chosen)
-    for warning in journal.warnings():
-        say(f"warning: {warning}")
     left_behind = inventory.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
     return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
 
@@ -62,10 +62,7 @@ def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
     chosen = [survey.choose(explanations.plain_hint) for survey in surveys]
     while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves
         chosen = [survey.before(max(positions)) for survey in surveys]
-    restored = [survey.resume(state) for survey, state in zip(surveys, chosen, strict=True)]
-    for warning in journals[0].warnings():
-        say(f"warning: {warning}")
-    return restored
+    return [survey.resume(state) for survey, state in zip(surveys, chosen, strict=True)]
 
 
 def before(journal: Journal, position: Position) -> Progress:
@@ -144,7 +141,8 @@ class _Survey:
             self._require_same_model(progress)
             return progress
         self._require_same_model(None)
-        progress = journal.resume(chosen.position, self.notes(chosen))
+        notes = self.notes(chosen)
+        progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
         sources = self._sources(chosen).values()
         on_disk = sum(part.name is not None for part in sources)
         journal.is_unsaved = bool(chosen.position) and on_disk < len(self._setup.workers)
@@ -187,6 +185,38 @@ class _Survey:
                 worker: step for worker, step in progress.isolated.items() if worker not in joined
             },
         )
+
+    def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> str:
+        """Raises ValueError if the code or the data have changed, unless the user accepts that."""
+        setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
+        start_over = checkpoints.how_to_start_over
+        own = changes.since(notes["provenance"], setup.identity, setup.local_workers)
+        if group.has_restarted or any(part.name is None for part in chosen.parts):
+            own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
+        every = agreement.gather(
+            group, (own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
+        )
+        found = Changes.of_all(one for one, _ in every)
+        if culprits := [
+            group.processes[rank]
+            for rank, (one, is_accepted) in enumerate(every)
+            if one and not is_accepted
+        ]:
+            message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
+            agreement.refuse(group, message, culprits)
+        if found and any(one["updates"] != setup.steps_after(one["epoch"]) for one in notes["metrics"]):
+            agreement.refuse(
+                group,
+                f"{found}, and with it the length of an epoch: {start_over}",
+                (),
+            )
+        if found:
+            self._say(f"warning: {found}; the run continues, and records that")
+        elif is_outdated(setup.config.settings(), notes["provenance"]):
+            self._say(
+                f"warning: {setup.config.spec.name} was changed since this run began; {start_over}"
+            )
+        return str(found)
 
     def _decide(self, processes: Collection[int]) -> State | OtherRuns | Undecided:
         return history.choose(

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from typing import Any
 
 import numpy as np
 
@@ -9,8 +10,9 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.report import volumes
 from gossip_jax.runner.report.intervals import contrast
 from gossip_jax.runner.report.results import Results, RowRuns, grouped
+from gossip_jax.runner.storage.changes import are_mixed
+from gossip_jax.runner.storage.migrations.starts import edited
 from gossip_jax.runner.storage.provenance import different_data
-from gossip_jax.runner.storage.revisions import edited
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
@@ -254,11 +256,16 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
         for group in grouped(
             rows, lambda runs, names=names: (*runs.config.select(names).values(),)
         ).values():
-            if names[0] in edited(
-                start for runs in group for one in runs.records for start in one.provenance
-            ):
+            if names[0] in edited(_starts(group)):
                 found |= {runs.row.label for runs in group}
+    for group in grouped(rows, lambda runs: (runs.config.source, runs.config["workers"])).values():
+        if are_mixed(_starts(group)):
+            found |= {runs.row.label for runs in group}
     return found
+
+
+def _starts(rows: Sequence[RowRuns]) -> list[dict[str, Any]]:
+    return [start for runs in rows for record in runs.records for start in record.provenance]
 
 
 def _data_warnings(rows: Sequence[RowRuns]) -> str:

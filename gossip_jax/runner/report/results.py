@@ -3,7 +3,6 @@
 import dataclasses
 import functools
 import os
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,9 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import table_file, tuning
 from gossip_jax.runner.sweep.planned_run import expected_settings
-from gossip_jax.runner.sweep.table import Choice, Length, Row, Table, digest, slug
+from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Choice, Length, Row, Table, digest, slug
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.files import exists, files_below
-
-_LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps)$")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -158,6 +155,7 @@ class Results:
         names = {table.name for table in tables}
         kept = [_superseded(table) if table.name in names else table for table in kept]
         kept.sort(key=lambda table: (table.order, table.name))
+        tables = [table_file.with_stored_versions(table, directory) for table in tables]
         return cls(directory, [*tables, *kept], all_groups=True)
 
     @classmethod
@@ -206,7 +204,7 @@ class Results:
         private = [key for key, value in public(settings).items() if value != settings[key]]
         if not any(f"-{key}" in name for key in private):
             return name
-        stem = _LENGTH_IN_NAME.sub("", name)
+        stem = LENGTH_IN_NAME.sub("", name)
         return f"{stem.partition('-')[0]}-{digest(stem)}{name.removeprefix(stem)}"
 
     def _add(self, table: Table, row: Row, record: Record) -> None:
@@ -262,7 +260,7 @@ class Results:
             own = [path for path in paths if metrics[path] == metric]
             longest = max((configs[path] for path in own), key=lambda one: _size(Length.of(one)))
             length = longest.select(("epochs", "steps", "train_examples"))
-            labels = {path: _LENGTH_IN_NAME.sub("", self.folder_of(path)) for path in own}
+            labels = {path: LENGTH_IN_NAME.sub("", self.folder_of(path)) for path in own}
             rows = {
                 label: Row(label, configs[path].replace(**length)) for path, label in labels.items()
             }

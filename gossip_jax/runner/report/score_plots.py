@@ -78,7 +78,7 @@ def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
     y = Axis(
         f"{'100 − ' * is_error}test {metric.heading}{', log scale' * is_log}",
         is_log,
-        is_reversed=metric.is_higher_better and not is_error,
+        is_reversed=bool(metric.is_higher_better) and not is_error,
     )
 
     def panels(rows: Sequence[RowRuns]) -> list[Panel]:
@@ -91,7 +91,7 @@ def score_against_bytes(rows: Sequence[RowRuns]) -> Chart | None:
 
 def shows_error(metric: Metric) -> bool:
     """Whether `score_against_bytes` plots 100 minus the score."""
-    return metric.is_share and metric.is_higher_better
+    return metric.is_share and bool(metric.is_higher_better)
 
 
 def worker0_series(

@@ -92,6 +92,7 @@ def write(
 ) -> str:
     """Calls `write_file` or `write_folder`, and returns lines that say what was written."""
     content = ""
+    model.require_same_model()
     if path.suffix == SUFFIX or is_file(model.task, path):  # a file may not need the task
         if merge or dtype or merge_into:
             given = "--merge" if merge else "--dtype" if dtype else "--merge-into"
@@ -188,6 +189,11 @@ def metadata(model: TrainedModel) -> dict[str, str]:
         "protocol": settings["protocol"],
         "settings": settings,
     }
+    if model.accepted:
+        values["accepted_changes"] = [
+            *model.accepted.changed,
+            *(name for name, _ in model.accepted.unknown),
+        ]
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]
     values |= {f"test_{name}": score for name, score in model.test_scores.items()}

@@ -9,12 +9,12 @@ import msgspec
 import numpy as np
 
 from gossip_jax.runner.config import completed, names_that_may_change, portable
-from gossip_jax.runner.storage import frozen, leaves, parts, records
+from gossip_jax.runner.storage import changes, leaves, parts, records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
-from gossip_jax.runner.storage.provenance import describe_environment, identities_by_worker, identity
+from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.revisions import edited, is_outdated
+from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.trainer import arguments, plan
 from gossip_jax.runner.trainer.options.exchange_state import ExchangeState, InFlight, Scheduled
 from gossip_jax.runner.trainer.options.shares import Shares
@@ -171,15 +171,15 @@ class Journal:
             self.provenance[0][parts.RUN_ID] = name
         return progress
 
-    def resume(self, position: Position, notes: dict[str, Any]) -> Progress:
-        """Continues the history in `notes`, and returns `progress`. All processes must call it."""
+    def resume(self, position: Position, notes: dict[str, Any], accepted: str = "") -> Progress:
+        """Continues the history in `notes`, after any `accepted` changes. All must call it."""
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
         self.provenance, self.faults = notes["provenance"], notes["faults"]
         self.confirmed = position
         if notes.get("other_bytes") is not None:
             self.setup.bill.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
-        self._add_provenance(progress)
+        self._add_provenance(progress, accepted)
         return progress
 
     def progress(self, position: Position, notes: dict[str, Any]) -> Progress:
@@ -203,7 +203,7 @@ class Journal:
         """Returns the notes of the checkpoint at `path`, with those that earlier releases lack.
 
         Raises:
-          ValueError: it has other settings or data, or its notes are incomplete.
+          ValueError: it has other settings, or its notes are incomplete.
         """
         notes = {"faults": [], "isolated": {}, "lost": {}} | notes
         try:
@@ -214,30 +214,10 @@ class Journal:
             left = {name: found[name] for name in self.setup.config.left_to_factories}
             records.require_equal(path, portable(found), portable(expected | left))
             arguments.require_same(self.setup.config, found, path)
-            _ = self.progress(Position(), notes), notes["metrics"]
-            if (used := self._other_data(notes["provenance"])) is not None:
-                raise ValueError(
-                    f"{self.checkpoints.path} belongs to a run on other data: {used} there, "
-                    f"{self.setup.about} here. Resume with the same data; or, "
-                    f"{self.checkpoints.how_to_start_over}"
-                )
+            _ = self.progress(Position(), notes), notes["metrics"], notes["provenance"][-1]
         except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
         return notes
-
-    def warnings(self) -> list[str]:
-        """Describes changes since the run began that its settings do not show."""
-        config, changes = self.setup.config, []
-        if is_outdated(config.settings(), self.provenance):
-            changes.append(f"{config.spec.name} was changed since this run began")
-        for name in edited(self.provenance[-2:]):
-            changes.append(f"--{name} {config[name]} was changed since this run was last trained")
-        used = [start["frozen"] for start in self.provenance if "frozen" in start]
-        if len(used) > 1 and not frozen.are_same(*used[-2:]):
-            changes.append("the task's frozen parameters differ from those used so far")
-        if self._other_data(self.provenance[:-1]) is not None:
-            changes.append("a process has come back with other data")
-        return [f"{change}; {self.checkpoints.how_to_start_over}" for change in changes]
 
     def _settings(self) -> dict[str, Any]:
         return self.setup.config.settings() | numerics.unusual()
@@ -250,7 +230,7 @@ class Journal:
             if (worker in self.setup.workers) == are_present
         }
 
-    def _add_provenance(self, progress: Progress) -> None:
+    def _add_provenance(self, progress: Progress, accepted: str = "") -> None:
         setup = self.setup
         began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         entry = {"from_epoch": progress.epoch, "began": began}
@@ -262,8 +242,11 @@ class Journal:
             entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)
-        if code := setup.config.code():
-            entry["code"] = code
+        entry["identity"] = self._identities()
+        if accepted:
+            entry["accepted_changes"] = accepted
+        if (task := setup.config.data.task) and (source := digest_of(task, setup.config.data.task_dir)):
+            entry["source"] = source
         if passed := arguments.of(setup.config):
             entry["arguments"] = passed
         if not setup.has_validation:
@@ -273,22 +256,18 @@ class Journal:
         if setup.preprocessing:
             entry["preprocessing"] = setup.preprocessing
         if setup.program.frozen is not None:
-            entry["frozen"] = frozen.fingerprint(setup.program.local_frozen)
+            entry["frozen"] = True
         if setup.label_counts is not None:
             entry["label_counts"] = setup.label_counts.tolist()
         self.provenance.append(entry)
 
-    def _other_data(self, provenance: list[dict[str, Any]]) -> dict[str, Any] | None:
-        """Returns the description of the data used so far, if a worker now has other data."""
-        about = self.setup.about
-        # Up to 0.3.0, a task's own description of its data got no checksum.
-        plain = {name: value for name, value in about.items() if name not in ("sha256", "by_worker")}
-        used = [start["data"] for start in provenance if "data" in start]
-        used = [about if identity(data) == identity(plain) else data for data in used]
-        num_workers = self.setup.config.training.workers
-        before = dict(item for data in used for item in identities_by_worker(data, num_workers).items())
-        now = identities_by_worker(self.setup.about, num_workers)
-        return used[-1] if any(before.get(one, key) != key for one, key in now.items()) else None
+    def _identities(self) -> list[dict[str, Any]]:
+        """Returns those of all processes. Each names its workers, unless it stands for all."""
+        setup, own = self.setup, changes.described(self.setup.identity)
+        every = setup.group.barrier("the identities", [own, [*setup.local_workers]])
+        if setup.are_all_there and all(one == own for one, _ in every):
+            return [own]
+        return [one | {"workers": workers} for one, workers in every]
 
 
 def _with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Progress:

@@ -139,12 +139,6 @@ class RunDirectory:
         self.read_config()
         return run_of(strict_json.read(self.path / "config.json"))
 
-    def read_last_start(self) -> dict[str, Any]:
-        """Returns the provenance of the run's last start or resumption. Raises like `read_config`."""
-        self.read_config()
-        stored = strict_json.read(self.path / "config.json")
-        return [stored, *stored.get("resumed", ())][-1]
-
     def is_own(self) -> bool:
         """Returns whether this user has trained the run. Raises like `read_config`."""
         return trust.is_own(

@@ -11,15 +11,17 @@ import numpy as np
 
 from gossip_jax.metrics import mean_replica
 from gossip_jax.runner.config import Config, moved_task_args
-from gossip_jax.runner.storage import leaves, records
+from gossip_jax.runner.storage import changes, leaves, records
+from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.frozen import are_same, fingerprint
+from gossip_jax.runner.storage.migrations.starts import has_frozen
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks import custom, registry
+from gossip_jax.runner.tasks import custom, hashing, registry
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.files import brief
@@ -38,6 +40,7 @@ class TrainedModel:
       is_scored_mean: whether this is the mean of all active workers, which the run's scores describe.
       validation: the metrics of the checkpoint's epoch, if it was validated.
       provenance: describes the last start or resumption before the checkpoint.
+      accepted: the changes of the task since the run, which the caller has accepted.
       warnings: ways in which this model may not be the expected one.
     """
 
@@ -48,10 +51,12 @@ class TrainedModel:
         best: bool = False,
         task: Task | str | None = None,
         task_dir: Path | None = None,
+        accept_changes: bool = False,
     ):
         self._directory = RunDirectory(run, writes=False)
         self.config = self._directory.read_config()
-        self.worker = worker
+        self.worker, self._accepts_changes = worker, accept_changes
+        self.accepted = Changes()
         self.warnings: list[str] = []
         self._source = _task_source(self.config, task, task_dir)
         self._is_foreign = not (task or self._may_import(task_dir))
@@ -291,9 +296,45 @@ class TrainedModel:
             )
         with jax.enable_x64(self._has_x64):
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
-        if not are_same(fingerprint(frozen), self.provenance["frozen"]):
-            self.warnings.append("the task's frozen parameters differ from those used in training")
+            self._require_unchanged(self._changes_of(frozen))
         return registry.frozen_for_export(self.config.data.task, frozen)
+
+    def require_same_model(self) -> None:
+        """Raises ValueError if the task's file now computes another model. That may load its data."""
+        source, stored = self._source, self.provenance.get("identity")
+        if not (source and stored and source.is_edited(self.provenance.get("source"))):
+            return
+        config = self.config.replace(
+            task=source.reference,
+            task_args=source.arguments,
+            task_dir=source.directory or Path.cwd(),
+            task_object=source.given,
+        )
+        try:
+            with jax.enable_x64(self._has_x64):
+                identity = Identity(config, config.load(), functools.cache(config.task.frozen))
+                now = identity.of_model(stored[0]["batch_size"])
+            found = changes.differences(
+                self.provenance, {name: stored[0]["parts"][name] for name in now}, now
+            )
+        except (ValueError, OSError) as error:
+            found = changes.unreadable(error)
+        self._require_unchanged(found)
+
+    def _changes_of(self, frozen: Any) -> Changes:
+        if "identity" not in self.provenance:
+            is_same = has_frozen(self.provenance, frozen)
+        else:  # a built-in task checks its own
+            stored = {one["parts"].get("frozen parameters") for one in self.provenance["identity"]}
+            is_same = None in stored or hashing.of_arrays(frozen) in stored
+        return Changes(("frozen parameters",) * (not is_same))
+
+    def _require_unchanged(self, found: Changes) -> None:
+        if found and not self._accepts_changes:
+            raise ValueError(found.refusal(f"the run in {self._directory.path}", "undo the change"))
+        if found:
+            self.accepted = Changes.of_all([self.accepted, found])
+            self.warnings.append(f"{found}, so the run's scores may not be those of this model")
 
     def _path(self, name: str) -> tuple[str | int, ...]:
         """Returns the path in `variables` of a checkpoint's leaf."""

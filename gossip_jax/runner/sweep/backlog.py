@@ -23,6 +23,7 @@ class Backlog:
     Args:
       results: the results folder.
       tables: see `Plan`.
+      datasets: likewise.
       held: tells which runs other processes train.
       report: gets the notes and failures.
       skipped: the records of runs to leave out.
@@ -37,13 +38,14 @@ class Backlog:
         self,
         results: Path,
         tables: Sequence[Table],
+        datasets: preflight.Datasets,
         held: Claims,
         report: Report,
         skipped: Collection[Path],
     ):
         self.missing: dict[Key, PlannedRun] = {}
         self.expected: Sequence[PlannedRun] = ()
-        self.datasets: preflight.Datasets = {}
+        self.datasets: preflight.Datasets = dict(datasets)
         self._results, self._tables, self._claims = results, tables, held
         self._report, self._skipped = report, skipped
         self._known, self._unchecked = set[Key](), set[Key]()
@@ -96,10 +98,8 @@ class Backlog:
         if is_first and missing and all(run.config.source in self._unreadable for run in missing):
             raise self._unreadable[missing[0].config.source]
         self._give_up_unreadable()
-        with_data = [run for run in missing if run.config.source in self.datasets]
-        checked, warnings, errors = preflight.check(
-            with_data, finished, results, self.datasets, self._claims
-        )
+        checked = [run for run in missing if run.config.source in self.datasets]
+        warnings, errors = preflight.check(checked, finished, results, self.datasets, self._claims)
         for failed, error in errors:
             if is_first and is_bad_input(error):
                 raise (
@@ -108,7 +108,6 @@ class Backlog:
                     else error
                 )
         self.warn(warnings)
-        self.missing |= {run.key: run for run in checked if run.key in self._unchecked}
         self._unchecked -= {run.key for run in checked}
         for failed, error in errors:
             self.give_up(

@@ -90,7 +90,7 @@ def train_here(
         match event:
             case Note(text):
                 console.print(text, soft_wrap=True)
-            case Failure() if event.warning() not in said:
+            case Failure() if event.warning() not in said and not console.quiet:  # it is raised later
                 said.add(event.warning())
                 console.print(event.warning(), soft_wrap=True)
             case Ended(is_finished=True) if outlook.has_missing_runs and cell is None:

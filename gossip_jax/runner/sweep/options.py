@@ -8,7 +8,7 @@ from typing import Annotated, Literal, get_args
 import tyro
 
 from gossip_jax import checks
-from gossip_jax.runner.config import OnNan
+from gossip_jax.runner.config import Config, OnNan
 from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.sweep import tuning
@@ -71,6 +71,10 @@ class SweepOptions:
     cache: bool = True
     """Cache compiled programs and decoded datasets in ~/.cache/gossip_jax ($XDG_CACHE_HOME)."""
 
+    accept_changes: bool = False
+    """Use a row's stored runs although its code cannot be compared with theirs, as after an upgrade of
+    JAX. They record that. A row that is known to have changed is always trained anew."""
+
     out: Path = Path("runs")
     """The results folder. Records and a copy of the table go to OUT/runs/GROUP."""
 
@@ -132,26 +136,33 @@ class SweepOptions:
                 f"table: --train-examples are divided among the {workers} workers of {row.label}, so "
                 f"they must be a multiple of that; got {self.train_examples}"
             )
-        config = row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
-        # Absolute, because a relative path would start at the table's file.
-        data_dir = self.data_dir.absolute() if self.data_dir and config.task.uses_data_dir else None
-        download = self.download and "download" in config.task.reads
+        config = self.config_of(row, seed)
         name, *old_names = row.names(config)
         return PlannedRun(
             escaping.one_line(row.label),
             table.group,
             name,
-            config.replace(
-                backend=self.backend,
-                steps_per_launch=self.steps_per_launch,
-                data_dir=data_dir,
-                download=download,
-            ),
+            self.placed(config.replace(**dict(row.kept))),
             "".join(
                 f" {name} = {value}"
                 for name, value in row.tuned_values(row.choice_of(config.settings())).items()
             ),
             tuple(old_names),
+        )
+
+    def config_of(self, row: Row, seed: int = 0) -> Config:
+        """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
+        return row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
+
+    def placed(self, config: Config) -> Config:
+        """Returns the settings with those flags that change no result."""
+        return config.replace(
+            backend=self.backend,
+            steps_per_launch=self.steps_per_launch,
+            # Absolute, because a relative path would start at the table's file.
+            data_dir=self.data_dir.absolute() if self.data_dir and config.task.uses_data_dir else None,
+            download=self.download and "download" in config.task.reads,
+            accept_changes=self.accept_changes,
         )
 
     def warnings(self, rows: Sequence[Row]) -> list[str]:

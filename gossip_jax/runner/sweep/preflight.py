@@ -1,7 +1,6 @@
 """The errors and warnings about a table's runs, which come before the first: a table can take hours."""
 
 import glob
-import json
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -10,13 +9,11 @@ from typing import Any
 from gossip_jax.runner.console import advice
 from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.migrations import defaults
-from gossip_jax.runner.storage.provenance import different_data
+from gossip_jax.runner.storage.migrations.starts import is_outdated
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.revisions import edited, is_outdated
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.claims import Claims
-from gossip_jax.runner.sweep.planned_run import PlannedRun, last_notes
+from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.program import Programs
@@ -36,8 +33,8 @@ def check(
     results: Path,
     datasets: Datasets,
     claims: Claims,
-) -> tuple[list[PlannedRun], list[str], Errors]:
-    """Returns the missing runs, with the settings to train them with, the warnings and the errors.
+) -> tuple[list[str], Errors]:
+    """Returns the warnings and the errors.
 
     Args:
       missing: runs without a record.
@@ -46,15 +43,7 @@ def check(
       datasets: of the missing runs.
       claims: tells which of them other processes train.
     """
-    errors, warnings = Errors(), doubts(finished, results, datasets)
-    kept = _earlier_defaults(missing, finished, results)
-    missing = [
-        run._replace(config=run.config.replace(**kept.get((run.group, run.label), {})))
-        for run in missing
-    ]
-    for (_, label), settings in sorted(kept.items()):
-        listed = ", ".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
-        warnings.append(f"{label}: its runs began with {listed}, and keep that")
+    errors, warnings = Errors(), [*_outdated_records(finished, results)]
     rows: dict[tuple[str, str], list[PlannedRun]] = {}
     for run in missing:
         rows.setdefault((run.group, run.name), []).append(run)
@@ -76,13 +65,7 @@ def check(
             except Exception as error:  # another process may have deleted a checkpoint as it was read
                 if not (claims.is_taken(run.claims(results)) or run.has_record(results)):
                     errors.append(([run], error))
-    return missing, warnings, errors
-
-
-def doubts(finished: Mapping[PlannedRun, Record], results: Path, datasets: Datasets) -> list[str]:
-    """Returns the warnings about records whose runs had other code or data than there is now."""
-    outdated, changed = _outdated_records(finished, results), _changed_data(finished, datasets)
-    return [*outdated, *changed, *_edited_code(finished, results)]
+    return warnings, errors
 
 
 def _try_resuming(run: PlannedRun, results: Path, datasets: Datasets) -> None:
@@ -102,59 +85,6 @@ def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> I
         yield (
             f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
             f"move their folders out of {results / 'runs' / group}"
-        )
-
-
-def _edited_code(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:
-    """Yields a warning for each file of the user's that some records have not seen as it is now."""
-    rows: dict[tuple[str, str], dict[str, None]] = {}
-    for run, record in finished.items():
-        if any("code" in start for start in record.provenance):
-            for name in edited([*record.provenance, {"code": run.config.code()}]):
-                rows.setdefault((f"the {name} {run.config[name]}", run.group), {})[run.label] = None
-    for (what, group), labels in rows.items():
-        yield (
-            f"{what} was changed after runs of {', '.join(labels)}. To run them again, move their "
-            f"folders out of {results / 'runs' / group}, or give the table another group"
-        )
-
-
-def _earlier_defaults(
-    missing: Sequence[PlannedRun], finished: Mapping[PlannedRun, Record], results: Path
-) -> dict[tuple[str, str], dict[str, Any]]:
-    """Returns those of the rows that an earlier release began, by group and label."""
-    begun = [(run, record.settings) for run, record in finished.items()]
-    begun += [
-        (run, notes["settings"]) for run in missing if (notes := last_notes(run.checkpoints(results)))
-    ]
-    return {
-        (run.group, run.label): kept
-        for run, settings in begun
-        if (kept := defaults.kept(run.config, settings))
-    }
-
-
-def _changed_data(finished: Mapping[PlannedRun, Record], datasets: Datasets) -> Iterator[str]:
-    """Yields a warning for each dataset whose content differs between runs."""
-    for source, config in {run.config.source: run.config for run in finished}.items():
-        now = [{"data": datasets[source][0].about}] if source in datasets else []
-        before = [one.provenance[-1] for run, one in finished.items() if run.config.source == source]
-        if warning := different_data(config.task.name, [*now, *before]):
-            yield warning
-
-
-def other_versions(table: Table, results: Path) -> Iterator[str]:
-    """Yields a warning if objects from Python have been edited since a table was last run."""
-    now = {row.label: row.version for row in table.rows if row.version}
-    try:
-        before = table_file.read_copy(table_file.copy_path(table, results)).rows if now else ()
-    except ValueError:  # there is none
-        return
-    if labels := [row.label for row in before if now.get(row.label, row.version) != row.version]:
-        rows = "all rows" if len(labels) == len(table.rows) else ", ".join(labels)
-        yield (
-            f"the task, data or method of {rows} was edited since the last call. The runs from "
-            f"before the edit are not used, but stay in {results / 'runs' / table.group}"
         )
 
 

@@ -48,6 +48,8 @@ class Plan(NamedTuple):
     tables: Sequence[Table] = ()
     """Each is copied into the results folder once runs of its group have passed their checks."""
     warnings: Sequence[str] = ()
+    datasets: preflight.Datasets = {}  # noqa: RUF012
+    """Those that have been read already."""
     is_by_priority: bool = False
     """Whether the most urgent runs come first. A run then gives way when the data of an earlier one
     arrives. If not, each process may start at another row."""
@@ -98,7 +100,7 @@ class Sweep:
         self._seeds_at_once, self._urgent = seeds_at_once, urgent
         self._deadline, self._should_stop = deadline, should_stop
         self._claims = Claims(command or secrets.token_hex(8))
-        self._backlog = Backlog(results, plan.tables, self._claims, report, skipped)
+        self._backlog = Backlog(results, plan.tables, plan.datasets, self._claims, report, skipped)
 
     def run(self) -> None:
         """Trains each run that has no record, from its last checkpoint, or waits for its process.
@@ -111,7 +113,6 @@ class Sweep:
         backlog.warn(self._plan.warnings)
         for table in self._plan.tables:
             backlog.warn(preflight.left_behind(table, self._results))
-            backlog.warn(preflight.other_versions(table, self._results))
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
                 before = backlog.num_known, len(backlog)

@@ -18,6 +18,8 @@ _MAX_FOLDER_BYTES = 255
 _MAX_SLUG = 80
 _POINTS_PER_CURVE = 25
 
+LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps)$")
+
 Choice = tuple[Any, ...]
 """One value for each setting of a row's grid, in the grid's order."""
 
@@ -72,7 +74,9 @@ class Row:
     suffix: str = ""
     """Added to the folder name if an earlier row with other settings has the same name."""
     version: str = ""
-    """Identifies the objects that Python gave to the row, as they were then. It names its folder."""
+    """Tells the runs of the row's present code and data from others. It names its folder."""
+    kept: tuple[tuple[str, Any], ...] = ()
+    """The earlier defaults with which its runs began."""
     warnings: tuple[str, ...] = ()
     """About settings of the table that do not take effect in this row."""
 

@@ -1,6 +1,5 @@
 """Tables as Python gives them: a dict with the keys of a file, whose values may be objects."""
 
-import dataclasses
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,11 +8,9 @@ from typing import Any
 import tomli_w
 
 from gossip_jax.runner.config import DEFAULTS, Config, own, values
-from gossip_jax.runner.storage import inputs
-from gossip_jax.runner.storage.provenance import identity
-from gossip_jax.runner.sweep.table import Row, digest, slug
+from gossip_jax.runner.sweep.table import slug
 from gossip_jax.runner.sweep.table_file import Source
-from gossip_jax.runner.tasks import fingerprint
+from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
 
 TableSource = str | os.PathLike[str] | Mapping[str, Any]
@@ -21,7 +18,7 @@ TableSource = str | os.PathLike[str] | Mapping[str, Any]
 _OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples", "aggregate_statistics")
 
 
-def source_of(table: TableSource, task: Task | str | None, data_dir: Path | None) -> Source:
+def source_of(table: TableSource, task: Task | str | None) -> Source:
     """Returns the source of a path, a name or a dict, with `task` in place of its own.
 
     Raises:
@@ -57,7 +54,7 @@ def source_of(table: TableSource, task: Task | str | None, data_dir: Path | None
         text = tomli_w.dumps(content)
     except (TypeError, ValueError) as error:
         raise ValueError(f"table {name}: {error}") from error
-    return Source(name, text, directory, content=content, identify=_Versions(data_dir))
+    return Source(name, text, directory, content=content)
 
 
 def _for_other_task(content: dict[str, Any], task: str) -> dict[str, Any]:
@@ -133,7 +130,9 @@ class _Converter:
         else:
             given = own.Given.of(setting, value)
         while (first := self._named.setdefault((setting, given), given)) is not given:
-            if not isinstance(value, Task) and first.digest == given.digest:
+            if not isinstance(value, Task) and (hashing.of_object(value) or "") == hashing.of_object(
+                first.value
+            ):
                 break
             given = own.Given.named(f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value)
         self._known[setting, id(value)] = given
@@ -146,34 +145,3 @@ def _argument(name: str, value: object) -> object:
         return [_argument(name, one) for one in value]  # pyright: ignore
     value = values.plain(values.argument("protocol_args", name, value))
     return value if isinstance(value, str | int | float) else repr(value)
-
-
-class _Versions:
-    """Gives each row that has objects its `version`, so that an edited one starts other runs."""
-
-    def __init__(self, data_dir: Path | None):
-        self._data_dir = data_dir and data_dir.absolute()
-        self._tasks: dict[tuple[object, ...], tuple[str | None, str]] = {}
-
-    def __call__(self, row: Row) -> Row:
-        """Loads and traces the row's task, once for all rows with the same data and batches."""
-        config, parts = row.config, list[object]()
-        if config.data.task_object is not None:
-            key = config.source, *config.select(("workers", "batch_size", "shards")).values()
-            if key not in self._tasks:
-                self._tasks[key] = self._identify(config.replace(data_dir=self._data_dir))
-            task_digest, of_inputs = self._tasks[key]
-            config = config.replace(task_digest=task_digest)
-            parts += [task_digest, of_inputs, config.settings()["task_info"]]
-        compressors = dict(row.grid).get("compressor", [config["compressor"]])
-        parts += [
-            one.digest for one in (config["protocol"], *compressors) if isinstance(one, own.Given)
-        ]
-        if isinstance(config["graph"], own.Given):
-            parts.append(config.code().get("graph"))
-        return dataclasses.replace(row, config=config, version=digest(repr(parts)) if parts else "")
-
-    def _identify(self, config: Config) -> tuple[str | None, str]:
-        dataset, frozen = config.load(), config.task.frozen()
-        identified = inputs.with_task_digest(config, dataset, frozen)
-        return identified.data.task_digest, fingerprint.of([identity(dataset.about), frozen])

@@ -6,14 +6,14 @@ import difflib
 import itertools
 import math
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 
 from gossip_jax.runner.config import DEFAULTS, KINDS, Config, names_of, typed
-from gossip_jax.runner.config.own import Given, is_own
+from gossip_jax.runner.config.own import Given, is_from_python, is_own
 from gossip_jax.runner.config.validation import LIMITS
 from gossip_jax.runner.sweep import row_settings, thesis, toml_file
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Published, Row, Table, digest, slug
@@ -48,6 +48,7 @@ _TUNABLE = {*names_of("protocol"), "p", "learning_rate", "momentum", "warmup", "
 _PUBLISHED = [one.name for one in dataclasses.fields(Published)]
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
+_VERSIONS = f"[{_RESOLVED}.versions]"
 _MAX_COPY_BYTES = 8 * toml_file.MAX_BYTES
 
 
@@ -68,7 +69,29 @@ def copy_path(table: Table, results: Path) -> Path:
 
 def save_copy(table: Table, results: Path) -> None:
     """Keeps a table beside its records, so that it moves with them and a report needs no other file."""
-    ownership.write(copy_path(table, results), table.copy.encode())
+    text, versions = table.copy, {row.label: row.version for row in table.rows if row.version}
+    text = text.partition(f"\n{_VERSIONS}\n")[0]  # the table may be a copy itself
+    if versions:
+        text = f"{text.rstrip()}\n\n{_VERSIONS}\n{tomli_w.dumps(versions)}"
+    ownership.write(copy_path(table, results), text.encode())
+
+
+def stored_versions(table: Table, results: Path) -> dict[str, str]:
+    """Returns the version with which each row was last run, as far as the table's copy tells."""
+    try:
+        copy = Source.read(copy_path(table, results), _MAX_COPY_BYTES)
+    except ValueError:  # there is none
+        return {}
+    return {label: str(copy.versions.get(label, "")) for label in copy.given["rows"]}
+
+
+def with_stored_versions(table: Table, results: Path) -> Table:
+    """Returns a table whose rows have the runs that were trained last."""
+    versions = stored_versions(table, results)
+    rows = (
+        dataclasses.replace(row, version=versions.get(row.label, row.version)) for row in table.rows
+    )
+    return dataclasses.replace(table, rows=(*rows,))
 
 
 def copies(results: Path) -> list[Path]:
@@ -91,10 +114,9 @@ class Source:
         directory: Path | None,
         where: str | None = None,
         content: dict[str, Any] | None = None,
-        identify: Callable[[Row], Row] = lambda row: row,
     ):
-        """Parses the text, unless Python gives its `content`, whose rows it can also `identify`."""
-        self.name, self._text, self.directory, self._identify = name, text, directory, identify
+        """Parses the text, unless Python gives its `content`."""
+        self.name, self._text, self.directory = name, text, directory
         self._where = f"table {where or name}"
         with _prefixed(self._where):
             content = toml_file.loads(text) if content is None else dict(content)
@@ -102,7 +124,7 @@ class Source:
             resolved = _section(content.pop(_RESOLVED, {}), _RESOLVED)
             self._tasks = _section(resolved.pop("tasks", {}), "tasks")
             self._protocols = _section(resolved.pop("protocols", {}), "protocols")
-            self._versions = _section(resolved.pop("versions", {}), "versions")
+            self.versions = _section(resolved.pop("versions", {}), "versions")
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
@@ -161,7 +183,12 @@ class Source:
         for label, own in given.items():
             with _prefixed(f"{self._where}, row {label}"):
                 place: dict[str, Any] = {"task_dir": self.directory}
-                if import_tasks and label in self._versions:
+                if (
+                    import_tasks
+                    and self._is_copy
+                    and isinstance(own, dict)
+                    and _has_objects(shared | own)
+                ):
                     raise ValueError("it has objects from Python, so only that program can run it")
                 if label in self._tasks:
                     place["task_info"] = typed("task_info", self._tasks[label])
@@ -175,10 +202,8 @@ class Source:
                     and is_own((shared | own).get("protocol"))
                 ):
                     raise ValueError("this copy does not describe its protocol: run the table again")
-                row = self._identify(_row(label, shared, own, place))
-                rows.append(
-                    dataclasses.replace(row, version=str(self._versions.get(label, row.version)))
-                )
+                row = _row(label, shared, own, place)
+                rows.append(dataclasses.replace(row, version=str(self.versions.get(label, ""))))
                 choices += math.prod(len(values) for _, values in rows[-1].grid)
                 if choices > MAX_CHOICES:
                     raise ValueError(
@@ -200,8 +225,6 @@ class Source:
             row.label: info.to_json() for row in rows if (info := row.config["protocol_info"])
         }:
             resolved["protocols"] = protocols
-        if versions := {row.label: row.version for row in rows if row.version}:
-            resolved["versions"] = versions
         if self._is_copy or not resolved:
             return self._text
         comment = "# Added by gossip-jax table, so that a report needs no other file."
@@ -215,6 +238,11 @@ def _prefixed(where: str) -> Iterator[None]:
         yield
     except (OverflowError, ValueError) as error:
         raise ValueError(f"{escaping.one_line(where)}: {error}") from error
+
+
+def _has_objects(settings: dict[str, Any]) -> bool:
+    """Returns whether the settings in a copy stand for objects that Python gave."""
+    return ":" not in str(settings.get("task", ":")) or any(map(is_from_python, settings.values()))
 
 
 def _section(value: Any, key: str) -> dict[str, Any]:

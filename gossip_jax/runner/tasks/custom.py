@@ -29,6 +29,10 @@ OWN = "task"
 _TAKES_STATE = "the task's loss function takes a state, so its"
 
 
+class Checksum(str):
+    """A value of `Dataset.about["sha256"]` that was computed from the arrays, and is not the user's."""
+
+
 @dataclasses.dataclass(frozen=True)
 class TaskInfo:
     """The part of a task that is stored with its runs, so that reports need not import it."""
@@ -127,7 +131,7 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         described = (
             [np.frombuffer(json.dumps(about, sort_keys=True).encode(), np.uint8)] if about else []
         )
-        about["sha256"] = checksum([*hashed, *described])
+        about["sha256"] = Checksum(checksum([*hashed, *described]))
     return dataclasses.replace(dataset, **arrays, about=about)
 
 
@@ -253,20 +257,22 @@ def _marks(source: Source, name: str, params: PyTree) -> PyTree:
         raise ValueError(f"{what} must return booleans, in a prefix of the parameters' tree") from error
 
 
-def _learner(task: Task, frozen: Any) -> Learner:
-    has_state = keywords.takes(task.loss, "state")
+def call_of(task: Task, frozen: PyTree, name: str, *arguments: Any, **offered: Any) -> Any:
+    """Calls one of a task's functions, with those of `frozen` and `offered` that it names."""
+    function = getattr(task, name)
+    offered |= {"frozen": frozen}
+    if "state" in offered:  # Equinox invalidates the containers that a layer has read
+        offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
+    # What the task does not have must not replace an argument's default.
+    for unset in ["frozen"] * (frozen is None) + ["state"] * (not keywords.takes(task.loss, "state")):
+        if keywords.has_default(function, unset):
+            offered.pop(unset, None)
+    with user_code(f"the task's {name} function"):
+        return keywords.call(function, *arguments, **offered)
 
-    def call(name: str, *arguments: Any, **offered: Any) -> Any:
-        function = getattr(task, name)
-        offered |= {"frozen": frozen}
-        if "state" in offered:  # Equinox invalidates the containers that a layer has read
-            offered["state"] = jax.tree.map(lambda leaf: leaf, offered["state"])
-        # What the task does not have must not replace an argument's default.
-        for unset in ["frozen"] * (frozen is None) + ["state"] * (not has_state):
-            if keywords.has_default(function, unset):
-                offered.pop(unset, None)
-        with user_code(f"the task's {name} function"):
-            return keywords.call(function, *arguments, **offered)
+
+def _learner(task: Task, frozen: Any) -> Learner:
+    has_state, call = keywords.takes(task.loss, "state"), functools.partial(call_of, task, frozen)
 
     def init(key: Array) -> tuple[Any, Any]:
         made = call("init", key)

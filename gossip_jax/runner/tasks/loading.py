@@ -45,6 +45,20 @@ class Source:
         """
         return self.given or _load(self.reference, self.arguments, self.directory or Path.cwd())
 
+    def is_edited(self, digest: str | None) -> bool:
+        """Returns whether the task's files are here and may hold other code than that of `digest_of`.
+
+        It imports only a task that is a module.
+        """
+        location, directory = self.reference.rpartition(":")[0], self.directory or Path.cwd()
+        if location.endswith(".py"):
+            path = (directory / Path(location).expanduser()).resolve()
+            return path.is_file() and Sources.of(path, path.parent).digest != digest
+        with contextlib.suppress(ValueError):
+            find("--task", self.reference, directory, Task)
+            return digest_of(self.reference, directory) != digest
+        return False
+
     def is_in(self, directory: Path) -> bool:
         """Returns whether the task is a file or a module of a directory, without importing it."""
         location = self.reference.rpartition(":")[0]

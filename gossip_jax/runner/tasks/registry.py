@@ -21,6 +21,11 @@ def is_built_in(task: str | None) -> bool:
     return task in (None, finetuning.TASK)
 
 
+def is_published(task: str | None, dataset: str) -> bool:
+    """Returns whether `--task` and `--dataset` name data that is the same for everyone."""
+    return task is None and dataset in TASKS
+
+
 def arguments_of(task: str | None) -> Arguments:
     """Describes the arguments of a value of `--task`."""
     return finetuning.ARGUMENTS if task == finetuning.TASK else Arguments()

@@ -1,4 +1,4 @@
-"""The source files of a user's module, and a digest by which a run notices that they have changed."""
+"""The source files of a user's module, with a digest of their code; and which code is a user's."""
 
 import ast
 import hashlib
@@ -6,7 +6,10 @@ import sys
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from types import FunctionType, ModuleType
+from typing import NamedTuple, TypeGuard
+
+_DEFINED_IN_PYTHON = 1 << 9  # Py_TPFLAGS_HEAPTYPE
 
 
 class Sources(NamedTuple):
@@ -60,6 +63,26 @@ def is_library(filename: str) -> bool:
     package = f"{Path(__file__).parents[2]}/"
     python = (f"{prefix}/lib" for prefix in (sys.prefix, sys.base_prefix))
     return filename.startswith(("<", package, *python)) or "-packages" in filename
+
+
+def users_classes(kind: type) -> list[type]:
+    """Returns those of a class and its bases that a user has defined."""
+    bases = (base for base in kind.__mro__ if base.__flags__ & _DEFINED_IN_PYTHON)
+    return [base for base in bases if is_users_module(sys.modules.get(base.__module__))]
+
+
+def is_users_module(module: ModuleType | None) -> bool:
+    """Returns whether a module is a user's. A notebook's has no file, and code of `exec` no module."""
+    if file := getattr(module, "__file__", None):
+        return file.startswith("<") or not is_library(file)
+    return module is None or module.__name__ == "builtins" or module.__spec__ is None
+
+
+def is_users(value: object) -> TypeGuard[FunctionType]:
+    """Returns whether a value is a function of the user's, also one that was typed at a prompt."""
+    if not isinstance(value, FunctionType):
+        return False
+    return value.__code__.co_filename.startswith("<") or not is_library(value.__code__.co_filename)
 
 
 def _imported(tree: ast.AST, file: Path, root: Path) -> Iterator[Path]:

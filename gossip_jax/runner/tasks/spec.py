@@ -78,6 +78,7 @@ class TaskSpec:
       frozen: loads the frozen parameters, or returns None. It may be given `memory_limit=`.
       schedule: loads the task's own learning-rate schedule, or returns None.
       own: imports a user's task. Only for `--task`.
+      revision: of a built-in task. Increase it when a change alters the results of its runs.
     """
 
     name: str
@@ -96,6 +97,7 @@ class TaskSpec:
     frozen: Callable[..., Any] = lambda memory_limit=None: None
     schedule: Callable[[], optax.Schedule | None] = lambda: None
     own: Callable[[], Task] = _built_in
+    revision: int = 1
 
     @property
     def metric(self) -> Metric:

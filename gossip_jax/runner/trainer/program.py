@@ -31,6 +31,7 @@ class Programs:
 
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
+        self.digests: dict[Hashable, Any] = {}  # of `Identity`
         self._programs: dict[tuple[Config, int, Usage, tuple[str, ...]], Program] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 

@@ -29,6 +29,7 @@ from gossip_jax.runner.trainer import (
     usage,
 )
 from gossip_jax.runner.trainer.bill import Bill
+from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.inputs.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.inputs.resident import Resident
 from gossip_jax.runner.trainer.options import statistics
@@ -63,6 +64,7 @@ class Setup(NamedTuple):
     test: Any
     updates_per_epoch: int
     about: dict[str, Any]  # identifies the data in records
+    identity: Identity
     label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
     bill: Bill
     resident: Resident  # the examples that are on the devices
@@ -105,7 +107,7 @@ class Setup(NamedTuple):
     @property
     def has_validation(self) -> bool:
         """False if the test set is scored during the run for want of one. It then selects nothing."""
-        return self.validation is not self.test
+        return not (self.is_streamed and self.validation is self.test)
 
     @property
     def has_own_data(self) -> bool:
@@ -203,15 +205,14 @@ def set_up(
     config = config.checked()
     settings, key = config.training, keys.run_key(config.training.seed)
     protocol_check.check_options(config, key)
-    _require_same_code(config, group)
     parts = partition(config, dataset, key)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     local_batch = settings.batch_size // settings.workers
     present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
-    program_for = functools.partial(
-        programs or Programs(dataset, group), present, parts.updates_per_epoch
-    )
+    programs, first = programs or Programs(dataset, group), group.local_workers(settings.workers)[0]
+    program_for = functools.partial(programs, present, parts.updates_per_epoch)
     program = program_for()
+    identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, first)
     about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
     if parts.shards is None:  # each process may have read its own file
         _require_same_kind(dataset.test, group)
@@ -224,11 +225,12 @@ def set_up(
         draw=config.draw,
         program=program,
         shards=parts.shards,
-        batch=_batch_shapes(parts, settings, group.local_workers(settings.workers)[0]),
+        batch=_batch_shapes(parts, settings, first),
         validation=parts.validation,
         test=dataset.test,
         updates_per_epoch=parts.updates_per_epoch,
         about=about,
+        identity=identity,
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
@@ -247,6 +249,8 @@ def set_up(
             lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
         )
         protocol_check.check_own(config, key, params)
+    if group.size > 1:
+        _require_same_code(identity, group)
     if config["share_statistics"]:
         statistics.check(config, program.step.turns)
     state = jax.eval_shape(program.init, key, setup.traced)
@@ -302,13 +306,13 @@ def _with_data_by_worker(
     return about | {"by_worker": {str(one): checksum for ones, checksum in gathered for one in ones}}
 
 
-def _require_same_code(config: Config, group: ProcessGroup) -> None:
+def _require_same_code(identity: Identity, group: ProcessGroup) -> None:
     """Raises ValueError unless all processes communicate alike. Their tasks may name other paths."""
-    for name, digest in config.code().items():
-        if name != "task" and len({*group.all_gather(digest, f"the code of --{name}")}) > 1:
+    for name, digest in identity.of_communication().items():
+        if len({*group.all_gather(digest, f"the code of the {name}")}) > 1:
             raise ValueError(
-                f"--{name} {config[name]} differs between the processes: give all the same files, and "
-                f"seed what is random in them"
+                f"the {name} differs between the processes: give all the same files, and seed what is "
+                f"random in them"
             )
 
 

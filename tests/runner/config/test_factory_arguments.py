@@ -17,10 +17,10 @@ from gossip_jax import cli, runner
 from gossip_jax.runner import Config
 from gossip_jax.runner.config import from_stored, to_stored
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.revisions import edited
+from gossip_jax.runner.storage.migrations.starts import edited
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
-from gossip_jax.runner.tasks import fingerprint
+from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.sources import Sources, syntax
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.optimizer import make_parts
@@ -158,6 +158,7 @@ def test_dropout_gets_a_warning_unless_the_spec_allows_it(allows_dropout):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*stay unread")
 def test_an_own_method_samples_like_the_built_in_one_and_reports_its_arguments(capsys):
     config = SMALL.replace(participation=0.5, worker_weights="examples", momentum=0.0)
     found = runner.train(config=config.replace(out="own"), protocol=server_sgd)
@@ -290,15 +291,15 @@ def reading(value):
     ],
 )
 def test_an_object_is_recognised_by_its_code_and_its_values(make):
-    assert fingerprint.of(make(2)) == fingerprint.of(make(2)) != fingerprint.of(make(3))
+    assert hashing.of_object(make(2)) == hashing.of_object(make(2)) != hashing.of_object(make(3))
 
 
 @pytest.mark.slow
-def test_a_resumed_run_notices_another_partial_function(capsys):
+def test_a_resumed_run_notices_another_partial_function():
     first, second = (functools.partial(gj.local_sgd, period=period) for period in (2, 4))
     runner.train(config=SMALL.replace(out="run"), protocol=first, quiet=True)
-    runner.train(config=Config(resume="run", steps=16), protocol=second)
-    assert "<python>:protocol was changed" in capsys.readouterr().out
+    with pytest.raises(ValueError, match="the protocol has changed"):
+        runner.train(config=Config(resume="run", steps=16), protocol=second)
 
 
 def test_the_digest_of_code_is_the_same_in_all_versions_of_python():

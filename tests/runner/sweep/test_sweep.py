@@ -17,7 +17,6 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config
 from gossip_jax.runner.recovery import nonfinite as faults
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
@@ -718,21 +717,9 @@ def test_records_of_an_earlier_protocol_revision_get_a_warning(tmp_path, monkeyp
     assert said.count("warning: ") == 1
 
 
-def test_a_run_resumed_under_a_new_protocol_revision_gets_a_warning(tmp_path, monkeypatch):
+def test_a_run_does_not_resume_under_a_new_protocol_revision(tmp_path, monkeypatch):
     (run,) = runs(GOSSIP)
     leave_checkpoints(run, tmp_path, monkeypatch)
     monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
-    said = finish([run], tmp_path)
-    assert "warning: elastic_gossip was changed since this run began" in said
-
-
-def test_runs_on_different_data_get_a_warning(digits, tmp_path, monkeypatch):
-    def finish_on(text: str, *seeds: int) -> bool:
-        dataset = dataclasses.replace(digits, about={"sha256": text})
-        monkeypatch.setattr(Config, "load", lambda _: dataset)
-        said = finish(runs(GOSSIP, seeds=seeds), tmp_path)
-        return "digits cannot be compared, since their data differ: " in said
-
-    assert [finish_on("a", 0), finish_on("a", 0, 1), finish_on("b", 0, 1, 2)] == [False, False, True]
-    assert finish_on("b", 0, 1, 2)  # also where nothing is missing
-    assert not finish_on("b", 2)
+    with pytest.raises(ValueError, match="the built-in task or protocol has changed"):
+        finish([run], tmp_path)

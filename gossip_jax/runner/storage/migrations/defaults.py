@@ -1,5 +1,6 @@
 """The defaults that have been corrected. A run keeps those with which it began."""
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,20 +11,40 @@ BEFORE_0_9_0 = {
     "aggregate_statistics": "rank0",
     "partial_reader": True,
     "plain_task": False,
+    "routes": "matchings",
     "shuffle_intervals": True,
     "text_bytes": 200_000,
 }
+_THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
 
 
 def kept(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a stored run's earlier defaults, of the settings that `config` leaves to today's."""
     earlier: dict[str, Any] = dict(_BEFORE_0_7_0)
     if stored["shuffle_intervals"]:  # which only such runs have
-        earlier |= BEFORE_0_9_0
+        earlier |= BEFORE_0_9_0 | {
+            name: _THESIS[name] for name in _THESIS.keys() & config.spec.defaults
+        }
+        if config.spec.is_of_every_update:
+            earlier["p"] = 1 / 32
         if config.spec.defaults.get("momentum") == 0:  # a table's shared momentum reached it
             earlier["momentum"] = stored["momentum"]
-    return {
+    found = {
         name: value
         for name, value in earlier.items()
         if stored[name] == value and config[name] != value and name not in config.named
     }
+    *given, last = config["optimizer_args"] or [None]
+    if (
+        stored["shuffle_intervals"]
+        and last == "b1=0.0"
+        and stored["optimizer_args"] == [*given, "b1=0.9"]
+    ):
+        found["optimizer_args"] = (*given, "b1=0.9")
+    return found
+
+
+def described(settings: Mapping[str, Any]) -> str:
+    """Returns a note about the result of `kept`."""
+    listed = ", ".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
+    return f"the runs began with the defaults of an earlier release, and keep them: {listed}"

@@ -1,4 +1,4 @@
-"""A digest of a function or another object that was passed from Python, and so has no file."""
+"""The digest that releases 0.6.0 to 0.8.0 stored of an object that was passed from Python."""
 
 import argparse
 import ast
@@ -8,22 +8,18 @@ import enum
 import functools
 import hashlib
 import inspect
-import sys
 import textwrap
 from collections.abc import Iterator, Mapping, Set
 from numbers import Number
 from pathlib import PurePath
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import TypeGuard
 
 import jax
 import jax.core
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.runner.tasks.sources import is_library, syntax
-
-_DEFINED_IN_PYTHON = 1 << 9  # Py_TPFLAGS_HEAPTYPE
+from gossip_jax.runner.tasks.sources import is_users, is_users_module, syntax, users_classes
 
 
 def of(value: object) -> str:
@@ -36,7 +32,7 @@ def of(value: object) -> str:
 
 def of_methods(value: object) -> str:
     """Digests the code of an object's methods, without any values, which may change as it is used."""
-    return of([_code(one.__code__) for _, one in _members(type(value)) if _is_users(one)])
+    return of([_code(one.__code__) for _, one in _members(type(value)) if is_users(one)])
 
 
 def _parts(value: object, seen: dict[int, object]) -> Iterator[str]:
@@ -68,7 +64,7 @@ def _contents(value: object) -> list[object]:
         return [value.__func__, value.__self__]
     if isinstance(value, FunctionType):
         found = [value.__defaults__, value.__kwdefaults__, *_enclosed(value)]
-        if not _is_users(value):
+        if not is_users(value):
             return found
         names = _names(value.__code__)
         read = [value.__globals__[name] for name in sorted(names & value.__globals__.keys())]
@@ -81,7 +77,7 @@ def _contents(value: object) -> list[object]:
         return [*value.items()]
     if isinstance(value, type):
         return [*_members(value)]
-    own_class = [type(value)] if _users_classes(type(value)) else []
+    own_class = [type(value)] if users_classes(type(value)) else []
     if isinstance(value, tuple | list):
         return [*value, *own_class]
     if dataclasses.is_dataclass(value):
@@ -100,38 +96,19 @@ def _members(kind: type) -> list[tuple[str, object]]:
     """Returns the methods and attributes that a user has defined in a class and its bases."""
     return [
         (name, member)
-        for base in _users_classes(kind)
+        for base in users_classes(kind)
         for name, member in sorted(vars(base).items())
         if not name.startswith("__") or isinstance(member, FunctionType)
     ]
 
 
-def _users_classes(kind: type) -> list[type]:
-    bases = (base for base in kind.__mro__ if base.__flags__ & _DEFINED_IN_PYTHON)
-    return [base for base in bases if _is_users_module(sys.modules.get(base.__module__))]
-
-
 def _attributes(values: list[object], names: Set[str]) -> list[object]:
     """Returns the attributes of these names in those of the values that are a user's modules."""
     modules, found = [one for one in values if isinstance(one, ModuleType)], list[object]()
-    for module in filter(_is_users_module, modules):
+    for module in filter(is_users_module, modules):
         found += (own := [vars(module)[name] for name in sorted(names & vars(module).keys())])
         modules += [one for one in own if isinstance(one, ModuleType) and one not in modules]
     return found
-
-
-def _is_users_module(module: ModuleType | None) -> bool:
-    """A notebook's module has no file, and code that `exec` runs may have no module."""
-    if file := getattr(module, "__file__", None):
-        return file.startswith("<") or not is_library(file)
-    return module is None or module.__name__ == "builtins" or module.__spec__ is None
-
-
-def _is_users(value: object) -> TypeGuard[FunctionType]:
-    """Returns whether a value is a function of the user's, also one that was typed at a prompt."""
-    if not isinstance(value, FunctionType):
-        return False
-    return value.__code__.co_filename.startswith("<") or not is_library(value.__code__.co_filename)
 
 
 def _enclosed(function: FunctionType) -> Iterator[object]:

@@ -1,0 +1,140 @@
+"""Compares the provenance entries of releases up to 0.8.0, which hold samples and no identity."""
+
+import hashlib
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import PyTree
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.storage.migrations import computation, fingerprint
+from gossip_jax.runner.storage.provenance import identity
+from gossip_jax.runner.tasks import loading, registry
+
+_CORNER = 32  # the values along each axis of a frozen array that were summed
+_TOLERANCE = 1e-5
+_ONLY_SOURCE = "its digest differs, and a release before 0.9.0 did not record what it computes"
+
+# Release 0.2.0 stored a digest of the protocol's source instead. These digests mean revision 1.
+_DIGESTS_OF_REVISION_1 = {
+    "no_communication": "14158fbc0e01e780",
+    "all_reduce": "2e776b2d8f929ccd",
+    "elastic_gossip": "92811ec897e20946",
+    "gossiping_sgd": "d5393938c506f275",
+    "elastic_averaging": "36c342b2a4ebcd26",
+    "dpsgd": "23bf52e029d01561",
+    "push_sum": "b83579c6d3f6e9c7",
+    "gosgd": "61691f1a202d0dd3",
+    "local_sgd": "9e2bf16de123fab8",
+    "post_local_sgd": "058c365064fc91b9",
+    "gossip_pga": "a13b43dee7127763",
+    "slowmo": "6190c71f372108f4",
+    "diloco": "554c1692b3eab215",
+    "streaming_diloco": "3e1036868597d169",
+    "noloco": "fcc1d0f140e4d251",
+    "sparse_loco": "3cdda9cf052da71b",
+    "quasi_global_momentum": "02589cc39d1cdb54",
+    "gradient_tracking": "1d727e97e24c1848",
+    "exact_diffusion": "ef225dafc423416c",
+    "choco": "92d0c3915f5467d8",
+}
+
+
+def changes(
+    starts: Sequence[Mapping[str, Any]], config: Config, frozen: Callable[[], PyTree]
+) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
+    """Returns the fields of the `Changes` since the last start, as far as its samples can tell."""
+    last = starts[-1]
+    is_own = not registry.is_built_in(config.data.task)
+    has_other_frozen = is_own and "frozen" in last and not has_frozen(last, frozen())
+    now = {name: _code(name, config, frozen) for name in last.get("code", {})}
+    return ("frozen parameters",) * has_other_frozen, (
+        *((name, _ONLY_SOURCE) for name in edited([last, {"code": now}])),
+    )
+
+
+def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
+    """Compares the names and shapes of frozen parameters, and two sums over a corner of each."""
+    shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
+    for name, leaf in leaves.by_name(frozen).items():
+        local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
+        shapes.update(f"{name}{np.shape(leaf)}".encode())
+        if jnp.issubdtype(local.dtype, jnp.number):
+            sample = np.real(np.asarray(local[(slice(_CORNER),) * local.ndim])).astype(np.float64)
+            sample = sample[np.abs(sample) < 1e30]  # not the infinities and extremes of masks
+            total, magnitude = total + sample.sum(), magnitude + np.abs(sample).sum()
+    return stored["shapes"] == shapes.hexdigest()[:16] and all(
+        math.isclose(stored[name], found, abs_tol=_TOLERANCE * stored["magnitude"])
+        for name, found in (("sum", total), ("magnitude", magnitude))
+    )
+
+
+def with_checksum(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Up to 0.3.0, a task's own description of its data got no checksum. An equal one gets today's."""
+    plain = {name: value for name, value in now.items() if name != "sha256"}
+    return now if identity(stored) == identity(plain) else stored
+
+
+def _code(name: str, config: Config, frozen: Callable[[], PyTree]) -> str:
+    value, directory = config[name], config.data.task_dir
+    if name == "graph":
+        return f"{hash(own.graph(value, directory, config['workers'])):08x}"
+    if name == "task" and config.data.task_object is not None:
+        with loading.user_code("the task"):
+            return computation.digest(config, config.data.task_object, frozen())
+    if isinstance(value, own.Given):
+        return fingerprint.of(value.value)
+    own.find(name, value, directory, object)
+    return loading.digest_of(value, directory) or ""
+
+
+def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, Any]]) -> bool:
+    """Returns whether any part of a run was trained by a revision that gives other results.
+
+    Args:
+      settings: the run's settings, in the current form.
+      provenance: an entry for each start and resumption of the run.
+    """
+    protocol = settings["protocol"]
+    if protocol not in SPECS:  # a user's own has a digest of its code instead
+        return False
+    current = SPECS[protocol].revision
+    equivalent = {current}
+    if (protocol, current) == ("quasi_global_momentum", 2) and _has_constant_rate(settings):
+        equivalent.add(1)  # revision 2 changed only the response to a changing learning rate
+    return any(_revision(protocol, start) not in equivalent for start in provenance)
+
+
+def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Returns the settings, such as "task", whose code differs between some provenance entries."""
+    digests: dict[str, set[str]] = {}
+    for start in starts:
+        for name, digest in start.get("code", {}).items():
+            digests.setdefault(name, set()).add(digest)
+    return sorted(name for name, found in digests.items() if _count_versions(found) > 1)
+
+
+def _count_versions(digests: set[str]) -> int:
+    """Counts by SYNTAX in digests of the form TEXT-SYNTAX. Release 0.6.0 stored only TEXT."""
+    parts = [digest.partition("-") for digest in digests]
+    known = {text: syntax for text, _, syntax in parts if syntax}
+    return len({syntax or known.get(text, text) for text, _, syntax in parts})
+
+
+def _revision(protocol: str, start: Mapping[str, Any]) -> int | None:
+    """Returns the revision of one provenance entry, or None for the digest of unreleased source."""
+    if "protocol_revision" in start:
+        return start["protocol_revision"]
+    digest, released = start.get("protocol_code"), _DIGESTS_OF_REVISION_1.get(protocol)
+    return 1 if digest is None or released in (None, digest) else None
+
+
+def _has_constant_rate(settings: Mapping[str, Any]) -> bool:
+    changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
+    return settings["schedule"] == "constant" and not any(changes)

@@ -1,0 +1,203 @@
+"""Finds the stored runs that belong to each row as it is now. Those of other code or data stay apart.
+
+A row's `version` is a part of its folders' names. It is chosen by comparing the identities that the
+folders hold, so that an upgrade, which may change every digest, never starts a row anew by itself.
+"""
+
+import dataclasses
+import functools
+import os
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from jaxtyping import PyTree
+
+from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.storage import changes, records
+from gossip_jax.runner.storage.changes import Changes
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.migrations import defaults
+from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.planned_run import last_notes
+from gossip_jax.runner.sweep.preflight import Datasets
+from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
+from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.trainer.identity import Identity
+from gossip_jax.runner.trainer.program import Programs
+
+_VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
+
+
+class _Stored(NamedTuple):
+    """A finished or unfinished run in one of a row's folders."""
+
+    config: Config  # the row's present settings, with this run's choice and earlier defaults
+    kept: dict[str, Any]  # those defaults
+    settings: Mapping[str, Any]
+    provenance: Sequence[changes.Start]
+    record: Path | None
+
+
+class Matcher:
+    """Gives the rows of tables their versions.
+
+    Attributes:
+      datasets: those that it has read, for the runs to use.
+      warnings: about the stored runs that are set aside, or that keep earlier defaults.
+    """
+
+    def __init__(self, options: SweepOptions):
+        self.datasets: Datasets = {}
+        self.warnings: list[str] = []
+        self._options, self._absent = options, set[object]()
+        self._frozen: dict[object, Callable[[], PyTree]] = {}
+
+    def matched(self, table: Table, labels: Collection[str] | None = None) -> Table:
+        """Returns the table with each row's version and earlier defaults.
+
+        Raises:
+          ValueError: a record is damaged; or a row among `labels` cannot be compared with its runs.
+          OSError: a record cannot be read or written.
+        """
+        out, rows, notes = self._options.out, list[Row](), dict[str, list[str]]()
+        folders, latest = _folders(table, out), table_file.stored_versions(table, out)
+        for row in table.rows:
+            row = dataclasses.replace(row, version="")
+            stored = self._stored(table, row, folders)
+            is_selected = labels is None or row.label in labels
+            version, note = self._version(row, stored, latest.get(row.label), is_selected)
+            length = Length.of(self._options.config_of(row)) if is_selected else None
+            runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
+            kept = {name: value for run in runs for name, value in run.kept.items()}
+            rows.append(dataclasses.replace(row, version=version, kept=(*kept.items(),)))
+            for text in filter(None, (note, defaults.described(kept) if kept else "")):
+                notes.setdefault(text, []).append(row.label)
+        for text, named in notes.items():
+            self.warnings.append(
+                f"{'all rows' if len(named) == len(rows) > 1 else ', '.join(named)}: {text}"
+            )
+        self._frozen.clear()
+        return dataclasses.replace(table, rows=(*rows,))
+
+    def _version(
+        self, row: Row, stored: Mapping[str, list[_Stored]], latest: str | None, is_selected: bool
+    ) -> tuple[str, str]:
+        """Returns the version that a row has now, and a note if that is not simply the latest one."""
+        if not stored:
+            return self._new_version(row, ()) if is_selected else "", ""
+        if latest not in stored:
+            latest = max(
+                stored, key=lambda one: max(run.provenance[-1]["began"] for run in stored[one])
+            )
+        assert latest is not None
+        if not (found := Changes.of_all(map(self._changes, stored[latest]))):
+            return latest, ""
+        aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
+        for version, runs in stored.items():
+            if version != latest and not any(map(self._changes, runs)):
+                return version, aside
+        if found.changed:
+            return self._new_version(row, stored.keys()), aside
+        if is_selected and not self._options.accept_changes:
+            raise ValueError(
+                found.refusal(f"row {row.label}", "train anew with another --out or group")
+            )
+        for run in stored[latest] if is_selected else ():
+            if (
+                run.record
+                and (own := self._changes(run))
+                and (now := self._identity_or_none(run.config))
+            ):
+                records.write(run.record, changes.accepted_later(records.read(run.record), own, now))
+        return latest, f"{found}. The stored runs are used"
+
+    def _new_version(self, row: Row, taken: Collection[str]) -> str:
+        """Returns a name from the row's identity, which processes with other code will not choose."""
+        config = self._options.placed(row.config)
+        is_ours = (
+            registry.is_published(config.data.task, config.data.dataset) and not config["text_file"]
+        )
+        if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
+            return ""
+        now = self._identity_or_none(config)
+        version = digest(
+            repr(now and [changes.described(now), now.about.get("sha256"), config["task_info"]])
+        )
+        while version in taken:  # it differs in another choice of its grid
+            version = digest(version)
+        return version
+
+    def _changes(self, run: _Stored) -> Changes:
+        if run.settings["task_info"] != run.config.settings()["task_info"]:
+            return Changes(("task's metrics or defaults",))
+        try:
+            now = self._identity(run.config)
+            workers = range(run.config.training.workers)
+            return (
+                Changes()
+                if now is None
+                else changes.since(run.provenance, now, workers, any_order=True)
+            )
+        except (ValueError, OSError) as error:
+            return changes.unreadable(error)
+
+    def _identity(self, config: Config) -> Identity | None:
+        """Returns None for a published dataset that is not here. Raises ValueError or OSError."""
+        if (source := config.source) not in self.datasets:
+            if source in self._absent or (dataset := changes.load(config)) is None:
+                self._absent.add(source)
+                return None
+            self.datasets[source] = dataset, Programs(dataset)
+        dataset, programs = self.datasets[source]
+        frozen = self._frozen.setdefault(source, functools.cache(config.task.frozen))
+        return Identity(config, dataset, frozen, programs.digests)
+
+    def _identity_or_none(self, config: Config) -> Identity | None:
+        """Also None if the task fails. Its runs will report that, and spare those of other rows."""
+        try:
+            if now := self._identity(config):
+                changes.described(now)
+        except (ValueError, OSError):
+            return None
+        return now
+
+    def _stored(
+        self, table: Table, row: Row, folders: Mapping[str, list[tuple[str, str]]]
+    ) -> dict[str, list[_Stored]]:
+        """Returns the runs of all lengths and choices that have the row's names, by their version."""
+        found: dict[str, list[_Stored]] = {}
+        for chosen in map(row.at, row.choices if folders else ()):
+            config = self._options.placed(chosen.config)
+            for stem in {LENGTH_IN_NAME.sub("", name) for name in chosen.names(config)}:
+                for version, folder in folders.get(stem, ()):
+                    for settings, starts, path in _runs_in(self._options.out, table.group, folder):
+                        kept = defaults.kept(config, settings)
+                        run = _Stored(config.replace(**kept), kept, settings, starts, path)
+                        found.setdefault(version, []).append(run)
+        return found
+
+
+def _folders(table: Table, out: Path) -> dict[str, list[tuple[str, str]]]:
+    """Returns the versions and names of a group's folders, by what precedes version and length."""
+    places = (out / kind / table.group for kind in ("runs", "checkpoints"))
+    found, suffixes = dict[str, list[tuple[str, str]]](), {row.suffix for row in table.rows}
+    for name in sorted({name for place in places if place.is_dir() for name in os.listdir(place)}):
+        found.setdefault(stem := LENGTH_IN_NAME.sub("", name), []).append(("", name))
+        if (match := _VERSIONED.fullmatch(stem)) and match[2] not in suffixes:
+            found.setdefault(match[1], []).append((match[2], name))
+    return found
+
+
+def _runs_in(
+    out: Path, group: str, folder: str
+) -> Iterator[tuple[Mapping[str, Any], Sequence[changes.Start], Path | None]]:
+    """Yields the settings and provenance of each seed, and its record's path if it has one."""
+    for path in (paths := sorted((out / "runs" / group / folder).glob("seed-*.json"))):
+        record = records.read(path)
+        yield record.settings, record.provenance, path
+    for path in sorted((out / "checkpoints" / group / folder).glob("seed-*[0-9]")):
+        if path.name not in {one.stem for one in paths} and (notes := last_notes(Checkpoints(path))):
+            yield notes["settings"], notes["provenance"], None

@@ -1,0 +1,277 @@
+"""What a run depends on beside its settings, as a digest of each part.
+
+A built-in task or protocol is its revision. A user's code is what it computes, or else the object
+itself. Data and frozen parameters are all of their bytes. docs/changes.md is the user's view of this.
+"""
+
+import dataclasses
+from collections.abc import Callable, Hashable
+from typing import Any, TypeVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax import Array
+from jaxtyping import PyTree
+
+from gossip_jax import keys
+from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.tasks import custom, data, hashing, registry, strings
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.tasks.task import Stream, Task
+from gossip_jax.runner.trainer import lowering, optimizer
+from gossip_jax.runner.trainer.inputs.partition import read_stream
+from gossip_jax.runner.trainer.program import make_learner
+from gossip_jax.runner.util import keywords
+from gossip_jax.spec import Spec
+
+T = TypeVar("T")
+
+Parts = dict[str, str | None]
+"""Digests by the name of their part. None stands for one that cannot be compared."""
+
+EXACT = (
+    "training data",
+    "validation data",
+    "test data",
+    "shards",
+    "frozen parameters",
+    "graph",
+    "revision",
+)
+"""The parts whose digests do not depend on the versions of JAX, Python or this package."""
+
+_KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # of which a typed key is made while tracing
+_COUNT, _VALUE = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.float32)
+
+
+class Identity:
+    """The identity of a run in this process. It reads the data at once, and traces when it is asked.
+
+    Args:
+      config: the checked settings.
+      dataset: the data that they name.
+      frozen: returns the task's frozen parameters.
+      known: the digests that were made for other runs on this dataset. New ones are added.
+      worker: one whose stream this process can read.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        dataset: Dataset,
+        frozen: Callable[[], PyTree],
+        known: dict[Hashable, Any] | None = None,
+        worker: int = 0,
+    ):
+        self.config, self.about, self.frozen = config, dataset.about, frozen
+        self._known, self._worker = {} if known is None else known, worker
+        self._is_own = not registry.is_built_in(config.data.task)
+        self._stream = dataset.train if isinstance(dataset.train, Stream) else None
+        self._of_data = self._data(dataset) if self._is_own else {}
+        if self._is_own:
+            self._examples = (
+                None if self._stream else data.batch_shapes(strings.without(dataset.train), 1)
+            )
+            size = min(self._task.eval_batch_size, data.number_of(dataset.test))
+            self._scored = data.batch_shapes(dataset.test, size)
+        if own.is_own(config["protocol"]) or config.has_own_compressor:
+            self._params = self._once(self._parameter_shapes, dataset, key=config.compiled())
+
+    @property
+    def batch_size(self) -> int:
+        """The number of examples that the loss gets at once."""
+        settings = self.config.training
+        return settings.batch_size // settings.workers // settings.accumulate
+
+    def parts(self, batch_size: int) -> Parts:
+        """Returns all parts, with the loss on batches of that size."""
+        revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
+        if not self._is_own:
+            return revision | self.of_communication()
+        of_task = self._of_data | self.of_frozen() | self.of_model(batch_size) | self._of_optimizer()
+        return revision | of_task | self.of_communication()
+
+    def of_frozen(self) -> Parts:
+        """Returns the part of a user's frozen parameters."""
+        if self._task.frozen is None:
+            return {}
+        return {"frozen parameters": self._once(lambda: hashing.of_arrays(self.frozen()), key="frozen")}
+
+    def of_model(self, batch_size: int) -> Parts:
+        """Returns the parts of a user's model."""
+        return self._once(self._model, batch_size, key=(batch_size, self.config.training.workers))
+
+    def of_communication(self) -> Parts:
+        """Returns the parts of a user's protocol, compressor and graph."""
+        config, found = self.config, Parts()
+        if (
+            names := ["protocol"] * own.is_own(config["protocol"])
+            + ["compressor"] * config.has_own_compressor
+        ):
+            key = config.compiled(), *config.select(config.spec.traced).values()
+            found[" or ".join(names)] = self._once(self._protocol, names, key=key)
+        if config.has_own_graph:
+            graph = own.graph(config["graph"], config["task_dir"], config["workers"])
+            found["graph"] = f"{hash(graph):08x}"
+        return found
+
+    @property
+    def _task(self) -> Task:
+        return self.config.task.own()
+
+    def _once(self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
+        if (key := (function.__name__, self.config.source, key)) not in self._known:
+            self._known[key] = function(*arguments)
+        return self._known[key]
+
+    def _data(self, dataset: Dataset) -> Parts:
+        found = self._once(self._splits, dataset)
+        if self._stream is None and (how := self.config.data.shards) != "iid":
+            found = found | self._once(self._shards, dataset, key=how == "by_group")
+        return found
+
+    def _splits(self, dataset: Dataset) -> Parts:
+        """The user's own checksum stands for the arrays, and any description for an opaque stream."""
+        described = {name: one for name, one in dataset.about.items() if name != "sha256"}
+        held_out = [dataset.num_validation, dataset.scores_initial]
+        if not isinstance(dataset.about["sha256"], custom.Checksum):
+            return {"validation data": hashing.of_text(held_out)}
+        found: Parts = {
+            "validation data": hashing.of_text([hashing.of_arrays(dataset.validation), held_out]),
+            "test data": hashing.of_arrays(dataset.test),
+        }
+        if self._stream is None:
+            return found | {"training data": hashing.of_arrays(strings.without(dataset.train))}
+        return found | {
+            "stream": hashing.of_stream(self._stream) or ("described" if described else None)
+        }
+
+    def _shards(self, dataset: Dataset) -> Parts:
+        task = self.config.task
+        classify = task.groups if self.config.data.shards == "by_group" else task.labels
+        found = classify and classify(dataset.train)
+        return {
+            "shards": None
+            if found is None
+            else hashing.of_arrays(np.unique(found, return_inverse=True)[1])
+        }
+
+    def _parameter_shapes(self, dataset: Dataset) -> PyTree:
+        def init(frozen: PyTree) -> PyTree:
+            return make_learner(self.config, dataset, frozen).init(keys.run_key(0))[0]
+
+        return jax.eval_shape(init, self.frozen())
+
+    def _digest(self, function: Callable[..., PyTree], *arguments: PyTree, of: object) -> str | None:
+        """Digests a worker's program, or the objects that it is made `of` if it cannot be lowered."""
+
+        def of_workers(*arguments: PyTree) -> PyTree:
+            def of_one() -> PyTree:
+                return jax.tree.leaves(function(*arguments))
+
+            return jax.vmap(of_one, axis_name="workers", axis_size=self.config.training.workers)()
+
+        try:
+            return lowering.digest(of_workers, arguments)
+        except Exception:  # whatever is wrong with the user's code, training reports it
+            return hashing.of_object(of)
+
+    def _init(self, key: Array, frozen: PyTree) -> tuple[PyTree, PyTree]:
+        made = custom.call_of(self._task, frozen, "init", jax.random.wrap_key_data(key))
+        return made if keywords.takes(self._task.loss, "state") else (made, {})
+
+    def _shapes(self) -> tuple[PyTree, PyTree, PyTree]:
+        """Returns those of the parameters, the model's state and the frozen parameters."""
+        frozen = jax.eval_shape(lambda tree: tree, self.frozen())
+        with user_code("the task's init function"):
+            params, state = jax.eval_shape(self._init, _KEY, frozen)
+        return params, state, frozen
+
+    def _model(self, batch_size: int) -> Parts:
+        task, (params, state, frozen) = self._task, self._once(self._shapes)
+
+        def trained(params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree, key: Array) -> PyTree:
+            def loss(params: PyTree) -> PyTree:
+                offered = {"state": state, "key": jax.random.wrap_key_data(key)}
+                results = jax.tree.leaves(
+                    custom.call_of(task, frozen, "loss", params, batch, **offered)
+                )
+                return results[0], results
+
+            return jax.grad(loss, has_aux=True)(params), task.count and task.count(batch)
+
+        def scored(params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree) -> PyTree:
+            return custom.call_of(task, frozen, "score", params, batch, state=state)
+
+        examples = self._examples
+        if self._stream is not None:
+            settings = dataclasses.replace(self.config.training, seed=0)
+            examples = read_stream(self._stream, settings, self._worker, range(1, 2))
+        model, batch = (params, state, frozen), data.batch_shapes(examples, batch_size)
+        names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path((params, state))]
+        is_loss = task.score in (None, task.loss)
+        score = "" if is_loss else self._digest(scored, *model, self._scored, of=task.score)
+        return {
+            "initial model": _joined(self._digest(self._init, _KEY, frozen, of=task.init), names),
+            "loss": self._digest(trained, *model, batch, _KEY, of=(task.loss, task.count)),
+            "score": _joined(score, _of_objects(task.finish), task.eval_batch_size),
+        }
+
+    def _of_optimizer(self) -> Parts:
+        rate = self.config["learning_rate"] if callable(self._task.optimizer) else None
+        return self._once(
+            self._optimizer, key=(rate, self.config["optimizer"], self.config["schedule"])
+        )
+
+    def _optimizer(self) -> Parts:
+        config, task, (params, _, _) = self.config, self._task, self._once(self._shapes)
+        marks = jax.tree.leaves([config.task.stacked(params), config.task.outputs_first(params)])
+        found = [marks, _of_objects(task.wrapper, task.eval_params)]
+        if task.schedule is not None and config["schedule"] == custom.OWN:
+            found.append(self._digest(task.schedule, _COUNT, of=task.schedule))
+        if config["optimizer"] == custom.OWN:
+            found.append(self._digest(self._update, params, params, _VALUE, of=task.optimizer))
+        return {"optimizer": _joined(*found)}
+
+    def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
+        made = custom.optimizer(self._task, self.config["learning_rate"])
+        extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
+        return (state := made.init(params)), made.update(grads, _as_unknown(state), params, **extra)
+
+    def _protocol(self, names: list[str]) -> str | None:
+        config = self.config
+        is_constant = not callable(optimizer.learning_rate(config, 1.0, 1))
+        options = optimizer.offered(config, 0.5 if is_constant else lambda step: 1 / (1 + step), None)
+        protocol = config.spec.build(**options | ({"key": keys.run_key(0)} if "key" in options else {}))
+
+        def step(params: PyTree, grads: PyTree, round: PyTree) -> PyTree:
+            joined, worker = protocol.join(optax.sgd(0.5)), jax.lax.axis_index("workers")
+            params, grads = jax.tree.map(lambda one: one[worker], (params, grads))
+            return (state := joined.init(params)), joined.update(
+                grads, _as_unknown(state), params, round=round
+            )
+
+        count, round = config.training.workers, jax.eval_shape(config.draw, keys.run_key(0), 1)
+        params = jax.tree.map(
+            lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._params
+        )
+        found = [own.find(name, config[name], config["task_dir"], object) for name in names]
+        traffic = hashing.of_object(found[0].traffic) if isinstance(found[0], Spec) else ""
+        return _joined(self._digest(step, params, params, round, of=found), traffic)
+
+
+def _as_unknown(state: PyTree) -> PyTree:
+    """Returns an initial state as the tracers that it is in any later step."""
+    return jax.lax.optimization_barrier(state)
+
+
+def _of_objects(*functions: object) -> str | None:
+    """Hashes those of a task's functions that run on the host, or on states that only a run has."""
+    return hashing.of_object(functions) if any(functions) else ""
+
+
+def _joined(*values: object) -> str | None:
+    return None if any(one is None for one in values) else hashing.of_text(values)
