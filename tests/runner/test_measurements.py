@@ -8,7 +8,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from sklearn.metrics import f1_score, recall_score
 
 import gossip_jax as gj
 from gossip_jax import runner
@@ -26,6 +25,8 @@ from tests.support.regression import assert_close, configured, set_up, trained
 
 
 def assert_scores_are_scikit_learns(path, workers):
+    from sklearn.metrics import f1_score, recall_score  # which takes seconds
+
     scores = RunDirectory(path).read_result().result.scores
     for worker in (None, *range(workers)):
         kernel = runner.load_model(path, worker=worker, task=classifier.task)["params"]["kernel"]

@@ -140,6 +140,7 @@ def test_the_eval_params_are_scored_and_exported_and_the_trained_ones_resumed(tm
     [
         (changed(optimizer=contrib.schedule_free_sgd), {}, r"second copy.*wrapper=optax"),
         (changed(optimizer=contrib.madgrad), {}, "undoes each exchange. Use all_reduce"),
+        (changed(wrapper=WRAPPED["lookahead"].wrapper), {}, "return optax.LookaheadParams"),
         (changed(wrapper=contrib.mechanize), {}, "undoes each exchange"),
         (changed(wrapper=lambda inner: optax.apply_if_finite(inner, 1)), {}, "deadlocks"),
         (

@@ -213,6 +213,11 @@ def _called(optimizer: optax.GradientTransformation, accepted: Set[str], inputs:
     def update(updates: PyTree, state: PyTree, params: PyTree = None, **_: Any) -> Any:
         if isinstance(updates, optax.LookaheadParams):
             updates = updates.fast
+        elif isinstance(state, optax.LookaheadState):
+            raise ValueError(
+                "optax.lookahead trains two sets of parameters: let the task's init function return "
+                "optax.LookaheadParams.init_synced(params), and its loss read params.fast"
+            )
         given = {name: one for name, one in {"grad": updates, **inputs}.items() if name in accepted}
         return optimizer.update(updates, state, params, **given)
 

@@ -119,9 +119,10 @@ class Step:
 
     def exchanged(self, params: PyTree) -> PyTree:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
-        found = usage.exchanged(self.config, self._parts[0], self.usage, params)
+        if self.usage.is_around:
+            params = usage.inside_wrapper(self.config, self._parts[0], params)
         further = self.usage.calls.count("grad_fn") * self.config.spec.averages_gradients
-        return (found,) * (1 + further) if further else found
+        return (params,) * (1 + further) if further else params
 
     def completes_gradient(self, steps: np.ndarray) -> np.ndarray:
         """Returns whether All-reduce sends at each step: behind it, `optax.MultiSteps` sums first."""

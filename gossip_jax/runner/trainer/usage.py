@@ -56,24 +56,32 @@ def find(config: Config, updates_per_epoch: int, params: PyTree, loss: jax.Shape
         return Usage()
     if task.optimizer is None and task.wrapper is None and task.eval_params is None:
         return usage if optimizer.has_float64() else Usage()
-    trace = functools.partial(_trace, config, updates_per_epoch, params, loss)
+    inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
+    if task.wrapper is not None:
+        with user_code("the task's wrapper"):
+            rate = optimizer.learning_rate(config, usage.rate, updates_per_epoch)
+            inner = inside_wrapper(config, rate, params)
     with user_code("the task's optimizer"):
-        usage, traced = _of_optimizer(config, usage, trace)
-    own_state = traced.result[1]
+        usage, traced = _of_optimizer(config, usage, functools.partial(trace_for, inner))
+    trace = functools.partial(trace_for, params)
+    own_state = local_state = traced.result[1]
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
             usage, traced = _with_accepted(usage, "accepted_by_wrapper", trace)
         own_state = traced.result[1]
         is_complex = any(jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(params))
         usage = usage._replace(is_around=is_complex or not config.spec.averages_gradients)
-    elif config["clip"]:
+    elif config["clip"]:  # the chain's first link is ours
         own_state = own_state[1]
     usage = usage._replace(
         calls=traced.calls, value_dtype=loss.dtype.name if traced.reads_value else None
     )
     if task.eval_params is not None or optimizer.schedule_free_states(own_state):
         usage = usage._replace(evaluated=jax.tree.structure(own_state))
-    _require_supported(config, updates_per_epoch, usage, params, own_state)
+    _require_supported(config, updates_per_epoch, usage, params)
+    if usage.is_around and not optimizer.is_alone(config):
+        _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
+        _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
     return usage._replace(rate=None) if _may_trace_rate(usage, trace, traced) else usage
 
 
@@ -98,7 +106,7 @@ def stand_ins(value: Array, calls: list[str] | None = None) -> Inputs:
 
 
 def _trace(
-    config: Config, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct, usage: Usage
+    config: Config, updates_per_epoch: int, loss: jax.ShapeDtypeStruct, params: PyTree, usage: Usage
 ) -> _Trace:
     calls = list[str]()
 
@@ -175,9 +183,7 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
         )
 
 
-def _require_supported(
-    config: Config, updates_per_epoch: int, usage: Usage, params: PyTree, state: PyTree
-) -> None:
+def _require_supported(config: Config, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
     """Raises ValueError if the protocol or an option would change what the optimizer does."""
     protocol = f"--protocol {config['protocol']}"
     if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
@@ -188,8 +194,6 @@ def _require_supported(
                 f"{options[0]} exchanges the parameters outside the optimizer's step, so it does not "
                 f"work with a task's wrapper or eval_params, or with a schedule-free optimizer"
             )
-    rate, made = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
-    exchanged(config, rate, usage, params)
     if optimizer.is_alone(config):
         return
     if "value_fn" in usage.calls:
@@ -202,9 +206,6 @@ def _require_supported(
             f"the task's optimizer differentiates the loss itself, as sophia does. With {protocol} "
             f"that needs further all-reduces, whose bytes cannot be counted: use another protocol"
         )
-    local = optimizer.local_optimizer(config, rate, usage)
-    if usage.is_around:
-        _require_wrapper_fits(config, state, jax.eval_shape(local.init, params), made.turns is not None)
     whole = functools.partial(
         optimizer.make_optimizer, config, config.traced, updates_per_epoch, None, usage
     )
@@ -237,10 +238,8 @@ def _reworded(what: str, remedy: str) -> Iterator[None]:
         raise ValueError(f"{what}: {reason}. {remedy}") from error
 
 
-def exchanged(config: Config, rate: Any, usage: Usage, params: PyTree) -> PyTree:
-    """Returns the shapes of what the protocol gets, such as a wrapper's float32 master weights."""
-    if not usage.is_around:
-        return params
+def inside_wrapper(config: Config, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
+    """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
     seen = list[PyTree]()
 
     def init(inner: PyTree) -> optax.EmptyState:
@@ -248,7 +247,7 @@ def exchanged(config: Config, rate: Any, usage: Usage, params: PyTree) -> PyTree
         return optax.EmptyState()
 
     spy = optax.with_extra_args_support(optax.identity()._replace(init=init))
-    jax.eval_shape(optimizer.wrapped(config, rate, usage, lambda _: spy, {}).init, params)
+    jax.eval_shape(lambda params: custom.wrapped(config.task.own(), spy, rate).init(params), params)
     if not seen:
         raise ValueError("the task's wrapper must use the optimizer that it gets")
     return seen[0]

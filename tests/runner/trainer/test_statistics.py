@@ -73,7 +73,7 @@ def test_states_of_every_kind_are_shared_and_their_bytes_counted(settings, seeds
         np.testing.assert_array_equal(state["steps"], steps)
         np.testing.assert_array_equal(state["is_new"], steps == 0)
         of_mean = evaluation.mean_replica(setup, progress).model_state["mean"][0]
-        assert float(of_mean) == (right[takes_part[-1]].mean() if is_shared else right[0])
+        assert float(of_mean) == right[takes_part[-1]].mean()
         size = 4 * (10 + 5 * is_shared)  # two ring all-reduces of that
         assert (metrics.exchanges, metrics.bytes_sent_per_worker) == (2, 2 * 1.5 * size)
 
