@@ -22,7 +22,7 @@ from tests.support.commands import ENVIRONMENT, PATIENCE
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 ROUND, EXAMPLE = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-MAKE, TABLE, SLOW_LINK = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
+MAKE, TABLE, SECRET, SLOW_LINK = re.findall(r"```sh\n(.*?)```", README, re.DOTALL)
 (SHOWN,) = re.findall(r"```text\n(\[\[.*?\]\]\n)```", README, re.DOTALL)
 WITH_GOSSIP = [line[:22].rstrip() for line in SHOWN.splitlines()]
 WITHOUT_GOSSIP = [line[22:] for line in SHOWN.splitlines()]
@@ -126,6 +126,9 @@ def test_the_table_trains_two_rows_of_the_thesis_and_reports_them(tmp_path):
 @pytest.mark.slow
 def test_two_machines_train_over_a_link_and_export_the_same_model(tmp_path):
     script, machines = SLOW_LINK.replace("10.0.0.1:7000", f"127.0.0.1:{free_port()}"), []
+    output_of(started(SECRET, tmp_path, HOME=str(tmp_path)))
+    assert (tmp_path / ".gossip-secret").stat().st_mode & 0o777 == 0o600
+    script = script.replace("~/", f"{tmp_path}/")
     for number in "01":
         shutil.copytree(ROOT / "examples", tmp_path / number / "examples")
         machines.append(started(script.replace("ID=0", f"ID={number}"), tmp_path / number))
