@@ -64,7 +64,7 @@ def test_a_default_is_the_declared_one_unless_the_text_states_it(help_of):
     shown = help_of("train", "--help", columns=5000)
     assert re.search(r"--batch-size INT .* Default: 128\.\n", shown)
     assert re.search(r"--cache, --no-cache .* Default: on\.\n", shown)
-    assert re.search(r"--p FLOAT.* Default: 1/32, or 1 for noloco\.\n", shown)
+    assert re.search(r"--p FLOAT.* Default: 1/32, or 1 for noloco, .*\.\n", shown)
     assert re.search(r"--workers INT.* Default: 2\.\n", help_of("finetune", "--help", columns=5000))
 
 

@@ -240,10 +240,12 @@ class OptimizerConfig:
     """Keyword arguments of the optimizer, such as weight_decay=0.1 b2=0.95."""
 
     learning_rate: float | None = field(default=None, metadata=RESULT)
-    """Peak learning rate. Default: 0.003 for text, else 0.001."""
+    """Peak learning rate. Default: a task's own (0.003 for text), else 0.001; with SGD, 0.005 for
+    diloco and streaming_diloco, 0.01 for noloco and slowmo, and 0.03 for quasi_global_momentum."""
 
     momentum: float | None = field(default=None, metadata=COMPILED)
-    """Nesterov momentum of SGD. Default: 0.99, or 0 with quasi_global_momentum, which has its own."""
+    """Nesterov momentum of SGD. Default: 0.99; 0.9 for diloco, streaming_diloco, noloco and slowmo; 0
+    for quasi_global_momentum, which has its own."""
 
     schedule: Literal["constant", "cosine", "task"] | None = field(
         default=None, metadata=COMPILED | added("constant")
@@ -278,7 +280,7 @@ class CommunicationConfig:
 
     p: float | None = field(default=None, metadata=RESULT)
     """Communication probability: the chance that a worker starts an exchange at a step. Default: 1/32,
-    or 1 for noloco."""
+    or 1 for noloco, gradient_tracking and quasi_global_momentum."""
 
     peers: Literal["uniform", "pairing", "graph"] | None = field(default=None, metadata=RESULT)
     """Peer selection: a random peer for each worker (uniform), a random matching (pairing), or the
@@ -296,8 +298,8 @@ class CommunicationConfig:
     with probability p (at_random), or MATCHA's sample with budget p (matcha). Default: in_turn for
     base, else every.
 
-    With other peers, pairs makes only the communicating workers send. That is the default for up to 8
-    workers, and compiles slowly for more."""
+    With other peers: only the communicating workers send (pairs), or their whole matching does, which
+    compiles faster (matchings). That is pairs for up to 16 workers."""
 
     overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(
         default=0, metadata=COMPILED | ADDED

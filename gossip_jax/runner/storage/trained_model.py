@@ -195,8 +195,8 @@ class TrainedModel:
     def _best_epoch(self, notes: Mapping[str, Any], saved: Collection[int]) -> int:
         if notes["provenance"][-1].get("validated_on_test"):
             raise ValueError(
-                "the run's task has a stream and no validation set, and its test set must not choose "
-                "the best model: train with Dataset(validation=...)"
+                "the run's data had no validation set, and its test set must not choose the best "
+                "model: train with one, as in Dataset(validation=...)"
             )
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
         if (best := ranking.best(saved)) is None:

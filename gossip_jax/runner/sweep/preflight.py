@@ -52,8 +52,8 @@ def check(
             setup = set_up(seeds[-1].config, *datasets[seeds[-1].config.source])
             if seeds[-1].choice and not setup.has_validation:
                 raise ValueError(
-                    "the task has a stream and no validation set, and its test set must not choose "
-                    "among tuned values: give Dataset(validation=...)"
+                    "the data has no validation set, and its test set must not choose among tuned "
+                    "values: give it one, as in Dataset(validation=...)"
                 )
             warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
         except Exception as error:

@@ -73,7 +73,7 @@ def load(data_dir: Path | None) -> Dataset:
     train = Equations(*(leaf[order] for leaf in train))
     # The score ignores its examples, so one is enough.
     any_examples = Equations(*(leaf[:1] for leaf in train))
-    return Dataset(train, any_examples, num_validation=1, validation=any_examples)
+    return Dataset(train, any_examples, num_validation=1, validation=Equations(*any_examples))
 
 
 TASK = TaskSpec(

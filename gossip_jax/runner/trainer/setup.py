@@ -107,7 +107,7 @@ class Setup(NamedTuple):
     @property
     def has_validation(self) -> bool:
         """False if the test set is scored during the run for want of one. It then selects nothing."""
-        return not (self.is_streamed and self.validation is self.test)
+        return self.validation is not self.test
 
     @property
     def has_own_data(self) -> bool:

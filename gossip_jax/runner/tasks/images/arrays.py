@@ -39,7 +39,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
       name: the dataset's name, for `about`.
       splits: "train", and optionally "validation" and "test". A validation set replaces a missing test
         set; if both are missing, a fixed fifth of the training set is held out.
-      is_partial: validate on a copy of the test set if given one, as version 0.8 did.
+      is_partial: select models by a copy of the test set if given one, as version 0.8 did.
 
     Raises:
       ValueError: the arrays are no classification dataset; the message says why.
@@ -54,9 +54,10 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
     sets = {split: Examples(inputs[split], labels[split]) for split in splits}
     train, test, validation = (sets.get(split) for split in ("train", "test", "validation"))
     assert train is not None
-    is_copy = test and validation and all(map(np.array_equal, test, validation))
-    if test is None or (is_copy and not is_partial):  # a test set must not select the model
+    if test is None:
         test, validation = validation, None
+    elif validation and not is_partial and all(map(np.array_equal, test, validation)):
+        validation = test  # by which the trainer knows that it must select nothing
     if test is None or validation is not None:
         train = data.take(train, np.random.default_rng(0).permutation(len(train.label)))
     if test is None:
