@@ -1,4 +1,4 @@
-"""Runs `../shared/compat/stored_1ead870/check.py`, whose exports must now name the folder of their task.
+"""Runs `../shared/compat/stored_1ead870/check.py`, with exports that name the folder of their task.
 
 Its runs are not those of this user, so `export` would otherwise leave out their frozen parameters.
 """

@@ -4,6 +4,7 @@ A built-in task or protocol is its revision. A user's code is what it computes, 
 itself. Data and frozen parameters are all of their bytes. docs/changes.md is the user's view of this.
 """
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Hashable
 from typing import Any, TypeVar
@@ -174,10 +175,12 @@ class Identity:
 
             return jax.vmap(of_one, axis_name="workers", axis_size=self.config.training.workers)()
 
-        try:
-            return lowering.digest(of_workers, arguments)
-        except Exception:  # whatever is wrong with the user's code, training reports it
-            return hashing.of_object(of)
+        with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
+            try:
+                return lowering.digest(function, arguments)  # which finds the traces of the checks
+            except NameError:  # it uses the worker axis
+                return lowering.digest(of_workers, arguments)
+        return hashing.of_object(of)
 
     def _init(self, key: Array, frozen: PyTree) -> tuple[PyTree, PyTree]:
         made = custom.call_of(self._task, frozen, "init", jax.random.wrap_key_data(key))
