@@ -302,7 +302,7 @@ def _with_data_by_worker(
     local = group.local_workers(num_workers)
     if len(local) == num_workers or "sha256" not in about:
         return about
-    gathered = group.all_gather([local, about["sha256"]], "the checksums of the data")
+    gathered = group.all_gather([local, str(about["sha256"])], "the checksums of the data")
     return about | {"by_worker": {str(one): checksum for ones, checksum in gathered for one in ones}}
 
 

@@ -138,13 +138,15 @@ task = Task(
 """
 
 
-def test_the_mean_on_every_machine_has_worker_0s_state_with_keys_and_empty_arrays(fork, tmp_path):
+def test_the_mean_on_every_machine_has_the_mean_state_with_keys_and_empty_arrays(fork, tmp_path):
     (source := tmp_path / "mine.py").write_text(TASK)
     flags = f"--task {source}:task --workers 2 --batch-size 16 --epochs 2 --p 0.5"
     Run(fork, flags, RUN, *machines(tmp_path, {}, {})).finish(0, 0)
     mean, own = (runner.load_model(tmp_path / "1" / RUN, worker=worker) for worker in (None, 1))
     first = runner.load_model(tmp_path / "0" / RUN, worker=0)
-    np.testing.assert_array_equal(mean["state"]["mean"], first["state"]["mean"])
+    np.testing.assert_allclose(
+        mean["state"]["mean"], (first["state"]["mean"] + own["state"]["mean"]) / 2, 1e-6
+    )
     assert not np.array_equal(mean["state"]["mean"], own["state"]["mean"])
     np.testing.assert_allclose(
         mean["params"]["w"], (first["params"]["w"] + own["params"]["w"]) / 2, 1e-6
