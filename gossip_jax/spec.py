@@ -81,7 +81,7 @@ class Spec:
     Args:
       factory: creates the protocol from keyword options; its name is the protocol's name. An argument
         `learning_rate` is given the local optimizer's schedule, if there is one; that of a user's
-        factory also gets a constant one, unless it has a default other than None.
+        factory also gets a constant one, but neither if it has a default other than None.
       label: its name in plots.
       summary: a clause that says what workers do, for command-line help.
       color: its matplotlib colour.

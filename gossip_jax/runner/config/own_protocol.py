@@ -88,6 +88,8 @@ class ProtocolInfo:
     """`Source.argument_names`."""
     needs_learning_rate: bool = False
     """Whether the factory gets the run's learning rate also if that is constant."""
+    keeps_learning_rate: bool = False
+    """Whether it keeps its default of that argument. Before 0.9.0, the run's schedule replaced that."""
 
     @classmethod
     def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> "ProtocolInfo":
@@ -120,6 +122,7 @@ class ProtocolInfo:
             "options": sorted(options),
             "arguments": source.argument_names(),
             "needs_learning_rate": needs_rate,
+            "keeps_learning_rate": default_rate(spec) is not None,
         }
         try:
             return cls.from_json(found | {"color": to_hex(spec.color)})
@@ -154,6 +157,7 @@ class OwnSpec(Spec):
     source: Source
     num_workers: int
     needs_learning_rate: bool = False
+    keeps_learning_rate: bool = False
     factory: Any = lambda key=None, learning_rate=None, **options: None  # what `build` is offered
 
     @classmethod
@@ -172,6 +176,11 @@ class OwnSpec(Spec):
     def name(self) -> str:
         """NAME of the reference."""
         return self.source.reference.rpartition(":")[2]
+
+    @property
+    def follows_learning_rate(self) -> bool:
+        """See `Spec`."""
+        return not self.keeps_learning_rate
 
     @property
     def kept_at_restart(self) -> tuple[type, ...]:

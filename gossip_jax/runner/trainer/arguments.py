@@ -6,7 +6,7 @@ from typing import Any
 
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.config import Config, own, typed
-from gossip_jax.runner.config.own_protocol import OwnSpec, default_rate, states_dropout
+from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
 from gossip_jax.runner.trainer.optimizer import learning_rate, offered
 from gossip_jax.runner.util.cli import flag
 
@@ -56,13 +56,7 @@ def warnings(config: Config) -> Iterator[str]:
             yield f"without an effect, since {config['compressor']} has no such argument: {ignored}"
     if not isinstance(spec := config.spec, OwnSpec):
         return
-    (theirs, given), name = spec.source.load(), config["protocol"]
-    if (rate := default_rate(theirs)) is not None and "learning_rate" not in given:
-        yield (
-            f"the argument learning_rate of {name} is ambiguous: it is {_text(rate)} if the run's "
-            f"learning rate is constant, and otherwise the run's schedule. For a rate of its own, "
-            f"rename it or give --protocol-args learning_rate=VALUE; for the run's, remove its default"
-        )
+    theirs, name = spec.source.load()[0], config["protocol"]
     if (config.skips_steps or config["on_nan"] in ("isolate", "restart")) and not states_dropout(
         theirs
     ):

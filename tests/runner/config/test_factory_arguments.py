@@ -1,6 +1,7 @@
 """What the factory of a user's protocol, compressor or graph gets, and what it may then do."""
 
 import ast
+import dataclasses
 import functools
 import json
 import sys
@@ -109,7 +110,7 @@ def test_a_run_of_release_0_6_keeps_what_its_factory_got():
 
 @pytest.mark.parametrize("default", [{}, {"learning_rate": None}, {"learning_rate": 0.7}], ids=str)
 @pytest.mark.parametrize("warmup", [0, 2])
-def test_only_a_numeric_default_keeps_a_constant_learning_rate_from_a_factory(default, warmup):
+def test_only_a_numeric_default_keeps_the_runs_learning_rate_from_a_factory(default, warmup):
     def factory(learning_rate):
         rates.append(learning_rate(5) if callable(learning_rate) else learning_rate)
         return gj.local_sgd(1)
@@ -118,8 +119,10 @@ def test_only_a_numeric_default_keeps_a_constant_learning_rate_from_a_factory(de
     protocol = functools.partial(factory, **default)
     config = Config(protocol=protocol, learning_rate=0.25, warmup=warmup).checked()
     make_parts(config.compiled(), config.traced, 10)
+    assert rates[-1] == (0.7 if is_numeric else 0.25)
+    stored = dataclasses.replace(config["protocol_info"], keeps_learning_rate=False)  # as before 0.9.0
+    make_parts(config.replace(protocol_info=stored).compiled(), config.traced, 10)
     assert rates[-1] == (0.7 if is_numeric and not warmup else 0.25)
-    assert ("learning_rate" in "".join(arguments.warnings(config))) == is_numeric
     decided = config.replace(protocol_args=["learning_rate=0.5"])
     make_parts(decided.compiled(), decided.traced, 10)
     assert (rates[-1], [*arguments.warnings(decided)]) == (0.5, [])
