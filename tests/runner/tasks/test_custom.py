@@ -67,7 +67,7 @@ def test_a_run_with_its_own_optimizer_resumes_exactly_and_only_on_the_same_array
     whole = runner.train(task, SMALL.replace(epochs=2, out=tmp_path / "whole"), quiet=True)
     first = runner.train(task, SMALL.replace(out=tmp_path / "parts"), quiet=True)
     changed = dataclasses.replace(task, data=Dataset((X[:200], -Y[:200]), task.data.test))
-    with pytest.raises(ValueError, match="other data"):
+    with pytest.raises(ValueError, match="data has changed"):
         runner.train(changed, Config(resume=first.path, epochs=2), quiet=True)
     assert runner.train(task, Config(resume=first.path, epochs=2), quiet=True).scores == whole.scores
 
@@ -77,12 +77,15 @@ def test_a_run_with_its_own_optimizer_resumes_exactly_and_only_on_the_same_array
 def test_a_run_without_a_checksum_resumes_and_then_has_one(about, tmp_path, monkeypatch):
     data = dataclasses.replace(SLOPE.data, about=about)
     task = dataclasses.replace(SLOPE, data=data)
+    config = Config(
+        workers=2, batch_size=8, steps=3, eval_every=3, backend="vmap", out=tmp_path / "run"
+    )
     with monkeypatch.context() as patch:  # as up to 0.3.0
         patch.setattr(custom, "_load_data", lambda *_, **__: data)
-        path = runner.train(task, STEPS.replace(out=tmp_path / "run"), quiet=True).path
+        path = runner.train(task, config, quiet=True).path
     assert runner.train(task, Config(resume=path, steps=6), quiet=True).record.result.updates == 6
     changed = dataclasses.replace(task, data=dataclasses.replace(data, train=-data.train))
-    with pytest.raises(ValueError, match="other data"):
+    with pytest.raises(ValueError, match="data has changed"):
         runner.train(changed, Config(resume=path, steps=9), quiet=True)
 
 
