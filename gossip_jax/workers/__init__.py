@@ -409,7 +409,8 @@ def _alias(leaf: Any) -> Any:
     """A new array on the same buffers. JAX caches an array's host copy for as long as it lives."""
     if not isinstance(leaf, jax.Array):
         return leaf
-    parts = [shard.data for shard in leaf.addressable_shards]
+    # In jax 0.10.1, `addressable_shards` would put the array into a reference cycle.
+    parts = [*map(leaf.addressable_data, range(len(leaf.sharding.addressable_devices)))]
     return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)
 
 
