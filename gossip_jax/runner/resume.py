@@ -58,7 +58,9 @@ def located(config: Config, given: Config) -> Config:
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if given[name] == DEFAULTS[name])
     kept |= defaults.kept(config.replace(**given.given()), stored.settings())
-    return checked(stored, config.replace(resume=out, out=None, **kept))
+    if config.training.steps is not None:  # they were derived from the steps
+        kept["epochs"] = stored.training.epochs
+    return checked(stored, config.replace(resume=out, out=None, **kept)).checked()
 
 
 def _copy(source: Path, out: Path, may_exist: bool) -> None:

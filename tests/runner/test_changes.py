@@ -1,5 +1,6 @@
 """A stored run is used only for the code and data that made it."""
 
+import importlib
 import json
 import random
 import runpy
@@ -431,4 +432,43 @@ def test_a_changed_task_is_exported_only_if_that_is_accepted_which_the_file_reco
     assert not Path("2.safetensors").exists()
     assert called(export.main, "run", "--accept-changes")[0] == 0
     with safetensors.safe_open("run/model.safetensors", "numpy") as file:
-        assert json.loads(file.metadata()["accepted_changes"]) == ["loss", "frozen parameters"]
+        assert json.loads(file.metadata()["accepted_changes"]) == [
+            "the loss has changed",
+            "the frozen parameters have changed",
+        ]
+
+
+def test_a_tasks_file_is_run_again_in_each_call_since_it_may_read_other_files(edit, table):
+    np.save("x.npy", np.ones(32, np.float32))
+    edit("np.ones(32, np.float32)", "np.load('x.npy')")
+    before, _ = table()
+    np.save("x.npy", np.full(32, 2, np.float32))
+    with pytest.warns(UserWarning, match="the training data .*have changed"):
+        assert table() == (pytest.approx(4 * before), 1)
+
+
+class Shards:
+    def __init__(self, where):
+        self.where = where
+
+    def batches(self):
+        import late_helper
+
+        return late_helper.read(self.where)
+
+
+@pytest.mark.parametrize("where", [Path("shards"), "shards", "./shards", "shards/*/*.npy"])
+def test_a_streams_digest_follows_its_files_and_the_modules_that_it_imports_late(
+    where, edit, monkeypatch
+):
+    monkeypatch.syspath_prepend(".")
+    for folder in ("shards", "elsewhere"):
+        Path(folder).mkdir()
+    Path("shards/linked").symlink_to("../elsewhere")
+    found = []
+    for value, helper in ((1, "read = 1"), (1, "read = 1  # one"), (2, "read = 1"), (2, "read = 2")):
+        np.save("elsewhere/part.npy", value)
+        Path("late_helper.py").write_text(helper)
+        importlib.invalidate_caches()
+        found.append(hashing.of_object(Shards(where)))
+    assert [found.index(one) for one in found] == [0, 0, 2, 3]

@@ -98,3 +98,9 @@ def test_the_command_starts_extends_and_shows_a_run(train_cli, tmp_path):
     assert (tmp_path / "model.safetensors").is_file()
     code, _, message = train_cli(*flags, "--epochs", "2", "--seed", "1")
     assert (code, "--seed is 1, but 0" in message) == (2, True)
+
+
+def test_a_run_that_counts_steps_is_extended_in_a_copy(tmp_path):
+    first = train(out=tmp_path / "first", epochs=20, steps=2, eval_every=2)
+    longer = runner.train(TASK, runner.Config(resume=first, steps=4, out=tmp_path / "copy"), quiet=True)
+    assert [one.updates for one in longer.record.metrics] == [2, 4]

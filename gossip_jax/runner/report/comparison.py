@@ -44,8 +44,8 @@ _MARKS = {
     _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
     _MAY_HAVE_DIVERGED: "a worker was NaN or infinite at the end of a run, or a seed is missing, whose "
     "run may have diverged.",
-    _EDITED: "the code of the task, protocol, compressor or graph was changed between runs, so they "
-    "may not be comparable.",
+    _EDITED: "the code or the data was changed within a run or between runs, or a change could not be "
+    "ruled out, so they may not be comparable.",
     _OTHER_IMAGES: "a run did not have the dataset's standard images and labels, so it is not "
     "comparable with published results.",
 }

@@ -113,7 +113,7 @@ def load(config: Config) -> Dataset | None:
 
 def unreadable(error: Exception) -> Changes:
     """Returns the result of a comparison that has failed."""
-    return Changes((), (("task", f"it cannot be loaded ({error})"),))
+    return Changes((), (("task", f"it cannot be loaded: {error}"),))
 
 
 def accepted_later(record: Record, changes: Changes, now: Identity) -> Record:

@@ -15,10 +15,12 @@ from rich import filesize
 
 import gossip_jax
 from gossip_jax.runner.config import Config, public
+from gossip_jax.runner.config.defaults import idle
 from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import staging
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks.loading import Source, user_code
+from gossip_jax.runner.tasks import custom
+from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords, ownership, strict_json
 from gossip_jax.runner.util.cli import flag
@@ -167,19 +169,18 @@ def write_folder(
             )
     _require_free(path, is_file=False)
     variables = model.variables(frozen=keywords.takes(task.export, "frozen"))
-    offered = {"state": variables.get("state", {}), "frozen": variables.get("frozen")}
+    offered = {"state": variables.get("state", {})}
     offered |= {name: value for name, value in given.items() if value is not None}
     with staging.beside(path) as staged:
         staged.mkdir()
-        with user_code("the task's export function"):
-            keywords.call(task.export, variables["params"], staged, **offered)
+        custom.call_of(task, variables.get("frozen"), "export", variables["params"], staged, **offered)
         for file in staged.rglob(f"*{SUFFIX}"):
             _set_usual_mode(file)
 
 
 def metadata(model: TrainedModel) -> dict[str, str]:
     """Returns the origin and the scores of a model, as the strings that safetensors stores."""
-    settings = public(model.config.settings())
+    settings, unread = public(model.config.settings()), model.config.unused | idle(model.config)
     values = {
         _WRITER: gossip_jax.__version__,
         "replica": "mean" if model.worker is None else f"worker {model.worker}",
@@ -187,13 +188,10 @@ def metadata(model: TrainedModel) -> dict[str, str]:
         "epoch": model.position.epoch,
         "position": model.describe(model.position),
         "protocol": settings["protocol"],
-        "settings": settings,
+        "settings": {name: value for name, value in settings.items() if name not in unread},
     }
     if model.accepted:
-        values["accepted_changes"] = [
-            *model.accepted.changed,
-            *(name for name, _ in model.accepted.unknown),
-        ]
+        values["accepted_changes"] = model.accepted
     if "preprocessing" in model.provenance:
         values["preprocessing"] = model.provenance["preprocessing"]
     values |= {f"test_{name}": score for name, score in model.test_scores.items()}

@@ -40,7 +40,7 @@ class TrainedModel:
       is_scored_mean: whether this is the mean of all active workers, which the run's scores describe.
       validation: the metrics of the checkpoint's epoch, if it was validated.
       provenance: describes the last start or resumption before the checkpoint.
-      accepted: the changes of the task since the run, which the caller has accepted.
+      accepted: the changes of code or data that were accepted, during the run or since.
       warnings: ways in which this model may not be the expected one.
     """
 
@@ -56,7 +56,6 @@ class TrainedModel:
         self._directory = RunDirectory(run, writes=False)
         self.config = self._directory.read_config()
         self.worker, self._accepts_changes = worker, accept_changes
-        self.accepted = Changes()
         self.warnings: list[str] = []
         self._source = _task_source(self.config, task, task_dir)
         self._is_foreign = not (task or self._may_import(task_dir))
@@ -67,6 +66,11 @@ class TrainedModel:
             notes = self._checkpoint.notes
             self.position = self._checkpoint.position
             self.provenance: dict[str, Any] = dict(notes["provenance"][-1])
+            self.accepted = [
+                start["accepted_changes"]
+                for start in notes["provenance"]
+                if "accepted_changes" in start
+            ]
             self._has_x64 = bool(notes.get("settings", {}).get("jax_enable_x64"))
             self.validation = next(
                 (m for m in _metrics(notes) if Position(m.epoch) == self.position), None
@@ -333,7 +337,7 @@ class TrainedModel:
         if found and not self._accepts_changes:
             raise ValueError(found.refusal(f"the run in {self._directory.path}", "undo the change"))
         if found:
-            self.accepted = Changes.of_all([self.accepted, found])
+            self.accepted.append(str(found).partition(": ")[0])  # an error may name a folder
             self.warnings.append(f"{found}, so the run's scores may not be those of this model")
 
     def _path(self, name: str) -> tuple[str | int, ...]:

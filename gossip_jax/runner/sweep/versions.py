@@ -95,11 +95,11 @@ class Matcher:
         assert latest is not None
         if not (found := Changes.of_all(map(self._changes, stored[latest]))):
             return latest, ""
-        aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
         for version, runs in stored.items():
             if version != latest and not any(map(self._changes, runs)):
-                return version, aside
+                return version, f"{found} since the last runs, and earlier ones that fit are used"
         if found.changed:
+            aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
             return self._new_version(row, stored.keys()), aside
         if is_selected and not self._options.accept_changes:
             raise ValueError(

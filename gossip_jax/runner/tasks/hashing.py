@@ -2,15 +2,17 @@
 
 import contextlib
 import dis
+import glob
+import importlib.util
 import inspect
 import os
-import sys
+import re
 import threading
 import weakref
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, TypeGuard
 
 import jax
 import jax.core
@@ -20,7 +22,13 @@ import xxhash
 from jaxtyping import PyTree
 from joblib.hashing import NumpyHasher
 
-from gossip_jax.runner.tasks.sources import is_users, is_users_module, users_classes
+from gossip_jax.runner.tasks.sources import (
+    Sources,
+    is_library,
+    is_users,
+    is_users_module,
+    users_classes,
+)
 
 MAX_FILE_BYTES = 2**31
 """Of the files that one object names. Reading more at every start would take too long."""
@@ -91,8 +99,11 @@ class _Hasher(NumpyHasher):
     def save(self, obj: object) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         if isinstance(obj, np.memmap):
             self._count(obj.nbytes)
-        if (path := _named_path(obj)) is not None:
-            obj = [*self._read(path)]
+        if isinstance(obj, Path | str) and (found := self._read(obj)):
+            obj = found
+        elif users_classes(type(obj)):
+            for value in getattr(obj, "__dict__", {}).values():
+                self._hash.update(b"".join(self._read(Path(value)) if _is_folder(value) else ()))
         super().save(set(obj) if type(obj) is frozenset else obj)  # which joblib sorts
 
     def reducer_override(self, value: object) -> Any:
@@ -100,14 +111,16 @@ class _Hasher(NumpyHasher):
         contents = _contents(value)
         return NotImplemented if contents is None else (tuple, (), contents)
 
-    def _read(self, path: Path) -> Iterator[bytes]:
-        files = [path] if path.is_file() else path.rglob("*")
-        for file in sorted(one for one in files if one.is_file() and self._count(one.stat().st_size)):
-            digest = xxhash.xxh3_64(bytes(file.relative_to(path)))
+    def _read(self, name: Path | str) -> list[bytes]:
+        """Digests each file that a path, a pattern or a string with a slash or a dot stands for."""
+        found = list[bytes]()
+        for relative, file in sorted(one for one in _files(name) if self._count(one[1].stat().st_size)):
+            digest = xxhash.xxh3_64(os.fsencode(relative))
             with file.open("rb") as opened:
                 while chunk := opened.read(_CHUNK):
                     digest.update(chunk)
-            yield digest.digest()
+            found.append(digest.digest())
+        return found
 
     def _count(self, size: int) -> bool:
         self._file_bytes += size
@@ -116,12 +129,26 @@ class _Hasher(NumpyHasher):
         return True
 
 
-def _named_path(value: object) -> Path | None:
-    """Returns the file or folder that a value names. A bare word names none, nor does "." or "/"."""
-    is_path = isinstance(value, Path) or (isinstance(value, str) and ("/" in value or "." in value))
-    if not (is_path and os.path.exists(path := str(value))):
-        return None
-    return None if Path.cwd().is_relative_to(os.path.realpath(path)) else Path(path)
+def _files(name: Path | str) -> Iterator[tuple[str, Path]]:
+    """Yields files with their names below the one given. "." and the folders above it hold none."""
+    text = str(name)
+    if not (isinstance(name, Path) or "/" in text or "." in text) or "\0" in text:
+        return
+    if os.path.isfile(text):
+        yield "", Path(text)
+    elif os.path.isdir(text) and not Path.cwd().is_relative_to(os.path.realpath(text)):
+        for folder, _, names in os.walk(text, followlinks=True):
+            files = (Path(folder, one) for one in names)
+            yield from ((str(one.relative_to(text)), one) for one in files if one.is_file())
+    elif re.fullmatch(r"[^*]*[^*/]/.*\*.*|[^*/]*\*[^/]*\.\w+", text):  # such as data/* or *.npy
+        yield from (
+            (one.name, one) for one in map(Path, glob.iglob(text, recursive=True)) if one.is_file()
+        )
+
+
+def _is_folder(value: object) -> TypeGuard[str]:
+    """Returns whether a variable holds a bare word that names a folder."""
+    return isinstance(value, str) and not {*value} & {*"./"} and os.path.isdir(value)
 
 
 def _contents(value: object) -> list[object] | None:
@@ -172,11 +199,13 @@ def _code(code: CodeType, function: FunctionType, enclosed: Iterable[object]) ->
         if isinstance(value, CodeType):
             yield from _code(value, function, enclosed)
         elif one.opname == "LOAD_GLOBAL":
-            yield (value := function.__globals__.get(value, value))
+            value = function.__globals__.get(value, value.encode())
+            yield Path(value) if _is_folder(value) else value
             modules += [value] * isinstance(value, ModuleType)
         elif one.opname == "IMPORT_NAME":
-            modules += filter(None, [sys.modules.get(value)])
-            yield value
+            file = getattr(importlib.util.find_spec(value), "origin", None) or ""
+            is_own = file.endswith(".py") and not is_library(file)
+            yield Sources.of(Path(file), Path(file).parent).digest if is_own else value.encode()
         elif one.opcode in dis.hasname:
             found = [
                 vars(module)[value]

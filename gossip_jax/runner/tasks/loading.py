@@ -116,18 +116,20 @@ def digest_of(reference: str, directory: Path | None) -> str | None:
 
 
 def forget_edited() -> None:
-    """Has the files that were edited since their import be imported again. Call it between runs."""
-    for key, (_, sources) in [*_imported.items()]:
-        if sources is not None and sources.have_changed:
-            del _imported[key]
-            _load.cache_clear()
+    """Has the user's code run again, since it may read other files now. Call it between runs.
+
+    A FILE.py is always imported anew. A MODULE stays, as in Python, unless it was edited.
+    """
+    _load.cache_clear()
+    for (location, directory), (_, sources) in [*_imported.items()]:
+        if sources is not None and (location.endswith(".py") or sources.have_changed):
+            del _imported[location, directory]
             _forget(sources)
 
 
 def forget_tasks() -> None:
-    """Frees the tasks that functions have returned, with their data, unless there is only one."""
-    if _load.cache_info().currsize > 1:
-        _load.cache_clear()
+    """Frees the tasks that functions have returned, with their data."""
+    _load.cache_clear()
 
 
 def _forget(sources: Sources) -> None:

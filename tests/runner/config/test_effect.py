@@ -181,7 +181,7 @@ CHANGES = {
     "steps": (3, {}),
     "batch_size": (4, {}),
     "aggregate_statistics": ("rank0", {}),
-    "shuffle_intervals": (True, {"steps": 8}),
+    "shuffle_intervals": (True, {"steps": 8, "eval_every": 8}),
     "seed": (1, {}),
     "optimizer": ("adam", {}),
     "optimizer_args": (("b1=0.5",), {"optimizer": "adam"}),

@@ -12,7 +12,7 @@ from flax import nnx
 from safetensors.numpy import load_file
 
 from gossip_jax import runner
-from gossip_jax.runner.tasks import fingerprint
+from gossip_jax.runner.trainer.identity import Identity
 from tests.support.commands import ROOT
 
 X = np.random.default_rng(0).normal(2, 1, size=(64, 4)).astype(np.float32)
@@ -153,13 +153,17 @@ def test_bad_arguments_are_named(given, says):
         from_nnx(**given).init(KEY)
 
 
-def test_the_digest_of_a_task_follows_its_model_and_not_its_use():
+def test_the_identity_of_a_task_follows_its_model_and_not_its_use():
     def of_width(width):
         return from_nnx(lambda rngs: nnx.Linear(4, width, rngs=rngs))
 
+    def parts(task):
+        config = runner.Config(task="task", task_object=task, batch_size=8).checked()
+        return Identity(config, config.load(), config.task.frozen).parts(2)
+
     used = of_width(4)
     call(used, "score")
-    assert fingerprint.of(used) == fingerprint.of(of_width(4)) != fingerprint.of(of_width(1))
+    assert parts(used) == parts(of_width(4)) != parts(of_width(1))
 
 
 @pytest.mark.slow
