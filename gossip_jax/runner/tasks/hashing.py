@@ -200,8 +200,9 @@ def _code(code: CodeType, function: FunctionType, enclosed: Iterable[object]) ->
             yield from _code(value, function, enclosed)
         elif one.opname == "LOAD_GLOBAL":
             value = function.__globals__.get(value, value.encode())
+            if isinstance(value, ModuleType):
+                modules.append(value)
             yield Path(value) if _is_folder(value) else value
-            modules += [value] * isinstance(value, ModuleType)
         elif one.opname == "IMPORT_NAME":
             file = getattr(importlib.util.find_spec(value), "origin", None) or ""
             is_own = file.endswith(".py") and not is_library(file)
