@@ -6,7 +6,7 @@ W workers are R replicas on each of D devices. `jax.vmap` binds an axis within a
 axis "workers". Worker d R + r is replica r of device d.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -110,7 +110,7 @@ def stack_replicas(array: Array, workers: Axis) -> Array:
     """Returns the arrays of all workers on this device, [R, ...]."""
     if workers.replicas is None:
         return array[None]
-    if _device_axes() and varying_over(lax.axis_index(_device_axes()[0])):
+    if _device_axes() and would_vary_over(lambda: lax.axis_index(_device_axes()[0])):
         raise ValueError(
             f"the workers of the axis {workers.replicas!r} are under jax.vmap inside jax.shard_map, "
             f"where JAX cannot combine their values: give jax.shard_map check_vma=False"
@@ -186,6 +186,16 @@ def compiled_for() -> str:
 def varying_over(tree: Any) -> frozenset[str]:
     """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
     return frozenset(name for leaf in jax.tree.leaves(tree) for name in _mesh.varying_axes(leaf))
+
+
+def would_vary_over(make: Callable[[], Array]) -> frozenset[str]:
+    """`varying_over(make())`, without adding that value to the program.
+
+    jax 0.10.1 cannot lower an outer `axis_index` inside a nested shard_map, even an unused one.
+    """
+    found = set[str]()
+    jax.eval_shape(lambda: found.update(varying_over(make())))
+    return frozenset(found)
 
 
 def on_all_shards(flag: Array, axis_name: AxisName) -> Array:

@@ -224,14 +224,14 @@ def varying(tree: Any, axis_name: AxisName) -> Any:
     leaves whose type has to change get one. So do 16-bit floats: without it, XLA may skip their
     rounding in a worker's own arithmetic, and equal replicas would seem to differ.
     """
-    always = axis.worker_index(axis_name) >= 0
-    axes = axis.varying_over(always)
+    always = functools.cache(lambda: axis.worker_index(axis_name) >= 0)
+    axes = axis.would_vary_over(lambda: axis.worker_index(axis_name))
 
     def typed(leaf: Array) -> Array:
         is_typed = isinstance(leaf, Array) and (not axes or axes <= axis.varying_over(leaf))
         if is_typed and leaf.dtype not in (jnp.bfloat16, jnp.float16):
             return leaf
         # `jnp.where` would return an empty array as it is.
-        return jnp.where(always, leaf, leaf) if jnp.size(leaf) else lax.select(always, leaf, leaf)
+        return jnp.where(always(), leaf, leaf) if jnp.size(leaf) else lax.select(always(), leaf, leaf)
 
     return jax.tree.map(typed, tree)
