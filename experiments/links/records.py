@@ -67,7 +67,9 @@ def settings(config: Config, rate: str, accuracy: float, straggler: float) -> di
 
 def _timed(of_run: dict[str, Any]) -> dict[str, Any]:
     """Leaves out the settings with corrected defaults, which change nothing in this study's runs."""
-    return {name: value for name, value in of_run.items() if name not in BEFORE_0_9_0}
+    return {
+        name: value for name, value in of_run.items() if name == "routes" or name not in BEFORE_0_9_0
+    }
 
 
 def write(path: Path, record: LinkRecord) -> None:

@@ -50,13 +50,8 @@ def losses_in_plain_jax(config, server_optimizer):
     stream = partition(config, dataset, key).stream
 
     def batch(site, step):
-        first = step - (step - 1) % EPOCH
-        read = stream.batches(site, 50, first, EPOCH, BATCH, config["seed"])
-        order = jax.random.permutation(
-            keys.derive(key, keys.Purpose.SHUFFLE, first, site), EPOCH * BATCH
-        )
-        chosen = np.asarray(order).reshape(EPOCH, BATCH)[step - first]
-        return {name: np.concatenate(read[name])[chosen] for name in "xy"}
+        read = stream.batches(site, 50, step, 1, BATCH, config["seed"])
+        return {name: read[name][0] for name in "xy"}
 
     server = clinics.init(keys.derive(key, keys.Purpose.INITIALISE))
     server_state, clients, losses = server_optimizer.init(server[0]), {}, []

@@ -61,6 +61,7 @@ def test_every_protocol_of_0_2_0_is_stored():
 
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize(("version", "name"), marked(ALL))
+@jax.numpy_dtype_promotion("standard")  # optax's schedules mix int32 and float
 def test_a_stored_state_loads(version, name, stored):
     directory = RunDirectory(stored(version, name))
     config = directory.read_config()

@@ -65,10 +65,10 @@ def test_a_compiled_program_has_each_route_once_for_each_message(name):
 )
 @pytest.mark.slow
 def test_sixteen_workers_compile_to_one_exchange_per_route(name, routes):
-    """Lowered for sixteen abstract devices; by default the routes of K_16 are matchings."""
+    """Lowered for sixteen abstract devices."""
     mesh = AbstractMesh((16,), ("workers",), axis_types=(AxisType.Auto,))
     draw = {
-        "peers over matchings": lambda w: gj.uniform_peers(w, 0.5),
+        "peers over matchings": lambda w: gj.uniform_peers(w, 0.5, routes="matchings"),
         "pairing": lambda w: gj.pairing(w, 1.0),
     }.get(name, DRAWS[name])(16)
     assert draw.graph.num_routes == routes

@@ -1,9 +1,12 @@
 """Runs recorded from other projects' code (torchft, MaxText, PyTorch, SGP and more) replay to 1e-5."""
 
 import importlib.util
+from types import SimpleNamespace
 
 import jax
 import pytest
+
+import gossip_jax as gj
 
 TRACES = (
     "qgm_quasi_global_lr_drop",
@@ -27,6 +30,11 @@ def replay(shared):
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     protocol_of = module.protocol_of
+    schedules = {
+        "every": gj.schedules.static,
+        "in_turn": gj.schedules.round_robin,
+    }  # the recipes' names
+    module.gj = SimpleNamespace(**{name: getattr(gj, name) for name in gj.__all__}, **schedules)
 
     def with_own_rate(recipe, local):
         """The script would replace NoLoCo's outer learning rate by the local one."""

@@ -201,6 +201,7 @@ def test_the_task_of_another_users_run_is_imported_only_if_it_is_named(
     assert not Path("imported").exists()
 
     monkeypatch.undo()
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "another user"))
     assert runner.load_model(tmp_path / "run", task=private_task).keys() == {"params", "frozen"}
     config = tmp_path / "run/config.json"

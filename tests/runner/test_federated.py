@@ -29,6 +29,7 @@ TASK = runner.Task(  # a site's examples are all the same, so their order does n
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("devices", "is_heavy"), [(1, False), (3, False), (2, True)])
+@pytest.mark.filterwarnings("ignore:a worker reads about")
 def test_a_run_equals_fedavg_in_numpy(devices, is_heavy, tmp_path, monkeypatch):
     monkeypatch.setattr(program, "_place", lambda *_: gj.place(12, devices=jax.devices()[:devices]))
     if is_heavy:

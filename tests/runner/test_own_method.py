@@ -174,7 +174,7 @@ def test_what_would_be_silently_wrong_gets_a_warning(parts, settings, warning):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:without an effect")
+@pytest.mark.filterwarnings("ignore:without an effect", "ignore:3 of the 403 training examples")
 def test_a_model_that_is_loaded_without_its_classes_warns():
     class Model(NamedTuple):
         weight: jnp.ndarray

@@ -54,7 +54,7 @@ def test_each_process_scores_on_its_own_file_and_resumes_only_with_it(fork, tmp_
     assert result.scores["aggregate_loss"] == pytest.approx((losses[0] + 2 * losses[1]) / 3)
     codes, output = launch(["1", "30"], "--resume", out, "--steps", "4")
     assert 0 not in codes
-    assert "the training data has changed" in output
+    assert "data has changed" in output
     codes, output = launch(["1", "20"], "--resume", out, "--steps", "4")
     assert codes == [0, 0], output
 

@@ -27,6 +27,7 @@ from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, di
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.util import progress
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
 
@@ -147,7 +148,10 @@ class Matcher:
     def _identity(self, config: Config) -> Identity | None:
         """Returns None for a published dataset that is not here. Raises ValueError or OSError."""
         if (source := config.source) not in self.datasets:
-            if source in self._absent or (dataset := changes.load(config)) is None:
+            if source in self._absent:
+                return None
+            progress.note(f"reading {config.task.name}")
+            if (dataset := changes.load(config)) is None:
                 self._absent.add(source)
                 return None
             self.datasets[source] = dataset, Programs(dataset)

@@ -102,6 +102,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:wire_bits=4 sends 100%")
 def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
     join, bits = asynchronous.LocalGroup.join, []
 

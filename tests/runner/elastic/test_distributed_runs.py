@@ -257,7 +257,8 @@ def test_a_loss_within_a_snapshot_does_not_cost_the_others_theirs(fault, fork, t
     """JAX aborts the other trainer in the middle of its copy, and the coordinator halts it."""
     die, go_on = tmp_path / "die", tmp_path / "go on"
     faults = {"in_snapshot": (3, die, fault)}, {"in_snapshot": (3, go_on, None)}
-    processes = Run(fork, f"{TWO} --checkpoint-every 4", tmp_path / "two", *faults)
+    flags = f"{TWO} --checkpoint-every 4 --validate-every 4"  # a best validation would be saved too
+    processes = Run(fork, flags, tmp_path / "two", *faults)
     for process in processes:
         process.expect("within the snapshot")
     die.touch()

@@ -224,7 +224,7 @@ def test_a_standalone_coordinator_outlives_everything_of_process_0(fork, monkeyp
 
 def test_process_0_says_if_slurm_would_end_its_coordinator(fork, monkeypatch):
     monkeypatch.setenv("SLURM_STEP_ID", "0")
-    run = Run(fork, "", host="127.0.0.1")
+    run = Run(fork, "", host="127.0.0.2")
     assert run.codes() == [0]
     run[0].expect("SLURM step of process 0.*launch --coordinator-only PORT")
 

@@ -32,7 +32,7 @@ class Stream:
         return np.full((num_steps, batch_size, 1), worker + 1, np.float32)
 
 task = Task(
-    data=Dataset(train=Stream(), test=np.zeros((8, 1), np.float32)),
+    data=Dataset(train=Stream(), test=np.zeros((8, 1), "f"), validation=np.zeros((4, 1), "f")),
     init=lambda key: {"w": jnp.zeros(3)},
     loss=lambda params, x: jnp.mean((params["w"] - x.mean()) ** 2),
 )

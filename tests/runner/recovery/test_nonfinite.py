@@ -80,7 +80,7 @@ def programs(digits) -> Programs:
             patched.setattr(program, "make_learner", make_learner)
             return make_program(made, *arguments)
 
-    make_healthy = program.make_learner
+    make_healthy, call.digests = program.make_learner, made.digests
     return call  # pyright: ignore[reportReturnType]
 
 

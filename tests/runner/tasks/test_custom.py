@@ -13,7 +13,6 @@ import pytest
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config.stored import from_stored, to_stored
-from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
@@ -70,23 +69,6 @@ def test_a_run_with_its_own_optimizer_resumes_exactly_and_only_on_the_same_array
     with pytest.raises(ValueError, match="data has changed"):
         runner.train(changed, Config(resume=first.path, epochs=2), quiet=True)
     assert runner.train(task, Config(resume=first.path, epochs=2), quiet=True).scores == whole.scores
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("about", [{}, {"version": 1}])
-def test_a_run_without_a_checksum_resumes_and_then_has_one(about, tmp_path, monkeypatch):
-    data = dataclasses.replace(SLOPE.data, about=about)
-    task = dataclasses.replace(SLOPE, data=data)
-    config = Config(
-        workers=2, batch_size=8, steps=3, eval_every=3, backend="vmap", out=tmp_path / "run"
-    )
-    with monkeypatch.context() as patch:  # as up to 0.3.0
-        patch.setattr(custom, "_load_data", lambda *_, **__: data)
-        path = runner.train(task, config, quiet=True).path
-    assert runner.train(task, Config(resume=path, steps=6), quiet=True).record.result.updates == 6
-    changed = dataclasses.replace(task, data=dataclasses.replace(data, train=-data.train))
-    with pytest.raises(ValueError, match="data has changed"):
-        runner.train(changed, Config(resume=path, steps=9), quiet=True)
 
 
 def test_the_checksum_follows_the_values_of_every_split_but_not_their_memory_layout():

@@ -373,6 +373,6 @@ def test_a_run_on_an_npz_learns_and_resumes_only_on_the_same_content(train_cli, 
     assert json.loads(Path("run/result.json").read_text())["result"]["aggregate_accuracy"] > 0.9
     np.savez("a.npz", x=x + 1, y=y)
     code, _, said = train_cli("--resume", "run", "--epochs", "4")
-    assert (code, "other data" in said) == (2, True)
+    assert (code, "data has changed" in said) == (2, True)
     np.savez_compressed("a.npz", x=x, y=y)
     assert train_cli("--resume", "run", "--epochs", "4")[0] == 0

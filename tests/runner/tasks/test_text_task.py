@@ -252,7 +252,7 @@ def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(optimised
     file.write_bytes(LETTERS.upper())
     code, _, said = train_cli("--resume", "run", "--epochs", "4")
     assert code == 2
-    assert "belongs to a run on other data" in said
+    assert "data has changed" in said
     file.write_bytes(LETTERS)
     renamed = file.rename(file.with_name("renamed.txt")).name
     assert train_cli("--resume", "run", "--epochs", "4", "--text-file", renamed)[0] == 0

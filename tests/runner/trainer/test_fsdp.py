@@ -30,6 +30,7 @@ def trained(config):
     [{"protocol": "diloco", "period": 2, "accumulate": 2}, {"protocol": "elastic_gossip", "p": 0.5}],
     ids=lambda settings: settings["protocol"],
 )
+@pytest.mark.filterwarnings("ignore:with only . synchronisation")
 def test_a_sharded_run_that_is_resumed_equals_an_unsharded_one(tmp_path, protocol):
     config = SETTINGS.replace(learning_rate=0.05, **protocol)
     plain = trained(config.replace(out=tmp_path / "plain"))
