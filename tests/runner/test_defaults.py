@@ -93,7 +93,7 @@ def test_the_best_model_is_that_of_the_best_validation(settings, stop, monkeypat
     if settings.pop("is_large", None) is not None:  # it is then not held in memory
         monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", 0)
     held_out = np.full(8, 0.5, np.float32)  # the centre passes it on its way from 1 to 0
-    task = dataclasses.replace(CENTRE, data=Dataset(0 * X, X, validation=held_out))
+    task = dataclasses.replace(CENTRE, data=Dataset(0 * X, held_out, validation=held_out))
     run = train(task, epochs=12, learning_rate=0.05, callback=lambda one: one.epoch == stop, **settings)
     losses = [one.scores["validation_loss_aggregate"] for one in run.record.metrics]
     assert np.argmin(losses) == 2

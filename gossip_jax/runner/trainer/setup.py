@@ -61,6 +61,7 @@ class Setup(NamedTuple):
     shards: Any  # see `Partition`
     batch: Any  # the shapes of one worker's batch
     validation: Any
+    has_validation: bool  # if not, the test set is scored in its place, and selects nothing
     test: Any
     updates_per_epoch: int
     about: dict[str, Any]  # identifies the data in records
@@ -103,11 +104,6 @@ class Setup(NamedTuple):
     def is_streamed(self) -> bool:
         """Whether the task provides its own stream, whose data may differ between processes."""
         return self.stream is not None and not isinstance(self.stream, ShardStream)
-
-    @property
-    def has_validation(self) -> bool:
-        """False if the test set is scored during the run for want of one. It then selects nothing."""
-        return self.validation is not self.test
 
     @property
     def has_own_data(self) -> bool:
@@ -227,6 +223,7 @@ def set_up(
         shards=parts.shards,
         batch=_batch_shapes(parts, settings, first),
         validation=parts.validation,
+        has_validation=dataset.validation is not None or parts.validation is not dataset.test,
         test=dataset.test,
         updates_per_epoch=parts.updates_per_epoch,
         about=about,

@@ -137,7 +137,7 @@ def test_a_test_set_is_found_under_its_other_names_but_not_in_a_run_of_0_8(name)
 
 def test_a_copy_of_the_test_set_is_not_validated_on():
     copied = load(save(x_val=GREY[TEST], y_val=LABELS[TEST]))
-    assert copied.validation is copied.test
+    assert copied.validation is None
 
 
 @pytest.mark.parametrize(
