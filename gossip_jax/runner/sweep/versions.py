@@ -70,11 +70,12 @@ class Matcher:
             stored = self._stored(table, row, folders)
             is_selected = labels is None or row.label in labels
             version, note = self._version(row, stored, latest.get(row.label), is_selected)
-            length = Length.of(self._options.config_of(row)) if is_selected else None
+            config = self._options.config_of(row) if is_selected else row.config
+            length = Length.of(config) if is_selected else None
             runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
             kept = {name: value for run in runs for name, value in run.kept.items()}
             rows.append(dataclasses.replace(row, version=version, kept=(*kept.items(),)))
-            for text in filter(None, (note, defaults.described(kept) if kept else "")):
+            for text in filter(None, (note, defaults.described(kept, config))):
                 notes.setdefault(text, []).append(row.label)
         for text, named in notes.items():
             self.warnings.append(

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.tasks import registry, shards
 
 _BEFORE_0_7_0 = {"layerwise": False, "share_statistics": False}
 BEFORE_0_9_0 = {
@@ -44,7 +45,14 @@ def kept(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def described(settings: Mapping[str, Any]) -> str:
-    """Returns a note about the result of `kept`."""
-    listed = ", ".join(f"{name} = {json.dumps(value)}" for name, value in settings.items())
+def described(settings: Mapping[str, Any], config: Config) -> str:
+    """Returns a note about those results of `kept` that can affect the runs, or "" if none can."""
+    is_idle = {
+        "partial_reader": registry.is_published(config["task"], config["dataset"])
+        and not config["text_file"],
+        "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
+    }
+    shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]
+    if not (listed := ", ".join(shown)):
+        return ""
     return f"the runs began with the defaults of an earlier release, and keep them: {listed}"
