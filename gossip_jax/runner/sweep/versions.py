@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import os
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +29,7 @@ from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.cli import BrokenPipeSafeStream
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
 
@@ -151,7 +153,7 @@ class Matcher:
         if (source := config.source) not in self.datasets:
             if source in self._absent:
                 return None
-            progress.note(f"reading {config.task.name}")
+            progress.note(f"reading {config.task.name}", BrokenPipeSafeStream(sys.stdout))
             if (dataset := changes.load(config)) is None:
                 self._absent.add(source)
                 return None

@@ -4,7 +4,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from gossip_jax.runner.util.streams import Say
 
@@ -16,12 +16,12 @@ _SHARE_OF_TIME = 0.1  # of the time since the start, if that is longer: keeps lo
 _listeners: list[Say] = []
 
 
-def note(message: str) -> None:
-    """Prints a line, unless it is `redirected`."""
+def note(message: str, file: Any = None) -> None:
+    """Prints a line, by default to standard error, unless it is `redirected`."""
     if _listeners:
         _listeners[-1](message)
     else:
-        print(message, file=sys.stderr, flush=True)
+        print(message, file=file or sys.stderr, flush=True)
 
 
 @contextlib.contextmanager
