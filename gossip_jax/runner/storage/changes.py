@@ -106,7 +106,7 @@ def load(config: Config) -> Dataset | None:
     try:
         return config.replace(download=False).load()
     except ValueError:
-        if registry.is_published(config.data.task, config.data.dataset) and not config.data.text_file:
+        if registry.is_published(config.data.task, config.data.dataset, config.data.text_file):
             return None
         raise
 

@@ -121,9 +121,7 @@ class Matcher:
     def _new_version(self, row: Row, taken: Collection[str]) -> str:
         """Returns a name from the row's identity, which processes with other code will not choose."""
         config = self._options.placed(row.config)
-        is_ours = (
-            registry.is_published(config.data.task, config.data.dataset) and not config["text_file"]
-        )
+        is_ours = registry.is_published(config.data.task, config.data.dataset, config.data.text_file)
         if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
             return ""
         now = self._identity_or_none(config)

@@ -21,9 +21,9 @@ def is_built_in(task: str | None) -> bool:
     return task in (None, finetuning.TASK)
 
 
-def is_published(task: str | None, dataset: str) -> bool:
-    """Returns whether `--task` and `--dataset` name data that is the same for everyone."""
-    return task is None and dataset in TASKS
+def is_published(task: str | None, dataset: str, text_file: object) -> bool:
+    """Returns whether the settings of these names select data that is the same for everyone."""
+    return task is None and dataset in TASKS and not text_file
 
 
 def arguments_of(task: str | None) -> Arguments:

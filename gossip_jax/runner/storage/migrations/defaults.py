@@ -48,8 +48,7 @@ def kept(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
 def described(settings: Mapping[str, Any], config: Config) -> str:
     """Returns a note about those results of `kept` that can affect the runs, or "" if none can."""
     is_idle = {
-        "partial_reader": registry.is_published(config["task"], config["dataset"])
-        and not config["text_file"],
+        "partial_reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
     }
     shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]
