@@ -45,6 +45,10 @@ class Dataset:
         """JSON values that the user of an exported model needs to prepare its inputs."""
         return {}
 
+    def selects_by(self, validation: PyTree) -> bool:
+        """Returns whether these examples may select a model. A test set in their place may not."""
+        return self.validation is not None or validation is not self.test
+
 
 class Examples(NamedTuple):
     """Labelled images. Once sharded, they have a leading axis of W workers."""
@@ -73,6 +77,10 @@ class Images(Dataset):
             "std": list(self.std),
             "classes": list(self.classes or range(self.num_classes)),
         }
+
+    def selects_by(self, validation: PyTree) -> bool:
+        """Returns False for the test set, also if a file has repeated it as its validation set."""
+        return validation is not self.test
 
 
 def batch_shapes(examples: PyTree, size: int) -> PyTree:

@@ -223,7 +223,7 @@ def set_up(
         shards=parts.shards,
         batch=_batch_shapes(parts, settings, first),
         validation=parts.validation,
-        has_validation=dataset.validation is not None or parts.validation is not dataset.test,
+        has_validation=dataset.selects_by(parts.validation),
         test=dataset.test,
         updates_per_epoch=parts.updates_per_epoch,
         about=about,

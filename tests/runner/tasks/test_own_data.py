@@ -135,9 +135,10 @@ def test_a_test_set_is_found_under_its_other_names_but_not_in_a_run_of_0_8(name)
     assert_holds(load("a.npz"), GREY)
 
 
-def test_a_copy_of_the_test_set_is_not_validated_on():
+def test_a_copy_of_the_test_set_selects_nothing_and_costs_no_training_examples():
     copied = load(save(x_val=GREY[TEST], y_val=LABELS[TEST]))
-    assert copied.validation is None
+    assert copied.validation is not None
+    assert not copied.selects_by(copied.validation)
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
     if test is None:
         test, validation = validation, None
     elif validation and not is_partial and all(map(np.array_equal, test, validation)):
-        validation = None  # the trainer then holds out a part of the training set
+        validation = test  # see `Images.selects_by`
     if test is None or validation is not None:
         train = data.take(train, np.random.default_rng(0).permutation(len(train.label)))
     if test is None:
