@@ -25,7 +25,8 @@ import numpy as np
 import optax
 import tyro
 
-from gossip_jax import checks, runner
+from gossip_jax import runner
+from gossip_jax._base import checks
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.util import cache, memory

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import tyro
 
-from gossip_jax.runner.elastic import launcher
+from gossip_jax.cluster import launcher
 from gossip_jax.runner.util.cli import announce, make_console, reported
 
 FORMAT = re.compile(r'\{"answer": -?\d+\}')

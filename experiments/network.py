@@ -17,9 +17,9 @@ from experiments.links import records as link_records
 from experiments.links import report as link_report
 from experiments.links.namespaces import UNLIMITED, bits_per_second, require_tools
 from experiments.links.worker import Job
+from gossip_jax.cluster import launcher
+from gossip_jax.cluster.straggler import check_slowdown
 from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
-from gossip_jax.runner.elastic import launcher
-from gossip_jax.runner.elastic.straggler import check_slowdown
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY

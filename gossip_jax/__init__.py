@@ -1,30 +1,15 @@
 """Decentralised training in JAX: gossip protocols as optax gradient transformations."""
 
-from gossip_jax import (
-    absence,
-    compression,
-    functional,
-    graphs,
-    health,
-    keys,
-    limits,
-    metrics,
-    migration,
-    overlap,
-    protocols,
-    schedules,
-    spec,
-    traffic,
-    training,
-)
-from gossip_jax._core._protocol import Protocol
-from gossip_jax.axis import worker_index
-from gossip_jax.decentralise import DecentralisedState, decentralise
-from gossip_jax.delayed import InFlight, delayed
+from gossip_jax import compression, functional, graphs, protocols, schedules, spec
+from gossip_jax._base import keys, limits
+from gossip_jax._base.axis import worker_index
+from gossip_jax._training import absence, health, metrics, migration, overlap, training
+from gossip_jax._training.decentralise import DecentralisedState, decentralise
+from gossip_jax._training.migration import upgrade_state
+from gossip_jax._training.stacked import stacked
+from gossip_jax._training.workers import IdleDevicesWarning, Mapped, Placement, place
 from gossip_jax.graphs import Graph
-from gossip_jax.migration import upgrade_state
 from gossip_jax.mixing import mixing_matrix
-from gossip_jax.optimizer import apply_gradients
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.protocols.all_reduce import all_reduce
 from gossip_jax.protocols.choco import ChocoState, choco
@@ -46,10 +31,11 @@ from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState, quasi_g
 from gossip_jax.protocols.slowmo import slowmo
 from gossip_jax.protocols.sparse_loco import SparseState, sparse_loco
 from gossip_jax.protocols.streaming_diloco import StreamingState, streaming_diloco
-from gossip_jax.rounds import Round, in_contact, initiated
-from gossip_jax.schedules import CommunicationSchedule, pairing, uniform_peers
-from gossip_jax.stacked import stacked
-from gossip_jax.workers import IdleDevicesWarning, Mapped, Placement, place
+from gossip_jax.schedules import CommunicationSchedule, pairing, rounds, traffic, uniform_peers
+from gossip_jax.schedules.rounds import Round, in_contact, initiated
+from gossip_jax.spec._delayed import InFlight, delayed
+from gossip_jax.spec._optimizer import apply_gradients
+from gossip_jax.spec._protocol import Protocol
 
 __version__ = "0.9.0"
 
@@ -110,6 +96,7 @@ __all__ = [
     "protocols",
     "push_sum",
     "quasi_global_momentum",
+    "rounds",
     "schedules",
     "slowmo",
     "sparse_loco",

@@ -6,7 +6,7 @@ from jax import Array
 from jaxtyping import Float, Num
 
 from gossip_jax.graphs import measures
-from gossip_jax.rounds import (
+from gossip_jax.schedules.rounds import (
     EVERY_ROUTE,
     Round,
     RouteIndex,

@@ -208,7 +208,7 @@ def _signal_handlers_restored() -> Iterator[None]:
 def _programs_kept(request, monkeypatch) -> None:
     """Keeps the programs that a Python call would free, since later tests would compile them again."""
     if not request.node.get_closest_marker("frees_memory"):
-        monkeypatch.setattr("gossip_jax.runner.caller.free_memory", lambda: None)
+        monkeypatch.setattr("gossip_jax.runner.run.caller.free_memory", lambda: None)
 
 
 @pytest.fixture(scope="module")

@@ -25,14 +25,14 @@ import jax
 import numpy as np
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network, set_link
-from gossip_jax.runner.elastic.address import free_port
-from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
-from gossip_jax.runner.recovery import restore
+from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.util.address import free_port
 
 ROOT = Path(__file__).parents[1]
 ENVIRONMENT = os.environ | {

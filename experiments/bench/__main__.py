@@ -30,8 +30,8 @@ from experiments.bench import (
     tpu,
 )
 from experiments.bench.limits import Rates
-from gossip_jax import checks, traffic
-from gossip_jax.limits import checked_workers
+from gossip_jax._base import checks
+from gossip_jax._base.limits import checked_workers
 from gossip_jax.runner.config import ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.storage.provenance import describe_environment
@@ -46,6 +46,7 @@ from gossip_jax.runner.util.cli import (
 )
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
+from gossip_jax.schedules import traffic
 
 Section = Literal[
     "steps",

@@ -57,9 +57,9 @@ def _ours(job: Job, tokens: np.ndarray) -> Callable[[], object]:
     from jaxtyping import PyTree
 
     from gossip_jax.cli.finetune import _LARGEST_KEPT
-    from gossip_jax.runner.tasks.pretrained.model import Pretrained
-    from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
-    from gossip_jax.runner.tasks.pretrained.task import Finetuning
+    from gossip_jax.finetune.model import Pretrained
+    from gossip_jax.finetune.settings import FinetuneConfig
+    from gossip_jax.finetune.task import Finetuning
     from gossip_jax.runner.util import memory, xla
 
     memory.reuse_freed_blocks(_LARGEST_KEPT)

@@ -19,9 +19,9 @@ import tyro
 
 from experiments.bench import commands, finetuning, tables
 from experiments.bench.finetune_worker import PEFT, TRL
-from gossip_jax import checks
+from gossip_jax._base import checks
+from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.runner.storage import provenance
-from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.cli import announce, flag, make_console, reported
 from gossip_jax.runner.util.files import write_atomically

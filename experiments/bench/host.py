@@ -19,7 +19,8 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax import axis, functional, runner
+from gossip_jax import functional, runner
+from gossip_jax._base import axis
 from gossip_jax.runner.trainer.steps import workload
 
 _BATCH, _EPOCHS, _P, _MOMENTUM = 128, 7, 1 / 32, 0.9

@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import tyro
 
-from gossip_jax import checks
-from gossip_jax.runner.elastic.snapshots import SnapshotStore
+from gossip_jax._base import checks
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _ARRAYS = 100
 

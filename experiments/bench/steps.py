@@ -15,13 +15,15 @@ import gossip_jax as gj
 from experiments.bench import floor, limits
 from experiments.bench.limits import Rates
 from experiments.bench.timing import in_turn, ratio
-from gossip_jax import keys, traffic, training
+from gossip_jax._base import keys
+from gossip_jax._training import training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from gossip_jax.runner.util import xla
+from gossip_jax.schedules import traffic
 
 IMAGE, NUM_INPUTS, CLASSES = (28, 28, 1), 28 * 28, 10  # MNIST's
 BATCH = 32  # per worker, as in the thesis with four workers

@@ -13,7 +13,9 @@ from jax.experimental import topologies
 from jax.sharding import NamedSharding, PartitionSpec
 
 import gossip_jax as gj
-from gossip_jax import graphs, keys, training
+from gossip_jax import graphs
+from gossip_jax._base import keys
+from gossip_jax._training import training
 from gossip_jax.runner.config import Config, ProtocolName
 
 TOPOLOGIES = {4: "2x2", 8: "2x4", 16: "4x4", 32: "4x8", 64: "8x8"}  # of v5e, by number of workers

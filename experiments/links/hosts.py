@@ -11,7 +11,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from experiments.links.namespaces import DEVICE, ROOT, address, inside, network
-from gossip_jax.runner.elastic import launcher
+from gossip_jax.cluster import launcher
 
 COORDINATOR = f"{address(0)}:29400"
 """A free port of host 0: no other process is in its namespace."""

@@ -22,20 +22,20 @@ from experiments.links import records as link_records
 from experiments.links.hosts import BYTES_SENT, COORDINATOR
 from experiments.links.namespaces import DEVICE, UNLIMITED, bits_per_second
 from experiments.links.records import LinkRecord
-from gossip_jax import training
+from gossip_jax._training import training
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.config import Config, typed
-from gossip_jax.runner.elastic.group import ProcessGroup
-from gossip_jax.runner.elastic.options import ProcessOptions
-from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress, set_up
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import cache, memory, numerics
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules.traffic import Traffic
 
 _VALIDATION_EXAMPLES = 1_000  # few, because validation is frequent; its time is not measured
 _MAX_INTERVAL = 100  # steps; within an interval, workers that do not communicate wait for nobody

@@ -20,7 +20,7 @@ from experiments.links.namespaces import require_tools
 from experiments.race import data, heats, records, report, tuning
 from experiments.race.entrants import ALONE, DEFAULT_ENTRANTS, ENTRANTS, GRIDS, LINKS
 from experiments.race.records import Course, Race
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import lock_directory, make_directory

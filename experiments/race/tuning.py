@@ -10,7 +10,7 @@ import numpy as np
 from experiments.race.data import WORKERS, Data, Examples
 from experiments.race.entrants import COMMON, LINKS, Settings
 from experiments.race.records import Course, Trial
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data, shards
 from gossip_jax.runner.tasks.images import datasets

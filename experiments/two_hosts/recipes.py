@@ -8,7 +8,7 @@ import tyro
 
 from experiments.two_hosts.runs import Measured, run, write_page
 from experiments.two_hosts.task import documentation
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import make_directory, write_atomically
@@ -56,7 +56,7 @@ def main(steps: int = 40, out: Path = Path("runs/recipes")) -> None:
 def _local_folder(model: str) -> Path:
     """Downloads a Hub model, because the namespaces have no route to the Hub."""
     extras.require("huggingface_hub", "finetune", _PROGRAM)
-    from gossip_jax.runner.tasks.pretrained import hub  # it needs the extra
+    from gossip_jax.finetune import hub  # it needs the extra
 
     return hub.fetch(model, None, (hub.CONFIG, *hub.TOKENIZER_FILES, *hub.WEIGHT_FILES)).absolute()
 

@@ -13,7 +13,7 @@ import msgspec
 
 from experiments.links import hosts
 from experiments.links.namespaces import UNLIMITED, require_tools
-from gossip_jax.runner.elastic import launcher
+from gossip_jax.cluster import launcher
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.results import EpochMetrics, Result

@@ -4,7 +4,7 @@ import abc
 from collections.abc import Callable
 from typing import Any
 
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.asynchronous.coded import CodedSnapshot
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event

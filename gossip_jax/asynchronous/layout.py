@@ -14,7 +14,7 @@ import numpy as np
 from jax import Array
 from jax.core import Tracer
 
-from gossip_jax import wire
+from gossip_jax._base import wire
 from gossip_jax.asynchronous.messages import Signature
 from gossip_jax.asynchronous.rule import correction
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import jax
 
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.group import Group
 from gossip_jax.asynchronous.messages import Message

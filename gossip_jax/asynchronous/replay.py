@@ -4,7 +4,7 @@ import collections
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
 from gossip_jax.asynchronous.events import Event
 from gossip_jax.asynchronous.layout import Layout, Snapshot

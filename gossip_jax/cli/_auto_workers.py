@@ -3,10 +3,10 @@
 import dataclasses
 from typing import TypeVar
 
-from gossip_jax.runner import frontend, resume
+from gossip_jax.cluster import discovery, division, hardware
+from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.runner.config.groups import AsynchronousConfig, OutputConfig, TrainingConfig
-from gossip_jax.runner.elastic import discovery, division, hardware
-from gossip_jax.runner.elastic.options import AUTO, ProcessOptions
+from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.util.cli import reported
 
 _Training = TypeVar("_Training", bound=TrainingConfig)

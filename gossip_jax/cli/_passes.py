@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from gossip_jax.cluster import survey
+from gossip_jax.cluster.messages import Data
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.finetune import readers, settings
+from gossip_jax.finetune.readers import Text
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic import survey
-from gossip_jax.runner.elastic.messages import Data
-from gossip_jax.runner.elastic.options import ProcessOptions
-from gossip_jax.runner.tasks.pretrained import readers, settings
-from gossip_jax.runner.tasks.pretrained.readers import Text
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import announce
 

@@ -9,10 +9,10 @@ import tyro
 from matplotlib.figure import Figure
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config, ProtocolName
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
-from gossip_jax.runner.console.display import result_grid
+from gossip_jax.runner.run import frontend
+from gossip_jax.runner.run.console.display import result_grid
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.data import Dataset

@@ -12,13 +12,13 @@ import numpy as np
 import tyro
 from rich.filesize import decimal
 
+from gossip_jax.cluster import discovery
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.doctor import agreement, compute, suggestion, timing, watchdog
-from gossip_jax.runner.elastic import discovery
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.elastic.options import ProcessOptions
-from gossip_jax.runner.elastic.runtime import supervise
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer import layout
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import memory, numerics, plugins
 from gossip_jax.runner.util.cli import (
     announce,

@@ -11,7 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import tyro
 
 from gossip_jax.cli import _auto_workers, _passes, train
-from gossip_jax.runner import resume
+from gossip_jax.cluster import discovery
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.finetune import readers, settings
+from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.runner.config import DEFAULTS, Config
 from gossip_jax.runner.config.groups import (
     AsynchronousConfig,
@@ -22,17 +25,14 @@ from gossip_jax.runner.config.groups import (
     TrainingConfig,
 )
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
-from gossip_jax.runner.elastic import discovery
-from gossip_jax.runner.elastic.options import ProcessOptions
+from gossip_jax.runner.run import resume
 from gossip_jax.runner.tasks import paths
-from gossip_jax.runner.tasks.pretrained import readers, settings
-from gossip_jax.runner.tasks.pretrained.settings import FinetuneConfig
 from gossip_jax.runner.tasks.records import hub as datasets
 from gossip_jax.runner.util import cache, extras, memory
 from gossip_jax.runner.util.cli import IntOrAuto, announce, flag, make_console, reported
 
 if TYPE_CHECKING:
-    from gossip_jax.runner.tasks.pretrained.task import Finetuning
+    from gossip_jax.finetune.task import Finetuning
 
 _LARGEST_KEPT = 2**27  # bytes of a freed block: for a large model, memory matters more than speed
 _PROGRAM = "gossip-jax finetune"
@@ -226,8 +226,11 @@ def _new_run(options: Options) -> tuple[Config, ProcessOptions]:
 
 def _read(options: Options, must_fit: bool = False) -> tuple["Finetuning", _passes.Reading]:
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
-    from gossip_jax.runner.tasks.pretrained import lora, task  # these need the extra
-    from gossip_jax.runner.tasks.pretrained.model import Pretrained
+    from gossip_jax.finetune import (
+        lora,  # these need the extra
+        task,  # these need the extra
+    )
+    from gossip_jax.finetune.model import Pretrained
 
     own, config = lora.pinned(options.finetuning), _configured(options, options.training.steps)
     finetuning = task.Finetuning(Pretrained(options.model, own.revision or None), own)
@@ -240,7 +243,7 @@ def _read(options: Options, must_fit: bool = False) -> tuple["Finetuning", _pass
 
 def _fetch_weights(finetuning: "Finetuning", is_dry_run: bool, is_new: bool) -> None:
     """Downloads the weights. Raises ValueError if a new run cannot learn the model's template."""
-    from gossip_jax.runner.tasks.pretrained import hub
+    from gossip_jax.finetune import hub
 
     base = finetuning.base
     if not is_dry_run:
@@ -333,7 +336,7 @@ def _show_data(
     finetuning: "Finetuning", config: Config, options: Options, must_fit: bool = False
 ) -> _passes.Reading:
     """Reads the data and prints what it holds."""
-    from gossip_jax.runner.tasks.pretrained import splits, summary
+    from gossip_jax.finetune import splits, summary
 
     data, epochs, batch_size = config.data, options.training.epochs, config.training.batch_size
     if epochs is not None and not 0 < epochs <= 1e6:
@@ -353,7 +356,7 @@ def _show_data(
 
 
 def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
-    from gossip_jax.runner.tasks.pretrained import hub
+    from gossip_jax.finetune import hub
 
     stored = resume.stored_config(path)
     if stored.data.task != settings.TASK:
@@ -388,8 +391,8 @@ def _resumed_run(path: Path, arguments: Sequence[str] | None) -> Config:
     if options.training.epochs is not None and config["steps"] != stored["steps"]:
         raise ValueError("give --steps or --epochs, not both")
     if options.text.dry_run or options.training.epochs is not None:
-        from gossip_jax.runner.tasks.pretrained import task
-        from gossip_jax.runner.tasks.pretrained.model import Pretrained
+        from gossip_jax.finetune import task
+        from gossip_jax.finetune.model import Pretrained
 
         finetuning = task.Finetuning(Pretrained(model, own.revision or None), own)
         text, epochs = _show_data(finetuning, config, options).text, options.training.epochs
@@ -423,7 +426,7 @@ def _settings_of(group: object) -> dict[str, Any]:
 
 def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
     """Lets the run be resumed and exported from any directory."""
-    from gossip_jax.runner.tasks.pretrained import hub, task
+    from gossip_jax.finetune import hub, task
 
     if own.eval_file and not datasets.is_name(Path(own.eval_file)):
         own = dataclasses.replace(own, eval_file=str(Path(own.eval_file).absolute()))

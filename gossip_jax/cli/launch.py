@@ -9,18 +9,12 @@ from typing import Annotated
 
 import tyro
 
-from gossip_jax import checks
-from gossip_jax.runner.elastic import gpus, launcher
-from gossip_jax.runner.elastic.address import (
-    ALL_INTERFACES,
-    Address,
-    free_port,
-    listen,
-    listening_address,
-)
-from gossip_jax.runner.elastic.coordinator import serve
-from gossip_jax.runner.elastic.secret import shared_secret
-from gossip_jax.runner.elastic.straggler import check_slowdown
+from gossip_jax._base import checks
+from gossip_jax.cluster import gpus, launcher
+from gossip_jax.cluster.coordinator import serve
+from gossip_jax.cluster.secret import shared_secret
+from gossip_jax.cluster.straggler import check_slowdown
+from gossip_jax.runner.util.address import ALL_INTERFACES, Address, free_port, listen, listening_address
 from gossip_jax.runner.util.cli import announce, make_console, reported
 from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
 

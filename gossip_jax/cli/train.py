@@ -14,22 +14,21 @@ import jax
 import tyro
 
 from gossip_jax.cli import _auto_workers
-from gossip_jax.runner import frontend, resume
+from gossip_jax.cluster import continuation, discovery, division
+from gossip_jax.cluster.options import AUTO, ProcessOptions
+from gossip_jax.cluster.runtime import supervise
+from gossip_jax.cluster.supervisor import Rescue
 from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config, portable
 from gossip_jax.runner.config.defaults import describe, undescribed
-from gossip_jax.runner.elastic import continuation, discovery, division
-from gossip_jax.runner.elastic.group import DisagreementError, ProcessGroup
-from gossip_jax.runner.elastic.options import AUTO, ProcessOptions
-from gossip_jax.runner.elastic.runtime import supervise
-from gossip_jax.runner.elastic.snapshots import SnapshotStore
-from gossip_jax.runner.elastic.supervisor import Rescue
-from gossip_jax.runner.recovery import snapshots
+from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
+from gossip_jax.runner.storage.recovery import snapshots
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import UserCodeError, in_child
+from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics, xla
 from gossip_jax.runner.util.cli import (
     announce,
@@ -39,6 +38,7 @@ from gossip_jax.runner.util.cli import (
     require_devices,
 )
 from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.snapshots import SnapshotStore
 from gossip_jax.runner.util.stopwatch import Stopwatch, seconds_of_process
 
 _PROGRAM = "gossip-jax train"

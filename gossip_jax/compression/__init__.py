@@ -16,7 +16,7 @@ import numpy as np
 from jax import Array, lax
 from jax.typing import DTypeLike
 
-from gossip_jax import checks, limits
+from gossip_jax._base import checks, limits
 from gossip_jax.compression import _bitpack, _select
 from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
 from gossip_jax.compression._derivative import as_bytes

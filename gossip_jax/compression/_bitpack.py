@@ -8,7 +8,7 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Int32
 
-from gossip_jax import axis
+from gossip_jax._base import axis
 
 _MAX_COMPARED = 16  # up to so many candidates, comparing with each is faster than a search
 

@@ -11,9 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import axis
-from gossip_jax._util._groups import concatenated
-from gossip_jax._util._mesh import inner_axes
+from gossip_jax._base import axis
+from gossip_jax._base._groups import concatenated
+from gossip_jax._base._mesh import inner_axes
 
 
 @dataclasses.dataclass(frozen=True)

@@ -8,8 +8,8 @@ import numpy as np
 from jax import Array, lax
 from jaxtyping import Float, Int32
 
-from gossip_jax import axis
-from gossip_jax._util._mesh import inner_axes
+from gossip_jax._base import axis
+from gossip_jax._base._mesh import inner_axes
 from gossip_jax.compression import _bitpack
 
 _MAX_SEARCHED = 4096  # entries of a block

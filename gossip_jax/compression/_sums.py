@@ -9,8 +9,8 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jaxtyping import UInt8
 
-from gossip_jax._util._groups import for_each_row
-from gossip_jax._util._mesh import inner_axes
+from gossip_jax._base._groups import for_each_row
+from gossip_jax._base._mesh import inner_axes
 from gossip_jax.compression import Compressor, _TopK
 
 

@@ -17,14 +17,13 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax import axis, wire
-from gossip_jax._util import _finite
-from gossip_jax._util._typing import jitted
-from gossip_jax.axis import AxisName
+from gossip_jax._base import _finite, axis, wire
+from gossip_jax._base._typing import jitted
+from gossip_jax._base.axis import AxisName
 from gossip_jax.exchange._collectives import all_gather, mean
 from gossip_jax.exchange._conditional import varying, when
 from gossip_jax.exchange._fold import fold_received
-from gossip_jax.rounds import Round
+from gossip_jax.schedules.rounds import Round
 
 __all__ = [
     "Combine",

@@ -10,9 +10,8 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jax.typing import ArrayLike
 
-from gossip_jax import axis, keys
-from gossip_jax._util import _groups
-from gossip_jax._util._mesh import inner_axes, with_auto_axes
+from gossip_jax._base import _groups, axis, keys
+from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._transport import Read, Swap, Transport
 

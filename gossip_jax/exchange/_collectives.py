@@ -8,10 +8,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax import axis, wire
-from gossip_jax._util import _finite, _groups
-from gossip_jax._util._mesh import inner_axes
-from gossip_jax.axis import Axis, AxisName, replica_rows, stack_replicas
+from gossip_jax._base import _finite, _groups, axis, wire
+from gossip_jax._base._mesh import inner_axes
+from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
 from gossip_jax.exchange._conditional import varying
 from gossip_jax.exchange._transport import uses_gloo
 

@@ -12,9 +12,9 @@ from jax.custom_batching import custom_vmap
 from jax.extend.core import Jaxpr
 from jaxtyping import Bool
 
-from gossip_jax import axis
-from gossip_jax._util._typing import PyTree
-from gossip_jax.axis import AxisName
+from gossip_jax._base import axis
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
 
 
 def when(

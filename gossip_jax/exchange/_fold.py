@@ -10,14 +10,14 @@ import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
 
-from gossip_jax import axis
-from gossip_jax._util._typing import PyTree
-from gossip_jax.axis import AxisName
+from gossip_jax._base import axis
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
 from gossip_jax.exchange._coding import Coder, shared_noise
 from gossip_jax.exchange._conditional import cond, for_first, varying
 from gossip_jax.exchange._plan import Part, Plan, plan_exchange
 from gossip_jax.exchange._transport import Swap, Transport
-from gossip_jax.rounds import Round, axes_of_runs, routes_in_use
+from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 
 _Fold = Callable[[list[Array], ArrayLike], list[Array]]
 """(totals, route) -> totals"""

@@ -24,7 +24,7 @@ import numpy as np
 from jax import Array
 from jaxtyping import Float32, Int32, Key, UInt8
 
-from gossip_jax._util import _finite
+from gossip_jax._base import _finite
 
 _SIDE = 64
 BLOCK = _SIDE**2

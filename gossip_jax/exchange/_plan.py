@@ -10,14 +10,13 @@ from typing import Literal
 
 from jax import Array
 
-from gossip_jax import axis
-from gossip_jax._util import _groups
-from gossip_jax._util._groups import Groups
-from gossip_jax._util._mesh import inner_axes
-from gossip_jax.axis import Axis
+from gossip_jax._base import _groups, axis
+from gossip_jax._base._groups import Groups
+from gossip_jax._base._mesh import inner_axes
+from gossip_jax._base.axis import Axis
 from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._transport import uses_gloo
-from gossip_jax.rounds import Round
+from gossip_jax.schedules.rounds import Round
 
 _MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
 

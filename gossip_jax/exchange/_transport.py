@@ -10,8 +10,8 @@ import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
 
-from gossip_jax import axis, wire
-from gossip_jax.axis import Axis, replica_rows
+from gossip_jax._base import axis, wire
+from gossip_jax._base.axis import Axis, replica_rows
 from gossip_jax.exchange._conditional import switch
 from gossip_jax.graphs import routing
 from gossip_jax.graphs._graph import Graph

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import numpy as np
 from jaxtyping import Bool, Float64, Int, Int32
 
-from gossip_jax import limits
-from gossip_jax._util._typing import Values
+from gossip_jax._base import limits
+from gossip_jax._base._typing import Values
 
 
 class Graph:

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from gossip_jax import checks, limits
+from gossip_jax._base import checks, limits
 from gossip_jax.graphs._graph import Graph, check_size
 from gossip_jax.graphs.complete import matchings
 

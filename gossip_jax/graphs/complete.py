@@ -7,7 +7,7 @@ from typing import Literal, get_args
 import numpy as np
 from jaxtyping import Int
 
-from gossip_jax import limits
+from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph, check_size, read_only
 
 Routes = Literal["auto", "pairs", "matchings"]

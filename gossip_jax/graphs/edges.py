@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax import limits
+from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph
 
 _Arcs = dict[tuple[int, int], object]  # weights, by (source, receiver)

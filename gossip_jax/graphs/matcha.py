@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float64
 
-from gossip_jax import checks, limits
+from gossip_jax._base import checks, limits
 from gossip_jax.graphs._graph import Graph, read_only
 
 _STEPS = 500  # of the ascent; more do not change the result noticeably

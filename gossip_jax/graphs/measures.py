@@ -5,7 +5,7 @@ import functools
 import numpy as np
 from jaxtyping import Float, Float64
 
-from gossip_jax import limits
+from gossip_jax._base import limits
 from gossip_jax.graphs._graph import Graph
 
 

@@ -4,7 +4,7 @@ import functools
 
 import numpy as np
 
-from gossip_jax import checks, limits
+from gossip_jax._base import checks, limits
 from gossip_jax.graphs._graph import Graph, with_equal_weights
 
 

@@ -8,9 +8,10 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from gossip_jax import axis, exchange
-from gossip_jax._util._mesh import inner_axes, with_auto_axes
-from gossip_jax._util._typing import PyTree
+from gossip_jax import exchange
+from gossip_jax._base import axis
+from gossip_jax._base._mesh import inner_axes, with_auto_axes
+from gossip_jax._base._typing import PyTree
 from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
 from gossip_jax.compression._derivative import refusing_derivative
 from gossip_jax.compression._grouped import grouped

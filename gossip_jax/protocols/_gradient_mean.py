@@ -8,8 +8,9 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import axis, exchange
-from gossip_jax._core import _accumulation, _arguments
+from gossip_jax import exchange
+from gossip_jax._base import axis
+from gossip_jax.spec import _accumulation, _arguments
 
 _LOCAL_VALUES = ("value", "grad")
 """The extra arguments in which optax's optimizers take a worker's loss and gradient."""

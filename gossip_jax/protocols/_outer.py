@@ -12,15 +12,15 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import axis, checks, traffic, wire
-from gossip_jax._core import _arguments, _in_place
-from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax._util import _finite, _groups
-from gossip_jax._util._typing import PyTree
+from gossip_jax._base import _finite, _groups, axis, checks, wire
+from gossip_jax._base._typing import PyTree
 from gossip_jax.exchange._conditional import varying, when_in_stages
 from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.protocols._fragments import Piece, write_pieces
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.spec import _arguments, _in_place
+from gossip_jax.spec._protocol import Protocol, Turns
 
 OuterStep = Callable[..., tuple[Any, Any]]
 """(values, state, round) -> (new values, new state), with values in float32 or wider."""

@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from gossip_jax import checks, exchange, keys, traffic
+from gossip_jax import exchange
+from gossip_jax._base import checks, keys
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -15,9 +16,10 @@ from gossip_jax.protocols._compressed import (
     compressed_mean,
     make_compressor,
 )
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE
-from gossip_jax.traffic import Traffic
 
 OPTIONS = (
     WIRE_DTYPE,

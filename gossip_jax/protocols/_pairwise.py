@@ -9,11 +9,11 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import checks, exchange, wire
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol, SendReceive
-from gossip_jax._util import _finite
-from gossip_jax.rounds import EVERY_ROUTE, Round, RouteIndex
+from gossip_jax import exchange
+from gossip_jax._base import _finite, checks, wire
+from gossip_jax.schedules.rounds import EVERY_ROUTE, Round, RouteIndex
+from gossip_jax.spec import _arguments
+from gossip_jax.spec._protocol import Protocol, SendReceive
 
 Rows = Callable[[RouteIndex], Array]
 """Computes rows of the weights, so that the routes that are not in use cost nothing."""

@@ -12,13 +12,14 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Float
 
-from gossip_jax import axis, checks, exchange, traffic, wire
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol, SendReceive
-from gossip_jax._util import _finite
+from gossip_jax import exchange
+from gossip_jax._base import _finite, axis, checks, wire
 from gossip_jax.mixing import gather_by_route
-from gossip_jax.rounds import Round, initiated, received
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round, initiated, received
+from gossip_jax.schedules.traffic import Traffic
+from gossip_jax.spec import _arguments
+from gossip_jax.spec._protocol import Protocol, SendReceive
 
 
 class PushState(NamedTuple):

@@ -7,11 +7,12 @@ from typing import Any
 
 import optax
 
-from gossip_jax import axis, exchange, traffic
-from gossip_jax._core import _arguments, _order
-from gossip_jax._core._protocol import Protocol
+from gossip_jax import exchange
+from gossip_jax._base import axis
 from gossip_jax.protocols._gradient_mean import behind_all_reduce
-from gossip_jax.spec import Spec
+from gossip_jax.schedules import traffic
+from gossip_jax.spec import Spec, _arguments, _order
+from gossip_jax.spec._protocol import Protocol
 
 
 def all_reduce(axis_name: str = "workers") -> Protocol:

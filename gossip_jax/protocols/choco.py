@@ -13,13 +13,11 @@ from jax.tree_util import Partial
 from jax.typing import ArrayLike
 from jaxtyping import Key
 
-from gossip_jax import axis, checks, exchange, keys, traffic
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol
-from gossip_jax._util import _groups
-from gossip_jax._util._finite import without_masks
-from gossip_jax._util._mesh import with_auto_axes
-from gossip_jax._util._typing import PyTree, jitted
+from gossip_jax import exchange
+from gossip_jax._base import _groups, axis, checks, keys
+from gossip_jax._base._finite import without_masks
+from gossip_jax._base._mesh import with_auto_axes
+from gossip_jax._base._typing import PyTree, jitted
 from gossip_jax.compression import Compressor
 from gossip_jax.compression._grouped import grouped
 from gossip_jax.mixing import graph_weights
@@ -31,8 +29,10 @@ from gossip_jax.protocols._compressed import (
     make_compressor,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, updated_params, updates_towards
-from gossip_jax.rounds import Round, routes_in_use
-from gossip_jax.spec import Option, Spec
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round, routes_in_use
+from gossip_jax.spec import Option, Spec, _arguments
+from gossip_jax.spec._protocol import Protocol
 
 
 class ChocoState(NamedTuple):

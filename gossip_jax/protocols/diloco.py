@@ -10,7 +10,6 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Key
 
-from gossip_jax._core._protocol import Protocol, allowing_sampling, allowing_weights
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _outer_mean
 from gossip_jax.protocols._outer import (
@@ -21,9 +20,10 @@ from gossip_jax.protocols._outer import (
     periodic,
 )
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
-from gossip_jax.rounds import Round
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.traffic import Traffic
+from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights
 
 
 class OuterState(NamedTuple):

@@ -6,12 +6,12 @@ atc:  θ_i ← Σ_k w_ik (θ_k + u_k)
 
 from typing import Any, Literal, get_args
 
-from gossip_jax import traffic
-from gossip_jax._core._protocol import Protocol
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._pairwise import Rows, mixing
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
+from gossip_jax.spec._protocol import Protocol
 
 Order = Literal["awc", "atc"]
 

@@ -14,15 +14,15 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import axis, checks, exchange, traffic, wire
-from gossip_jax._core import _arguments, _in_place
-from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax._util import _finite
-from gossip_jax.optimizer import Apply
+from gossip_jax import exchange
+from gossip_jax._base import _finite, axis, checks, wire
 from gossip_jax.protocols import _outer
-from gossip_jax.rounds import Round
-from gossip_jax.spec import Option, Spec, communication_period, moving_rate
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
+from gossip_jax.spec import Option, Spec, _arguments, _in_place, communication_period, moving_rate
+from gossip_jax.spec._optimizer import Apply
+from gossip_jax.spec._protocol import Protocol, Turns
 
 Phase = Literal["together", "staggered"]
 

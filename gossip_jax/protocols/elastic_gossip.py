@@ -11,16 +11,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax import checks, traffic
-from gossip_jax._core._protocol import Protocol, allowing_weights
+from gossip_jax._base import checks
 from gossip_jax.exchange import _lattice
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import symmetrise
 from gossip_jax.protocols._pairwise import Rows, mixing
-from gossip_jax.rounds import Round, contacts_on
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round, contacts_on
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
-from gossip_jax.traffic import Traffic
+from gossip_jax.spec._protocol import Protocol, allowing_weights
 
 
 def elastic_gossip(

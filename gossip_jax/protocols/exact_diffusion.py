@@ -14,14 +14,13 @@ import numpy as np
 import optax
 
 from gossip_jax import exchange
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import mixing_matrix_of
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes
-from gossip_jax.spec import Option, Spec
-from gossip_jax.traffic import point_to_point
+from gossip_jax.schedules.traffic import point_to_point
+from gossip_jax.spec import Option, Spec, _arguments
+from gossip_jax.spec._protocol import Protocol
 
 Weights = Literal["half", "whole"]
 

@@ -5,9 +5,9 @@ every s pushes ½ w_s:   θ_r ← (w_r θ_r + Σ_s w_s θ_s) / (w_r + Σ_s w_s),
 
 from typing import Any
 
-from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import _pushing
 from gossip_jax.spec import WIRE_DTYPE, Spec
+from gossip_jax.spec._protocol import Protocol
 
 
 def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:

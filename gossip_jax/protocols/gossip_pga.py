@@ -7,14 +7,14 @@ from typing import Any
 
 import optax
 
-from gossip_jax import traffic
-from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax.optimizer import Apply
 from gossip_jax.protocols.dpsgd import dpsgd
 from gossip_jax.protocols.local_sgd import averaging, count_traffic
-from gossip_jax.rounds import Round, routes_in_use
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round, routes_in_use
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
-from gossip_jax.traffic import Traffic
+from gossip_jax.spec._optimizer import Apply
+from gossip_jax.spec._protocol import Protocol, Turns
 
 
 def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:

@@ -9,13 +9,13 @@ from typing import Any, Literal
 from jax import Array
 from jax.typing import DTypeLike
 
-from gossip_jax import traffic
-from gossip_jax._core._protocol import Protocol
-from gossip_jax._util._typing import PyTree
+from gossip_jax._base._typing import PyTree
 from gossip_jax.mixing import gather_by_route, received
 from gossip_jax.protocols._pairwise import mixing
-from gossip_jax.rounds import Round, initiated
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round, initiated
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
+from gossip_jax.spec._protocol import Protocol
 
 
 def gossiping_sgd(

@@ -9,15 +9,15 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from gossip_jax import axis, exchange
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol
-from gossip_jax.health import is_finite
+from gossip_jax import exchange
+from gossip_jax._base import axis
+from gossip_jax._base._finite import is_finite
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes, updated_params
-from gossip_jax.rounds import Round
-from gossip_jax.spec import Option, Spec
-from gossip_jax.traffic import point_to_point
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import point_to_point
+from gossip_jax.spec import Option, Spec, _arguments
+from gossip_jax.spec._protocol import Protocol
 
 Tracked = Literal["updates", "gradients"]
 

@@ -9,13 +9,14 @@ import jax
 import optax
 from jax import Array
 
-from gossip_jax import checks, exchange, traffic, wire
-from gossip_jax._core._protocol import Protocol, allowing_sampling, allowing_weights
-from gossip_jax._util import _finite
+from gossip_jax import exchange
+from gossip_jax._base import _finite, checks, wire
 from gossip_jax.protocols._outer import float32_shapes, periodic
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Spec, communication_period
-from gossip_jax.traffic import Traffic
+from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights
 
 
 def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:

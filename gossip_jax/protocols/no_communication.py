@@ -7,10 +7,10 @@ import functools
 
 import optax
 
-from gossip_jax import traffic
-from gossip_jax._core._protocol import Protocol
-from gossip_jax.optimizer import Apply, apply_gradients
+from gossip_jax.schedules import traffic
 from gossip_jax.spec import Spec
+from gossip_jax.spec._optimizer import Apply, apply_gradients
+from gossip_jax.spec._protocol import Protocol
 
 
 def no_communication() -> Protocol:

@@ -10,13 +10,15 @@ import jax
 import jax.numpy as jnp
 from jax import Array
 
-from gossip_jax import checks, exchange, traffic
-from gossip_jax._core._protocol import Protocol
+from gossip_jax import exchange
+from gossip_jax._base import checks
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._outer import SGD_DEFAULTS, float32_copy, float32_shapes, periodic
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.traffic import Traffic
+from gossip_jax.spec._protocol import Protocol
 
 
 class NolocoState(NamedTuple):

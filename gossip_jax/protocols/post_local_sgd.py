@@ -11,16 +11,16 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import checks, traffic
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax.optimizer import Apply
+from gossip_jax._base import checks
 from gossip_jax.protocols._gradient_mean import behind_all_reduce
 from gossip_jax.protocols._outer import float32_shapes
 from gossip_jax.protocols.local_sgd import averaging
-from gossip_jax.rounds import Round
-from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
+from gossip_jax.spec import Option, Spec, _arguments, communication_period
+from gossip_jax.spec._optimizer import Apply
+from gossip_jax.spec._protocol import Protocol, Turns
 
 
 def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Protocol:

@@ -8,9 +8,9 @@ from typing import Any
 import jax
 from jax import Array
 
-from gossip_jax._core._protocol import Protocol
 from gossip_jax.protocols import _pushing
 from gossip_jax.spec import WIRE_DTYPE, Spec
+from gossip_jax.spec._protocol import Protocol
 
 
 def push_sum(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:

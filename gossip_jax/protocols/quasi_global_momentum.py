@@ -10,13 +10,13 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import checks, exchange
-from gossip_jax._core import _arguments
-from gossip_jax._core._protocol import Protocol
+from gossip_jax import exchange
+from gossip_jax._base import checks
 from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _outer
-from gossip_jax.spec import WIRE_DTYPE, Option, Spec
-from gossip_jax.traffic import point_to_point
+from gossip_jax.schedules.traffic import point_to_point
+from gossip_jax.spec import WIRE_DTYPE, Option, Spec, _arguments
+from gossip_jax.spec._protocol import Protocol
 
 
 class QuasiGlobalState(NamedTuple):

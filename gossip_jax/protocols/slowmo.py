@@ -10,12 +10,13 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax import checks, exchange
-from gossip_jax._core._protocol import Protocol
+from gossip_jax import exchange
+from gossip_jax._base import checks
 from gossip_jax.protocols import local_sgd
 from gossip_jax.protocols._outer import SGD_DEFAULTS
 from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
+from gossip_jax.spec._protocol import Protocol
 
 
 def slowmo(

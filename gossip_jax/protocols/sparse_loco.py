@@ -12,8 +12,7 @@ import jax.numpy as jnp
 from jax import Array
 from jaxtyping import Key
 
-from gossip_jax import checks, keys, traffic
-from gossip_jax._core._protocol import Protocol, allowing_weights
+from gossip_jax._base import checks, keys
 from gossip_jax.compression import Compressor, top_k
 from gossip_jax.protocols._compressed import (
     COMPRESSION,
@@ -22,8 +21,10 @@ from gossip_jax.protocols._compressed import (
     make_compressor,
 )
 from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
-from gossip_jax.rounds import Round
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
+from gossip_jax.spec._protocol import Protocol, allowing_weights
 
 
 class SparseState(NamedTuple):

@@ -16,13 +16,11 @@ import optax
 from jax import Array
 from jaxtyping import Key
 
-from gossip_jax import checks, exchange, limits, traffic
-from gossip_jax._core import _arguments, _in_place
-from gossip_jax._core._protocol import Protocol, Turns
-from gossip_jax._util import _finite
-from gossip_jax._util._mesh import with_auto_axes
+from gossip_jax import exchange
+from gossip_jax._base import _finite, checks, limits
+from gossip_jax._base._mesh import with_auto_axes
+from gossip_jax._training.migration import _note_fragments, upgrade_state
 from gossip_jax.compression import Compressor
-from gossip_jax.migration import _note_fragments, upgrade_state
 from gossip_jax.protocols import _fragment_optimizer, _outer, _outer_mean
 from gossip_jax.protocols._fragments import (
     Pattern,
@@ -36,9 +34,11 @@ from gossip_jax.protocols._fragments import (
 from gossip_jax.protocols._outer import Replica
 from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
 from gossip_jax.protocols.diloco import DEFAULTS, OUTER, check_outer, nesterov
-from gossip_jax.rounds import Round
-from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic
+from gossip_jax.spec import Option, Spec, _arguments, _in_place, communication_period
+from gossip_jax.spec._protocol import Protocol, Turns
 
 _NAME = "streaming_diloco"
 

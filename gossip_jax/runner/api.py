@@ -13,10 +13,10 @@ import jax
 from rich.console import Console
 
 from gossip_jax.compression import Compressor
-from gossip_jax.runner import caller, frontend, resume
 from gossip_jax.runner.asynchronous import pool
 from gossip_jax.runner.config import Config, own
-from gossip_jax.runner.console import python_terms
+from gossip_jax.runner.run import caller, frontend, resume
+from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.trained_model import TrainedModel

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_jax.runner.console import python_terms
+from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.tasks.data import Dataset, Examples
 from gossip_jax.runner.tasks.images import datasets
 

@@ -8,13 +8,14 @@ from typing import Literal
 
 from rich.console import Console
 
-from gossip_jax.runner import caller
+from gossip_jax._training.workers import Backend
 from gossip_jax.runner.config import OnNan, values
-from gossip_jax.runner.console import python_terms
-from gossip_jax.runner.console.display import cell_of
 from gossip_jax.runner.report import single_runs, terminal
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
+from gossip_jax.runner.run import caller
+from gossip_jax.runner.run.console import python_terms
+from gossip_jax.runner.run.console.display import cell_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import command, table_dict, table_file
 from gossip_jax.runner.sweep.options import TableOptions
@@ -25,7 +26,6 @@ from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.files import require_local
-from gossip_jax.workers import Backend
 
 _Path = str | os.PathLike[str]
 

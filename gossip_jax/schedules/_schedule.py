@@ -8,7 +8,7 @@ from jax.typing import ArrayLike
 from jaxtyping import Float64, Key
 
 from gossip_jax.graphs._graph import Graph
-from gossip_jax.rounds import Round
+from gossip_jax.schedules.rounds import Round
 
 
 class CommunicationSchedule(Protocol):

@@ -10,12 +10,12 @@ from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import Float64, Key
 
-from gossip_jax import checks, keys
-from gossip_jax._util._typing import Values
+from gossip_jax._base import checks, keys
+from gossip_jax._base._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import supports_all_routes
-from gossip_jax.rounds import Round, as_int32
 from gossip_jax.schedules._schedule import CommunicationSchedule
+from gossip_jax.schedules.rounds import Round, as_int32
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

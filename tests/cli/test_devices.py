@@ -14,10 +14,10 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli
 from gossip_jax.cli import finetune, train
+from gossip_jax.cluster import discovery, hardware, survey, transport
+from gossip_jax.cluster.messages import Devices, Inventory
+from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic import discovery, hardware, survey, transport
-from gossip_jax.runner.elastic.messages import Devices, Inventory
-from gossip_jax.runner.elastic.options import ProcessOptions
 from gossip_jax.runner.trainer import capacity, fsdp, layout
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import reported

@@ -8,15 +8,15 @@ import jax
 import pytest
 import tyro
 
-from gossip_jax._core import _in_place
 from gossip_jax.cli import doctor, train
+from gossip_jax.cluster.exit_codes import PEER_LOST
 from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
 from gossip_jax.runner.doctor.agreement import Steps
-from gossip_jax.runner.elastic.address import free_port
-from gossip_jax.runner.elastic.exit_codes import PEER_LOST
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.inputs.resident import Rows
 from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.util.address import free_port
+from gossip_jax.spec import _in_place
 from tests.support.commands import PATIENCE
 
 

@@ -12,11 +12,11 @@ import safetensors
 from safetensors.numpy import load_file
 
 from gossip_jax import runner
+from gossip_jax._training.training import WorkerState
 from gossip_jax.cli import export
 from gossip_jax.runner.storage import trust
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.training import WorkerState
 
 TASKS = """
 from typing import NamedTuple

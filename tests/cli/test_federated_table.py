@@ -8,7 +8,7 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.cli import table
 from gossip_jax.runner.config import from_stored
 from gossip_jax.runner.storage import records

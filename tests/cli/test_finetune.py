@@ -14,19 +14,20 @@ import safetensors.numpy
 import scipy.special
 
 from gossip_jax.cli import _passes, export, finetune
-from gossip_jax.runner import load_model, resume
+from gossip_jax.cluster import survey
+from gossip_jax.cluster.messages import Data, Inventory
+from gossip_jax.finetune import llama, loss, stopping, token_cache, weights
+from gossip_jax.finetune.model import Pretrained
+from gossip_jax.runner import load_model
 from gossip_jax.runner.config import portable
 from gossip_jax.runner.config.stored import to_stored
-from gossip_jax.runner.elastic import survey
-from gossip_jax.runner.elastic.address import free_port
-from gossip_jax.runner.elastic.messages import Data, Inventory
+from gossip_jax.runner.run import resume
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
-from gossip_jax.runner.tasks.pretrained import llama, loss, stopping, token_cache, weights
-from gossip_jax.runner.tasks.pretrained.model import Pretrained
 from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.optimizer import local_optimizer
 from gossip_jax.runner.util import memory
-from tests.runner.tasks.pretrained.test_nf4 import NF4
+from gossip_jax.runner.util.address import free_port
+from tests.finetune.test_nf4 import NF4
 from tests.support import chats, tiny_llama, transformers_oracle
 
 SMALL = ["--context", 16, "--eval-sequences", 2, "--learning-rate", 0.01, "--warmup", 0]

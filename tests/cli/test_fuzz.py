@@ -15,9 +15,9 @@ import pytest
 
 from experiments import tables
 from gossip_jax.cli import train
-from gossip_jax.runner import frontend
 from gossip_jax.runner.config import DEFAULTS
 from gossip_jax.runner.config.config import GROUPS
+from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import data

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from gossip_jax.cli import launch
-from gossip_jax.runner.elastic import launcher, straggler
-from gossip_jax.runner.elastic.exit_codes import LEFT_BEHIND, PEER_LOST
+from gossip_jax.cluster import launcher, straggler
+from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
 from tests.support.commands import PATIENCE, wait_for
 
 ROOT = Path(__file__).parents[2]
@@ -40,7 +40,7 @@ def test_the_processes_outlive_the_reader_of_the_output(tmp_path):
     os.mkfifo(closed := tmp_path / "closed")
     says = f"print(1); open({str(closed)!r}).read(); print(2); print(3)"
     says += f"; open({str(tmp_path / 'end')!r}, 'w')"
-    program = f"from gossip_jax.runner.elastic import launcher; launcher.run([{python(says)!r}])"
+    program = f"from gossip_jax.cluster import launcher; launcher.run([{python(says)!r}])"
     command = f"{shlex.join(python(program))} | (head -n 1; exec <&-; : >{shlex.quote(str(closed))})"
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     done = subprocess.run(

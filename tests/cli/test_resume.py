@@ -16,14 +16,14 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import train
-from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config, names_of
 from gossip_jax.runner.config.config import FIELDS
-from gossip_jax.runner.recovery import restore
-from gossip_jax.runner.run import Run
+from gossip_jax.runner.run import frontend
+from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
+from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer.setup import set_up

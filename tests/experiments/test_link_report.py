@@ -18,12 +18,12 @@ from experiments.links import worker
 from experiments.links.records import LinkRecord
 from experiments.thesis.hypotheses import HYPOTHESES, findings
 from experiments.thesis.requirements import Evidence, Verdict
+from gossip_jax._training.training import draw_rounds
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
-from gossip_jax.traffic import Traffic
-from gossip_jax.training import draw_rounds
+from gossip_jax.schedules.traffic import Traffic
 from tests.support.fabricated import write_choices, write_run
 
 

@@ -7,8 +7,9 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import absence, axis, training
-from gossip_jax.rounds import silent_round
+from gossip_jax._base import axis
+from gossip_jax._training import absence, training
+from gossip_jax.schedules.rounds import silent_round
 from tests.support import toy
 from tests.support.cases import BACKENDS, PAIRWISE, random_peers
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.util.address import free_port
 from tests.support import toy
 from tests.support.cases import BACKENDS, CASES, one_way_rounds
 from tests.support.commands import PATIENCE

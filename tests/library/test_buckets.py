@@ -12,8 +12,9 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import exchange, metrics
-from gossip_jax._util import _groups
+from gossip_jax import exchange
+from gossip_jax._base import _groups
+from gossip_jax._training import metrics
 from gossip_jax.exchange import _transport
 from tests.support import cases, hlo
 from tests.support.loopback import last_line_of

@@ -13,7 +13,7 @@ import pytest
 from flax.training.train_state import TrainState
 
 import gossip_jax as gj
-from gossip_jax._core._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol
 from tests.protocols.test_silence import SIZE, all_exchanges, compiled, exchanges_outside_conditionals
 from tests.support.cases import BACKENDS, TRAJECTORIES
 from tests.support.commands import ENVIRONMENT, ROOT

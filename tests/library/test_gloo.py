@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
+from gossip_jax.cluster import gloo
 from gossip_jax.exchange import _transport
-from gossip_jax.runner.elastic import gloo
 from tests.support.cases import AXES, PAIRWISE, possible_exchanges, telling_peers
 from tests.support.hlo import collectives, computations
 

@@ -12,9 +12,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import axis
-from gossip_jax._core import _in_place
-from gossip_jax._util import _groups
+from gossip_jax._base import _groups, axis
+from gossip_jax.spec import _in_place
 from tests.support import cases
 
 W = 4

@@ -11,8 +11,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import axis, exchange
-from gossip_jax._util import _groups
+from gossip_jax import exchange
+from gossip_jax._base import _groups, axis
 from gossip_jax.compression import Compressor, _grouped, quantise, quantise_std, top_k
 from gossip_jax.compression._grouped import grouped
 from gossip_jax.protocols._outer import equal_starts

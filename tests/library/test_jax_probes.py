@@ -7,9 +7,8 @@ import pytest
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from gossip_jax import axis
-from gossip_jax._util import _mesh
-from gossip_jax.stacked import _required_mesh
+from gossip_jax._base import _mesh, axis
+from gossip_jax._training.stacked import _required_mesh
 
 
 @pytest.fixture

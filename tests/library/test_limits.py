@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import graphs, limits
+from gossip_jax import graphs
+from gossip_jax._base import limits
 from gossip_jax.graphs.complete import matchings
 
 SIZED = [graphs.complete, graphs.ring, graphs.chain, graphs.star, graphs.hypercube, graphs.exponential]

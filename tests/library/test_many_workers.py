@@ -10,7 +10,8 @@ import pytest
 from jax.extend.core import jaxprs_in_params
 
 import gossip_jax as gj
-from gossip_jax import mixing, rounds
+from gossip_jax import mixing
+from gossip_jax.schedules import rounds
 
 GRAPHS = [gj.graphs.complete(67), gj.graphs.complete(5), gj.graphs.ring(6)]
 

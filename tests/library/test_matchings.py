@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import rounds
 from gossip_jax.graphs.complete import matchings
+from gossip_jax.schedules import rounds
 from tests.support.cases import possible_exchanges
 
 

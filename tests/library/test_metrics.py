@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from jax.sharding import AxisType
 
-from gossip_jax import metrics
+from gossip_jax._training import metrics
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import absence
+from gossip_jax._training import absence
 from gossip_jax.protocols.elastic_gossip import check_rate
 from tests.support.cases import BACKENDS, PLACEMENTS, communicate, placement
 from tests.support.hlo import NEWER_EMITTERS

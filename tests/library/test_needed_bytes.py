@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.absence import mask_workers
+from gossip_jax._training.absence import mask_workers
 from gossip_jax.protocols import SPECS
-from gossip_jax.rounds import initiated, routes_in_use
+from gossip_jax.schedules.rounds import initiated, routes_in_use
 
 BYTE, KEY = np.zeros(1, np.uint8), gj.keys.run_key(0)
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax._util import _groups
+from gossip_jax._base import _groups
 from gossip_jax.exchange import _plan
 from tests.support.cases import AXES, CASES
 from tests.support.hlo import holders

@@ -13,7 +13,9 @@ import pytest
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import gossip_jax as gj
-from gossip_jax import exchange, rounds, traffic, workers
+from gossip_jax import exchange
+from gossip_jax._training import workers
+from gossip_jax.schedules import rounds, traffic
 from tests.support.cases import AXES, CASES, communicate
 from tests.support.hlo import collectives, computations
 

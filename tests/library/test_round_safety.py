@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import traffic
+from gossip_jax.schedules import traffic
 from tests.support.cases import AXES, CASES, PAIRWISE, random_peers
 
 NUM_WORKERS = 6

@@ -15,8 +15,8 @@ import pytest
 from scipy import stats
 
 import gossip_jax as gj
-from gossip_jax import rounds
 from gossip_jax.graphs.complete import matchings
+from gossip_jax.schedules import rounds
 from tests.support.cases import AXES, CASES
 from tests.support.hlo import collectives, computations, turns
 

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import health, mixing
+from gossip_jax import mixing
+from gossip_jax._training import health
 from gossip_jax.graphs.complete import matchings
 from gossip_jax.graphs.matcha import Matcha
 from gossip_jax.graphs.measures import mixing_matrix_of

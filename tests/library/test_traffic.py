@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import traffic
+from gossip_jax.schedules import traffic
 from tests.support.cases import random_peers
 
 PARAMS = {"kernel": jnp.zeros((3, 5)), "scale": jnp.zeros((), jnp.bfloat16), "none": {}}

@@ -9,7 +9,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import training
+from gossip_jax._training import training
 from tests.support import toy
 from tests.support.cases import BACKENDS, CASES, mostly_slow
 from tests.support.hlo import collectives, computations

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import axis
+from gossip_jax._base import axis
 from tests.support.cases import BACKENDS
 
 

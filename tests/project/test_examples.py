@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.util.address import free_port
 
 ROOT = Path(__file__).parents[2]
 MOST = {  # allowed ranges; an untrained model has 0.5, 3, or log(16) = 2.8

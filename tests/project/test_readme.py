@@ -15,7 +15,7 @@ import pytest
 import safetensors.numpy
 
 from gossip_jax import functional
-from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.runner.util.address import free_port
 from tests.support import mirror
 from tests.support.commands import ENVIRONMENT, PATIENCE
 

@@ -10,8 +10,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax._core import _in_place
 from gossip_jax.protocols import _outer
+from gossip_jax.spec import _in_place
 from tests.support import cases, hlo
 
 W = 4

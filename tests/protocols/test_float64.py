@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import metrics
+from gossip_jax._training import metrics
 from tests.support import oracles
 from tests.support.cases import AXES, CASES, communicate, placement
 

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import rounds
 from gossip_jax.exchange import _transport
+from gossip_jax.schedules import rounds
 from tests.support.cases import PLACEMENTS, communicate, placement
 
 ALPHA = 0.25

@@ -9,7 +9,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import absence, compression, graphs
+from gossip_jax import compression, graphs
+from gossip_jax._training import absence
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.spec import WIRE_DTYPE

@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_jax.delayed import InFlight
 from gossip_jax.protocols._pushing import PushState
+from gossip_jax.spec._delayed import InFlight
 from tests.support.cases import (
     TRAJECTORIES,
     UPDATES,

@@ -12,7 +12,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import rounds
+from gossip_jax.schedules import rounds
 from tests.support.cases import AXES, BACKENDS, CASES, PAIRWISE, possible_exchanges
 from tests.support.hlo import AS_IN_USE, Instruction, collectives, computations, mixing, unconditional
 

@@ -11,7 +11,7 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import axis
+from gossip_jax._base import axis
 from gossip_jax.exchange import _transport
 from tests.support import cases, hlo
 from tests.support.loopback import last_line_of

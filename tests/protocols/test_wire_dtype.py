@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import traffic, wire
+from gossip_jax._base import wire
 from gossip_jax.cli import demo
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, program
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.schedules import traffic
 from tests.support import oracles
 from tests.support.cases import BACKENDS, telling_peers
 from tests.support.hlo import collectives, computations

@@ -18,7 +18,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.runner.console.python_terms import reworded
+from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.util import cli, xla
 from tests.support.regression import TASK, configured
 

@@ -16,8 +16,10 @@ from flax import nnx
 from safetensors.numpy import load_file
 
 import gossip_jax as gj
-from gossip_jax import keys, runner, training
-from gossip_jax.keys import Purpose
+from gossip_jax import runner
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import training
 
 W, BATCH, STEPS, ALPHA, SEED = 4, 6, 6, 0.3, 2
 OPTIMIZER = optax.sgd(0.05, momentum=0.9)

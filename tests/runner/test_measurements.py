@@ -13,13 +13,13 @@ import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import train
 from gossip_jax.runner import Dataset, Metric, Task
-from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.storage import logs
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.util.address import free_port
 from tests.support import classifier
 from tests.support.regression import assert_close, configured, set_up, trained
 

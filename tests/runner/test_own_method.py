@@ -16,9 +16,9 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli, runner
 from gossip_jax.runner import Config
-from gossip_jax.runner.console import advice
 from gossip_jax.runner.report import comparison, static_charts
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.trainer.setup import set_up
 from tests.support import own_methods

@@ -11,8 +11,8 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage import states
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.regression import configured, set_up, trained
 

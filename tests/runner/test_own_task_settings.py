@@ -14,7 +14,7 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Config, Metric
-from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.setup import set_up as set_up_run

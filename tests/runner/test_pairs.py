@@ -11,11 +11,12 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax import axis, keys, runner
+from gossip_jax import runner
+from gossip_jax._base import axis, keys
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import to_stored
 from gossip_jax.runner.config.config import FIELDS
-from gossip_jax.runner.recovery.nonfinite import Diverged
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.trainer import evaluation, setup

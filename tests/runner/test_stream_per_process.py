@@ -7,9 +7,9 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.cli import train
-from gossip_jax.runner.elastic.address import free_port
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer.setup import _require_same_kind
+from gossip_jax.runner.util.address import free_port
 
 TASK = """
 import numpy as np

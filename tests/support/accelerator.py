@@ -7,8 +7,8 @@ from jax._src import compilation_cache, distributed
 from jax.extend import backend
 from jaxlib import _jax, xla_client
 
-from gossip_jax.runner.elastic import runtime
-from gossip_jax.runner.elastic.address import free_port
+from gossip_jax.cluster import runtime
+from gossip_jax.runner.util.address import free_port
 from tests.support.commands import PATIENCE
 
 _SERVICES = []  # each stops when it is collected

@@ -10,8 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 import gossip_jax as gj
-from gossip_jax import keys, training
-from gossip_jax.absence import draw_absences
+from gossip_jax._base import keys
+from gossip_jax._training import training
+from gossip_jax._training.absence import draw_absences
 from gossip_jax.runner.trainer.options.participation import sampled
 from tests.support.pairs import EPOCH, EPOCHS, OWN
 

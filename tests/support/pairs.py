@@ -112,7 +112,7 @@ EXEMPT = {
     "belongs to the asynchronous trainer, whose result depends on timing": (
         "asynchronous ray straggler exchange_timeout worker_resources"
     ),
-    "says which process holds which state; see tests/runner/elastic and tests/runner/recovery": (
+    "says which process holds which state; see tests/cluster and tests/runner/recovery": (
         "workers_per_process checkpoints collect_models abandon"
     ),
     "is derived from the protocol": "protocol_info",

@@ -21,7 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def _platform_in_turn(request, monkeypatch):
     if not request.node.get_closest_marker("every_platform") or request.config.option.real_devices:
         return
-    from gossip_jax import axis  # not before conftest.py has set up JAX
+    from gossip_jax._base import axis  # not before conftest.py has set up JAX
 
     case = max(request.node.callspec.indices.values())
     platform = PLATFORMS[(case + case // 3) % 3]  # so that no column of a grid keeps its platform

@@ -1,7 +1,7 @@
 """Reads the state of a stored run."""
 
-from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.util.position import Position
 
 

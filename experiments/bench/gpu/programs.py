@@ -17,21 +17,23 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from experiments import tables
 from experiments.bench import arrays, deep
-from gossip_jax import keys, traffic, training
-from gossip_jax.rounds import silent_round
+from gossip_jax._base import keys
+from gossip_jax._training import training
+from gossip_jax.finetune import llama, nf4
+from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
+from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.tasks.pretrained import llama, nf4
-from gossip_jax.runner.tasks.pretrained.model import Pretrained
-from gossip_jax.runner.tasks.pretrained.settings import LORA_TARGETS, FinetuneConfig
-from gossip_jax.runner.tasks.pretrained.task import Finetuning
 from gossip_jax.runner.trainer import capacity, fsdp
 from gossip_jax.runner.trainer.inputs.resident import Indexed, Rows
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.step import FROZEN, Shared, Tally
 from gossip_jax.runner.trainer.steps import choice
 from gossip_jax.runner.trainer.steps.interface import Inputs
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import silent_round
 
 _STEPS = 32  # in an epoch
 THESIS_DATA = {"mnist": ((28, 28, 1), 51_200), "cifar10": ((32, 32, 3), 44_800)}

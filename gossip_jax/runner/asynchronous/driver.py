@@ -20,17 +20,17 @@ from gossip_jax.asynchronous import Event
 from gossip_jax.runner.asynchronous.pool import Pool, RayPool, ThreadPool
 from gossip_jax.runner.asynchronous.timeline import EventLog
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status
-from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
 from gossip_jax.runner.util.streams import Say
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules.traffic import Traffic
 
 COUNTERS = "worker_counters"
 """The key, in a run's provenance, of each worker's steps, exchanges, failures, bytes and staleness."""

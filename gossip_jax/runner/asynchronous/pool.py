@@ -19,9 +19,8 @@ from gossip_jax.runner.asynchronous import resources
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic import address
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util import cache, extras
+from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head

@@ -8,10 +8,10 @@ import jax
 import numpy as np
 from jax import Array
 
-from gossip_jax import keys
-from gossip_jax._util._typing import Jitted
-from gossip_jax.keys import Purpose
-from gossip_jax.rounds import silent_round
+from gossip_jax._base import keys
+from gossip_jax._base._typing import Jitted
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks.data import batch_shapes
@@ -24,7 +24,7 @@ from gossip_jax.runner.trainer.program import make_learner
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.util import xla
-from gossip_jax.training import WorkerState
+from gossip_jax.schedules.rounds import silent_round
 
 _STEPS_PER_READ = 32
 

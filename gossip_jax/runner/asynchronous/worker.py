@@ -14,14 +14,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.leaves import host_copy
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.util.files import brief
-from gossip_jax.training import WorkerState
 
 _POLL_SECONDS = 0.05
 _Step = Callable[[WorkerState], tuple[WorkerState, np.ndarray]]

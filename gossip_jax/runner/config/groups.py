@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal, get_args
 
 import tyro
 
+from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.roles import (
@@ -25,7 +26,6 @@ from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.tasks.shards import Shards
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import IntOrAuto, or_own
-from gossip_jax.workers import Backend
 
 LogName = Literal["tensorboard", "wandb"]
 OnNan = Literal["stop", "isolate", "restart", "continue"]

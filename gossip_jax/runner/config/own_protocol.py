@@ -11,16 +11,16 @@ import numpy as np
 import optax
 from jaxtyping import PyTree
 
-from gossip_jax import keys
-from gossip_jax.delayed import delayed
+from gossip_jax._base import keys
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._outer_mean import compression_options, compressor_from_options
-from gossip_jax.rounds import Round
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords
+from gossip_jax.schedules.rounds import Round
+from gossip_jax.schedules.traffic import Traffic, unknown
 from gossip_jax.spec import DELAYED, Option, Protocol, Spec
-from gossip_jax.traffic import Traffic, unknown
+from gossip_jax.spec._delayed import delayed
 
 _DEFAULTS = Literal["p", "period", "peers", "routes", "momentum", "learning_rate", "optimizer", "clip"]
 ANY_ARGUMENT = "**"

@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
 
-from gossip_jax import checks
+from gossip_jax._base import checks
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config import optimizers, own, values

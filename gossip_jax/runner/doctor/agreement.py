@@ -9,13 +9,14 @@ import numpy as np
 import optax
 from jax import Array
 
-from gossip_jax import axis, keys, training
-from gossip_jax.keys import Purpose
+from gossip_jax._base import axis, keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import training
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 
 PROTOCOLS = ("elastic_gossip", "all_reduce", "diloco")

@@ -11,7 +11,7 @@ import optax
 from jax import Array
 
 import gossip_jax as gj
-from gossip_jax.runner.elastic.group import ProcessGroup
+from gossip_jax.runner.trainer.group import ProcessGroup
 
 _SMALLEST, _LARGEST = 1 << 8, 1 << 22  # float32 parameters
 _MAX_GROWTH = 128  # from one size to the next

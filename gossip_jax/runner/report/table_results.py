@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from gossip_jax.runner.console import python_terms
 from gossip_jax.runner.report import comparison, terminal
 from gossip_jax.runner.report.lines import Lines, lines
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.util.grids import Grid
 
 if TYPE_CHECKING:

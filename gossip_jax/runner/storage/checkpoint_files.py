@@ -22,8 +22,7 @@ import numpy as np
 import xxhash
 from rich.filesize import decimal
 
-from gossip_jax.runner.elastic import packing
-from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util import packing, strict_json
 from gossip_jax.runner.util.files import checksum, files_below
 
 FORMAT = 5

@@ -16,12 +16,12 @@ from rich import filesize
 import gossip_jax
 from gossip_jax.runner.config import Config, public
 from gossip_jax.runner.config.defaults import idle
-from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import staging
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
 from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import brief, exists, require_renames, utf8_path

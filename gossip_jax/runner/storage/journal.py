@@ -23,7 +23,7 @@ from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import EpochLoss, Progress
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.position import Position
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules.traffic import Traffic
 
 # The --on-nan policy that was applied, by the first word of a fault's action.
 _POLICY_OF = {"isolated": "isolate", "restarted": "restart", "continued": "continue"}

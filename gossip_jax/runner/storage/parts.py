@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.elastic.packing import digest
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves, states
 from gossip_jax.runner.storage.checkpoints import (
     BEFORE_END,
@@ -28,8 +28,8 @@ from gossip_jax.runner.storage.checkpoints import (
 )
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util.packing import digest
 from gossip_jax.runner.util.position import Position
-from gossip_jax.training import WorkerState
 
 MEAN = "mean"
 PARAMS, MODEL_STATE = ".params", ".model_state"  # the fields of `WorkerState` that make up a model

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, get_args
 import numpy as np
 
 from gossip_jax.runner.config import Config, LogName, from_stored, to_stored
-from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.storage import records, trust
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import ownership, strict_json
 from gossip_jax.runner.util.files import (

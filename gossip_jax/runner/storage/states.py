@@ -6,10 +6,10 @@ from typing import Any, TypeVar
 import jax
 import numpy as np
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.trainer import randomness
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.training import WorkerState
 
 Tree = TypeVar("Tree")
 

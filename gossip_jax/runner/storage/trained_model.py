@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.metrics import mean_replica
+from gossip_jax._training.metrics import mean_replica
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Config, moved_task_args
 from gossip_jax.runner.storage import changes, leaves, records
 from gossip_jax.runner.storage.changes import Changes
@@ -26,7 +27,6 @@ from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
-from gossip_jax.training import WorkerState
 
 
 class TrainedModel:

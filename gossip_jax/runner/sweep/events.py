@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_jax.runner.console.display import Status
+from gossip_jax.runner.run.console.display import Status
 from gossip_jax.runner.util.cli import DoesNotFitError, explain_out_of_memory
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure

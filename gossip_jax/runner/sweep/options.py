@@ -7,7 +7,8 @@ from typing import Annotated, Literal, get_args
 
 import tyro
 
-from gossip_jax import checks
+from gossip_jax._base import checks
+from gossip_jax._training.workers import Backend
 from gossip_jax.runner.config import Config, OnNan
 from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
@@ -16,7 +17,6 @@ from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import flag, make_cpu_devices, require_devices
-from gossip_jax.workers import Backend
 
 MAX_SEEDS = 1_000
 MAX_JOBS = 256

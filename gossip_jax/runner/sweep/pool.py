@@ -14,7 +14,7 @@ from types import FrameType
 
 from rich.console import Console
 
-from gossip_jax.runner.console.display import RunsProgress
+from gossip_jax.runner.run.console.display import RunsProgress
 from gossip_jax.runner.sweep.events import Ended, Event, Failure, Note, Report
 from gossip_jax.runner.sweep.jobs import Job
 from gossip_jax.runner.sweep.outlook import RESUME_HINT, Failed, Outlook

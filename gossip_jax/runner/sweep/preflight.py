@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.console import advice
-from gossip_jax.runner.recovery import restore
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.starts import is_outdated
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.planned_run import PlannedRun

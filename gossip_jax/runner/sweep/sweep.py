@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rich.console import Console
 
-from gossip_jax.runner.console.display import EpochProgress, Status
-from gossip_jax.runner.recovery.nonfinite import Diverged
-from gossip_jax.runner.run import Run
+from gossip_jax.runner.run.console.display import EpochProgress, Status
+from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.sweep import claims, preflight
 from gossip_jax.runner.sweep.backlog import Backlog
 from gossip_jax.runner.sweep.claims import Claim, ClaimLost, Claims

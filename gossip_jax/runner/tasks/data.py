@@ -10,8 +10,8 @@ import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax import keys
-from gossip_jax.keys import Purpose
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
 
 T = TypeVar("T")  # a pytree of arrays whose first axis indexes the examples
 

@@ -4,9 +4,9 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
+from gossip_jax.finetune import settings as finetuning
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
-from gossip_jax.runner.tasks.pretrained import settings as finetuning
 from gossip_jax.runner.tasks.spec import Arguments, TaskSpec
 from gossip_jax.runner.tasks.text import language
 

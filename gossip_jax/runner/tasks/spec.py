@@ -9,10 +9,10 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
+from gossip_jax._training.training import Loss
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.training import Loss
 
 
 class Learner(NamedTuple):

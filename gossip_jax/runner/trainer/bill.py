@@ -5,9 +5,9 @@ import math
 
 import jax
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.capacity import num_bytes
-from gossip_jax.traffic import Traffic
-from gossip_jax.training import WorkerState
+from gossip_jax.schedules.traffic import Traffic
 
 MEAN_SHARE = 0.1
 """The share of the protocol's bytes up to which validations form the mean replica."""

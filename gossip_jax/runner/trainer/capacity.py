@@ -12,12 +12,12 @@ from jaxtyping import PyTree
 from rich.filesize import decimal
 
 import gossip_jax as gj
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.group import ProcessGroup
 from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
-from gossip_jax.training import WorkerState
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
 _DEFAULT_FRACTION, _LARGEST_FRACTION = 0.75, 0.95  # of a GPU's memory, that JAX may use

@@ -11,15 +11,16 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax import keys, traffic
-from gossip_jax.keys import Purpose
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.trainer import capacity, fsdp, replicas, reports
 from gossip_jax.runner.trainer.inputs import resident
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, MeanReplica, Progress, Scores
-from gossip_jax.training import WorkerState
+from gossip_jax.schedules import traffic
 
 _ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
 

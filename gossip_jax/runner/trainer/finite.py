@@ -7,10 +7,10 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis
-from gossip_jax._util._mesh import on_own_mesh
-from gossip_jax._util._typing import jitted
-from gossip_jax.training import WorkerState
+from gossip_jax._base import axis
+from gossip_jax._base._mesh import on_own_mesh
+from gossip_jax._base._typing import jitted
+from gossip_jax._training.training import WorkerState
 
 
 @jax.tree_util.register_static

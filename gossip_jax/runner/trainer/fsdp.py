@@ -13,10 +13,10 @@ from jax import Array
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 import gossip_jax as gj
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax._training.training import Loss
+from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer import layout
-from gossip_jax.training import Loss
-from gossip_jax.workers import Mapped
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 
 AXIS = "fsdp"
 

@@ -16,7 +16,7 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.tasks import custom, data, hashing, registry, strings
 from gossip_jax.runner.tasks.data import Dataset

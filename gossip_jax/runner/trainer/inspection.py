@@ -9,7 +9,7 @@ import optax
 from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code

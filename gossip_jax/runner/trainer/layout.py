@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 
 
 def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:

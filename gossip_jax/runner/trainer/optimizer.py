@@ -13,11 +13,10 @@ from jax.core import Tracer
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax._core import _accumulation
 from gossip_jax.runner.config import Config, optimizers
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.custom import OWN
-from gossip_jax.spec import Protocol
+from gossip_jax.spec import Protocol, _accumulation
 
 Optimizer = optax.GradientTransformationExtraArgs
 Join = Callable[[optax.GradientTransformation, Protocol], Optimizer]

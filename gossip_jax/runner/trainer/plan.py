@@ -11,16 +11,16 @@ import numpy as np
 from jax import Array
 
 import gossip_jax as gj
-from gossip_jax import training
-from gossip_jax.absence import draw_absences, mask_workers, restrict_to
-from gossip_jax.rounds import silent_round
+from gossip_jax._training import training
+from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config.schedules import without_one_way_edges
 from gossip_jax.runner.trainer.options.participation import sampled
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import xla
-from gossip_jax.traffic import Traffic
+from gossip_jax.schedules.rounds import silent_round
+from gossip_jax.schedules.traffic import Traffic
 
 _DRAWN_AT_ONCE, _MOST_DRAWN = 128, 512  # steps; one length for a run, so that it is compiled once
 

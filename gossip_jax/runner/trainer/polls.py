@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.elastic.group import ProcessGroup
+from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import awake
 
 _SECONDS_APART, _AT_FIRST = 1.5, 0.1  # the first polls come sooner, so that speeds are known early

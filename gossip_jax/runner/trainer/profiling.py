@@ -7,11 +7,11 @@ import jax
 import numpy as np
 
 import gossip_jax as gj
-from gossip_jax.rounds import in_contact
 from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, initial_progress
 from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.schedules.rounds import in_contact
 
 _OF_EACH_KIND = 3  # steps
 _AMONG = 1_000  # steps to search: some protocols communicate once in hundreds

@@ -11,19 +11,19 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import keys
+from gossip_jax._base import keys
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Config, TrainingConfig
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, finite, fsdp, layout
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage
 from gossip_jax.runner.trainer.options.participation import Cohorts
 from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.training import WorkerState
 
 
 class Programs:

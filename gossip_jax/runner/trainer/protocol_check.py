@@ -8,9 +8,9 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.schedules.rounds import silent_round
 
 
 def own_flags(config: Config) -> str:

@@ -8,8 +8,8 @@ from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import PyTree
 
-from gossip_jax import keys
-from gossip_jax.keys import Purpose
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
 
 
 def is_typed_key(leaf: Array | jax.ShapeDtypeStruct) -> bool:

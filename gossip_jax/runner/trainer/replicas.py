@@ -15,13 +15,13 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis, metrics
-from gossip_jax._util import _groups
-from gossip_jax._util._typing import jitted
-from gossip_jax.runner.elastic.packing import digest
+from gossip_jax._base import _groups, axis
+from gossip_jax._base._typing import jitted
+from gossip_jax._training import metrics
 from gossip_jax.runner.trainer import bill, fsdp, layers
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import MeanReplica, Progress
+from gossip_jax.runner.util.packing import digest
 
 _PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 

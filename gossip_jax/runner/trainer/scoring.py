@@ -14,14 +14,14 @@ from jax.typing import ArrayLike
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis
-from gossip_jax._util._typing import jitted
+from gossip_jax._base import axis
+from gossip_jax._base._typing import jitted
+from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, fsdp
 from gossip_jax.runner.trainer.inputs.resident import Rows
-from gossip_jax.workers import Mapped
 
 Model = tuple[PyTree, PyTree]
 """The parameters and the model's state."""

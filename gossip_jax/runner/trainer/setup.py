@@ -11,10 +11,10 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import keys, traffic
-from gossip_jax.keys import Purpose
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Config, TrainingConfig
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
@@ -29,6 +29,7 @@ from gossip_jax.runner.trainer import (
     usage,
 )
 from gossip_jax.runner.trainer.bill import Bill
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.inputs.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.inputs.resident import Resident
@@ -40,7 +41,7 @@ from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
-from gossip_jax.training import WorkerState
+from gossip_jax.schedules import traffic
 
 _LARGE_STATE = 2**29  # bytes
 

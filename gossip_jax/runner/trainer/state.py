@@ -6,11 +6,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossip_jax import traffic
 from gossip_jax.runner.trainer.options.exchange_state import ExchangeState
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util.position import Position
+from gossip_jax.schedules import traffic
 
 
 class MeanReplica(NamedTuple):

@@ -14,13 +14,13 @@ from jax import Array, lax
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis, exchange, keys, training
-from gossip_jax._core import _accumulation
-from gossip_jax._core._protocol import Turns
-from gossip_jax.absence import skip_inactive
-from gossip_jax.keys import Purpose
+from gossip_jax import exchange
+from gossip_jax._base import axis, keys
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import training
+from gossip_jax._training.absence import skip_inactive
+from gossip_jax._training.training import WorkerState
 from gossip_jax.protocols._outer import equal_starts
-from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
@@ -29,8 +29,9 @@ from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.finite import Infinite, is_healthy
 from gossip_jax.runner.trainer.inputs.resident import batch_at
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
-from gossip_jax.spec import Protocol
-from gossip_jax.training import WorkerState
+from gossip_jax.schedules.rounds import silent_round
+from gossip_jax.spec import Protocol, _accumulation
+from gossip_jax.spec._protocol import Turns
 
 # Keys of `traced`, the programs' shared arguments, beside the traced settings.
 WORKERS = "workers"  # int32 [W]: the original IDs of the program's workers, if they are not all

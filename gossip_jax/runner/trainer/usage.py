@@ -13,14 +13,14 @@ from jax import Array
 from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
-from gossip_jax import keys
-from gossip_jax.rounds import Round, silent_round
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
 from gossip_jax.runner.util.cli import flag
+from gossip_jax.schedules.rounds import Round, silent_round
 
 _OFFERED = frozenset({"value", "grad", "value_fn", "grad_fn", "obj_fn"})
 _MOVE_IT_OUT = (

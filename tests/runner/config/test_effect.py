@@ -13,11 +13,14 @@ import pytest
 import tomli_w
 from rich.console import Console
 
-from gossip_jax import keys, runner, training
+from gossip_jax import runner
+from gossip_jax._base import keys
+from gossip_jax._training import training
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner import Config, Dataset, Task, frontend
+from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import names_of
-from gossip_jax.runner.console.python_terms import reworded
+from gossip_jax.runner.run import frontend
+from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import arguments, protocol_check
 from gossip_jax.runner.trainer.optimizer import make_optimizer

@@ -12,12 +12,12 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.rounds import silent_round
 from gossip_jax.runner.config import Config, completed, optimizers, typed
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.schedules.rounds import silent_round
 
 PARAMS = {"weight": jnp.arange(1.0, 5.0).reshape(2, 2)}
 GRADS = {"weight": jnp.full((2, 2), 3.0)}

@@ -15,7 +15,6 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import traffic
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import (
     DEFAULTS,
@@ -28,6 +27,7 @@ from gossip_jax.runner.config import (
 )
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.schedules import traffic
 from gossip_jax.spec import Spec, communication_period, moving_rate
 from tests.support.cases import drawn, pairs, run, values
 

@@ -9,13 +9,13 @@ import pytest
 from scipy.sparse.csgraph import connected_components
 
 import gossip_jax as gj
-from gossip_jax import absence, training
-from gossip_jax.rounds import initiated
+from gossip_jax._training import absence, training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
-from gossip_jax.runner.console import advice
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.schedules.rounds import initiated
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
 pytestmark = pytest.mark.usefixtures("compiled_once")

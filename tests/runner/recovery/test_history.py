@@ -8,12 +8,12 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gossip_jax.runner.elastic.snapshots import SnapshotStore
-from gossip_jax.runner.recovery import history, inventory, snapshots
-from gossip_jax.runner.recovery.history import Mark, OtherRuns, Undecided
 from gossip_jax.runner.storage import parts
+from gossip_jax.runner.storage.recovery import history, inventory, snapshots
+from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Undecided
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.snapshots import SnapshotStore
 
 ALL = (0, 1, 2)
 

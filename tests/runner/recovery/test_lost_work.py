@@ -8,11 +8,11 @@ import signal
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.runner.elastic.address import free_port
-from gossip_jax.runner.elastic.exit_codes import PEER_LOST
+from gossip_jax.cluster.exit_codes import PEER_LOST
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from tests.runner.elastic.test_distributed_runs import KILLED, Run, script
-from tests.runner.elastic.test_separate_machines import RUN, assert_same, machines
+from gossip_jax.runner.util.address import free_port
+from tests.cluster.test_distributed_runs import KILLED, Run, script
+from tests.cluster.test_separate_machines import RUN, assert_same, machines
 from tests.support.commands import PATIENCE
 
 pytestmark = pytest.mark.slow

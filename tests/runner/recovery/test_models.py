@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.runner.elastic.group import ProcessGroup
-from gossip_jax.runner.recovery import agreement, models
+from gossip_jax.runner.storage.recovery import agreement, models
+from gossip_jax.runner.trainer.group import ProcessGroup
 from tests.support.commands import PATIENCE
 
 WEIGHTS = np.random.default_rng(0).normal(size=(300, 200)).astype(np.float32)

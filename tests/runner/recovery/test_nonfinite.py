@@ -15,18 +15,17 @@ import pytest
 from rich.console import Console
 
 import gossip_jax as gj
-from gossip_jax import health, training
-from gossip_jax.delayed import InFlight
-from gossip_jax.keys import Purpose
+from gossip_jax._base.keys import Purpose
+from gossip_jax._training import health, training
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
-from gossip_jax.runner import frontend
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.console.display import EpochProgress
-from gossip_jax.runner.recovery import nonfinite, restore
-from gossip_jax.runner.recovery.nonfinite import Diverged
-from gossip_jax.runner.run import Run
+from gossip_jax.runner.run import frontend
+from gossip_jax.runner.run.console.display import EpochProgress
+from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.recovery import nonfinite, restore
+from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.states import adopt
 from gossip_jax.runner.tasks.images.datasets import load
@@ -36,6 +35,7 @@ from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]

@@ -6,12 +6,12 @@ import jax
 import numpy as np
 import pytest
 
+from gossip_jax.finetune.settings import TASK
 from gossip_jax.runner.config import Config, moved_task_args, portable
-from gossip_jax.runner.recovery import restore
 from gossip_jax.runner.storage import leaves, parts, states
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.tasks.pretrained.settings import TASK
+from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.trainer.options.exchange_state import InFlight
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.setup import set_up

@@ -8,15 +8,17 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import absence, mixing, traffic, training
+from gossip_jax import mixing
+from gossip_jax._training import absence, training
 from gossip_jax.protocols._pushing import PushState
-from gossip_jax.rounds import initiated
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import make_graph
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import count_traffic, initial_progress, set_up
+from gossip_jax.schedules import traffic
+from gossip_jax.schedules.rounds import initiated
 from tests.support.cases import of_type
 
 pytestmark = pytest.mark.usefixtures("shallow_mlp")

@@ -8,10 +8,10 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.elastic.group import SINGLE_PROCESS
 from gossip_jax.runner.storage import saver
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.util.position import Position
 from tests.support.commands import PATIENCE

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 from rich.console import Console
 
-from gossip_jax.runner.console import display
-from gossip_jax.runner.console.display import RunsProgress, Status
+from gossip_jax.runner.run.console import display
+from gossip_jax.runner.run.console.display import RunsProgress, Status
 from gossip_jax.runner.sweep.events import Ended, Entry, Expected, Failure, Training
 from gossip_jax.runner.sweep.outlook import Outlook
 

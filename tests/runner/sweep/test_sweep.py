@@ -17,11 +17,11 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.recovery import nonfinite as faults
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.recovery import nonfinite as faults
 from gossip_jax.runner.sweep import backlog, claims, command, sweep, table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.options import SweepOptions

@@ -94,7 +94,7 @@ def test_augmenting_all_workers_at_once_equals_augmenting_each(transform, rng):
 def test_a_tpu_gets_the_same_crops_without_a_gather(rng, monkeypatch):
     images, key = rng.integers(256, size=(16, 6, 5, 3), dtype=np.uint8), jax.random.key(0)
     expected = jax.jit(lambda: random_crop_and_flip(key, images))()
-    monkeypatch.setattr("gossip_jax.axis._platform", lambda: "tpu")
+    monkeypatch.setattr("gossip_jax._base.axis._platform", lambda: "tpu")
     lowered = jax.jit(lambda: random_crop_and_flip(key, images)).lower()
     np.testing.assert_array_equal(lowered.compile()(), expected)
     assert "stablehlo.gather" not in lowered.as_text()

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples

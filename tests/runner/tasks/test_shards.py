@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.tasks.images import datasets

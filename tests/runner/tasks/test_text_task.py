@@ -15,10 +15,10 @@ import numpy as np
 import pytest
 import tensorflow_datasets as tfds
 
-from gossip_jax import keys
-from gossip_jax.runner import frontend
+from gossip_jax._base import keys
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.run import frontend
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text

@@ -8,7 +8,7 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax import metrics
+from gossip_jax._training import metrics
 from gossip_jax.runner.config import Config, completed
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file

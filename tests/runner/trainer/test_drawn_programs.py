@@ -11,7 +11,7 @@ import pytest
 from jax import lax
 
 import gossip_jax as gj
-from gossip_jax import training
+from gossip_jax._training import training
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.setup import initial_progress

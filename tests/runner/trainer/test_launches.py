@@ -11,8 +11,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax import axis, keys, runner
-from gossip_jax.keys import Purpose
+from gossip_jax import runner
+from gossip_jax._base import axis, keys
+from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.trainer import capacity, evaluation, loop
 from gossip_jax.runner.trainer.inputs import batches, resident

@@ -12,6 +12,7 @@ import pytest
 
 import gossip_jax as gj
 from experiments.bench import steps
+from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.tasks import data
@@ -20,7 +21,6 @@ from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
-from gossip_jax.workers import Backend
 from tests.support.hlo import turns
 
 WIDTH, WORKERS = 416, 4  # a unique width, which gives a state above 4 MiB

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer import capacity, evaluation, loop
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress, set_up
 from gossip_jax.runner.util import memory
-from gossip_jax.training import WorkerState
 from tests.support import regression
 
 

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax import training
+from gossip_jax._training import training
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions

@@ -8,7 +8,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.console import advice
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import loop, plan
 from gossip_jax.runner.trainer.options.balance import Balancer, why_waiting
 from gossip_jax.runner.trainer.options.shares import Shares

@@ -12,8 +12,9 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.console import advice
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -23,7 +24,6 @@ from gossip_jax.runner.trainer.options.balance import Balancer
 from gossip_jax.runner.trainer.polls import Polls, Wish
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.step import Apart
-from gossip_jax.training import WorkerState
 from tests.support.regression import TASK, configured, set_up, trained
 
 TWO = {"workers": 2, "period": 4, "steps": 24, "eval_every": 8}

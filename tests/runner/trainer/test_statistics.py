@@ -6,7 +6,7 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner.config import from_stored, to_stored
-from gossip_jax.runner.console import advice
+from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.options.participation import sampled
 from gossip_jax.runner.trainer.program import Programs

@@ -12,7 +12,9 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax import axis, runner, training
+from gossip_jax import runner
+from gossip_jax._base import axis
+from gossip_jax._training import training
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency

@@ -7,7 +7,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from gossip_jax.migration import upgrade_state
+from gossip_jax._training.migration import upgrade_state
 from gossip_jax.runner.storage import leaves
 
 # The local optimizer is the first or the second transformation of the chain with its protocol.

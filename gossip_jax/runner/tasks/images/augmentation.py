@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from gossip_jax import axis
+from gossip_jax._base import axis
 
 
 def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jax.nn.initializers import Initializer
 
-from gossip_jax.axis import is_on_cpu
+from gossip_jax._base.axis import is_on_cpu
 
 _MOMENTUM, _EPSILON = 0.9, 1e-5
 _Arrays = tuple[Array, ...]

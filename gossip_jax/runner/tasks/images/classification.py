@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import optax
 from jax import Array
 
-from gossip_jax.metrics import num_correct
+from gossip_jax._training.metrics import num_correct
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.images.augmentation import random_crop_and_flip

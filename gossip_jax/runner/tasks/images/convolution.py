@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
 
-from gossip_jax.axis import is_on_cpu
+from gossip_jax._base.axis import is_on_cpu
 from gossip_jax.runner.tasks.images import winograd
 
 _LAYOUT = ("NHWC", "HWIO", "NHWC")

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
-from gossip_jax import keys
+from gossip_jax._base import keys
 from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, npz, prepared

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from gossip_jax.axis import is_on_cpu
+from gossip_jax._base.axis import is_on_cpu
 
 _LARGE = 2**19  # kernel entries; a smaller kernel stays in the CPU's cache
 

@@ -8,8 +8,8 @@ import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax import keys
-from gossip_jax.keys import Purpose
+from gossip_jax._base import keys
+from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.inputs.partition import ShardStream

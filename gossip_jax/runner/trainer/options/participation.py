@@ -16,7 +16,7 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.keys import Purpose
+from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Steps, Wrapper
 

@@ -13,12 +13,14 @@ from jax import Array, lax
 from jaxtyping import Float32, PyTree
 
 import gossip_jax as gj
-from gossip_jax import axis, exchange, traffic
-from gossip_jax._core._protocol import Turns
+from gossip_jax import exchange
+from gossip_jax._base import axis
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.polls import Polls
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.schedules import traffic
+from gossip_jax.spec._protocol import Turns
 
 if TYPE_CHECKING:
     from gossip_jax.runner.trainer.plan import Plan

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 import gossip_jax as gj
-from gossip_jax import axis
+from gossip_jax._base import axis
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.inputs.blocks import Form
 from gossip_jax.runner.trainer.program import Program

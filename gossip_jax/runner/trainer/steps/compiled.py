@@ -9,12 +9,12 @@ import numpy as np
 from jaxtyping import PyTree
 
 import gossip_jax as gj
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import wide_dtype
 from gossip_jax.runner.trainer.capacity import Memory, on_device
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Step, Tally
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.util import xla
-from gossip_jax.training import WorkerState
 
 
 class Compiled(abc.ABC):

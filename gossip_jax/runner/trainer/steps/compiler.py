@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer import capacity, evaluation
 from gossip_jax.runner.trainer.inputs.blocks import Blocks
 from gossip_jax.runner.trainer.program import signature
@@ -13,7 +14,6 @@ from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
-from gossip_jax.training import WorkerState
 
 Arguments = tuple[WorkerState, Tally, Inputs]
 

@@ -3,11 +3,11 @@
 import jax
 from typing_extensions import override
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.step import Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
 from gossip_jax.runner.util import awake
-from gossip_jax.training import WorkerState
 
 _SECONDS = 1.5  # of a launch, for which a signal may have to wait
 _MAX_GROWTH = 8  # from one launch to the next, since a few steps may all have been silent

@@ -5,10 +5,10 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from jaxtyping import PyTree
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.options import exchange_state
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.step import Shared, Tally
-from gossip_jax.training import WorkerState
 
 
 class Carry(NamedTuple):

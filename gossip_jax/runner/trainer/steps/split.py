@@ -7,11 +7,11 @@ import jax
 from jaxtyping import PyTree
 from typing_extensions import override
 
+from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.step import Shared, Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Inputs
-from gossip_jax.training import WorkerState
 
 
 class Split(Compiled):

@@ -1,0 +1,92 @@
+"""Arithmetic for exchanges that creates no non-finite values.
+
+Parameters may hold a frozen mask of `-inf` or `finfo.min`, and float16 overflows at 65,504. In plain
+arithmetic, `-inf - -inf` is NaN and the sum of two `finfo.min` is infinite. These functions give the
+same bits as plain arithmetic for ordinary values, and pass on NaN from a diverged worker.
+
+They run for every leaf, so they avoid `jnp.where`, `jnp.clip` and `jnp.isinf`: each is a call in
+the lowered program, and XLA is slow to propagate shardings through many calls.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import Bool
+
+_MASK_RATIO = 2.0**-28  # in float32, masks are the values above 1.3e30
+
+
+def difference(a: Array, b: Array) -> Array:
+    """Returns `a - b`, which is 0 for equal infinities and saturates instead of overflowing."""
+    plain = a - b
+    largest = np.array(jnp.finfo(plain.dtype).max, plain.dtype)
+    are_finite = lax.is_finite(a) & lax.is_finite(b)
+    return lax.select(are_finite, lax.clamp(-largest, plain, largest), _zero_if(a == b, plain))
+
+
+def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
+    """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
+    return (2 * weight.astype(a.dtype)) * _zero_if(_same_infinity(a, b), 0.5 * a - 0.5 * b)
+
+
+def cast(array: Array, dtype: Any) -> Array:
+    """Converts to a floating-point dtype; finite values beyond its range become its largest value."""
+    largest = float(jnp.finfo(dtype).max)
+    if largest < float(jnp.finfo(array.dtype).max):
+        array = clip_if(jnp.isfinite(array), array, largest)
+    return array.astype(dtype)
+
+
+def without_masks(array: Array) -> Array:
+    """Replaces masks such as `-inf` and `finfo.min` by 0, so that weighted sums cannot overflow."""
+    return _zero_if(jnp.abs(array) > _MASK_RATIO * float(jnp.finfo(array.dtype).max), array)
+
+
+def weighted(array: Array, weights: Array) -> Array:
+    """Multiplies an array by a weight, or each row by its own. Masks stay as they are."""
+    excess = jnp.expand_dims(weights - 1, range(weights.ndim, array.ndim))
+    return array + excess.astype(array.dtype) * without_masks(array)
+
+
+def summand_scale(count: int) -> float:
+    """Returns a power of two by which `count` values can be scaled exactly, so that their sum fits."""
+    return 2.0 ** -(count - 1).bit_length()
+
+
+def mean_from_scaled_sum(total: Array, count: int) -> Array:
+    """Returns the mean of `count` values, given their sum after scaling by `summand_scale(count)`."""
+    divisor = count * summand_scale(count)
+    if divisor == 1:
+        return total
+    # Rounding can take the mean of several `finfo.min` just past that value, or just short of it.
+    info, mean = jnp.finfo(total.dtype), total / divisor
+    error = float(info.eps) * (min(count, 16) if info.bits >= 32 else 1)
+    is_extreme = jnp.isfinite(total) & (jnp.abs(mean) >= float(info.max) * (1 - error))
+    return lax.select(is_extreme, jnp.sign(total) * float(info.max), mean)
+
+
+def clip_if(condition: Array, array: Array, largest: float) -> Array:
+    """Limits the magnitude of the entries for which `condition` holds."""
+    return lax.select(condition, jnp.minimum(largest, jnp.maximum(-largest, array)), array)
+
+
+def _zero_if(condition: Array, array: Array) -> Array:
+    return lax.select(condition, lax.full_like(array, 0), array)
+
+
+def _same_infinity(a: Array, b: Array) -> Array:
+    # Not for all equal values: the derivative of their difference is not zero.
+    return (jnp.abs(a) == jnp.inf) & (a == b)
+
+
+def is_finite(state: Any) -> Bool[Array, ""]:
+    """Whether one worker's state has no NaN or infinite value."""
+    finite = [
+        jnp.isfinite(leaf).all()
+        for leaf in jax.tree.leaves(state)
+        if jnp.issubdtype(leaf.dtype, jnp.inexact)
+    ]
+    return jnp.stack(finite).all() if finite else jnp.bool_(True)

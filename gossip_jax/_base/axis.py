@@ -1,0 +1,223 @@
+"""The worker axis: its size, the index of this worker, and the JAX axes behind it.
+
+W workers are R replicas on each of D devices. `jax.vmap` binds an axis within a device; `jax.pmap` and
+`jax.shard_map` bind one across devices. With several devices and several workers on each,
+`gossip_jax.place` binds one of each kind, named "workers:devices" and "workers:replicas" for the worker
+axis "workers". Worker d R + r is replica r of device d.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jax.core import Tracer
+from jaxtyping import Int32
+
+from gossip_jax._base import _mesh
+from gossip_jax._base._typing import PyTree
+
+AxisName = Any
+"""The name of a worker axis, or a tuple of names of axes that are all across devices."""
+
+
+def device_axis_name(axis_name: str) -> str:
+    """The name of the axis across devices, if each device holds several workers."""
+    return f"{axis_name}:devices"
+
+
+def replica_axis_name(axis_name: str) -> str:
+    """The name of the axis within a device, if each device holds several workers."""
+    return f"{axis_name}:replicas"
+
+
+class Axis(NamedTuple):
+    """A bound worker axis."""
+
+    devices: Any  # name or names of the axis across devices; None if all workers are on one device
+    replicas: str | None  # name of the axis within a device; None if each device has one worker
+    num_devices: int  # D
+    num_replicas: int  # R
+
+    @property
+    def size(self) -> int:
+        """W, the number of workers."""
+        return self.num_devices * self.num_replicas
+
+    def device(self) -> Array | int:
+        """The index of this worker's device."""
+        return 0 if self.devices is None else lax.axis_index(self.devices)
+
+    def worker(self) -> Array:
+        """The index of this worker: an int32 scalar."""
+        if self.replicas is None:
+            return lax.axis_index(self.devices)
+        replica = lax.axis_index(self.replicas)
+        if self.devices is None:
+            return replica
+        return lax.axis_index(self.devices) * self.num_replicas + replica
+
+    def ppermute(self, array: Array, permutation: Sequence[tuple[int, int]]) -> Array:
+        """`lax.ppermute` between devices, which unlike it numbers them as `device` does."""
+        if not isinstance(self.devices, tuple):
+            return lax.ppermute(array, self.devices, permutation)
+        # JAX numbers them in the order of the mesh's axes, whatever the order of the tuple is.
+        names = tuple(name for name in _device_axes() if name in self.devices)
+        numbers = np.arange(self.num_devices).reshape([*map(lax.axis_size, names)])
+        number = numbers.transpose([*map(names.index, self.devices)]).ravel().tolist()
+        return lax.ppermute(array, names, [(number[a], number[b]) for a, b in permutation])
+
+
+def bound(axis_name: AxisName) -> Axis:
+    """Looks up the worker axis of this name; ValueError if it is not bound."""
+    if isinstance(axis_name, tuple):
+        if not all(map(_is_across_devices, axis_name)):
+            raise ValueError(
+                f"axis_name={axis_name}: several axes work only if all are of jax.pmap or "
+                f"jax.shard_map. Under jax.vmap, map all workers at once, under one name"
+            )
+        return Axis(axis_name, None, _size(axis_name) or 1, 1)
+    devices = next(filter(_is_across_devices, (axis_name, device_axis_name(axis_name))), None)
+    replicas = next(filter(_is_within_device, (replica_axis_name(axis_name), axis_name)), None)
+    if devices is None and replicas is None:
+        raise ValueError(
+            f"no worker axis named {axis_name!r} here: a protocol's update runs under jax.vmap, "
+            f"jax.pmap or jax.shard_map with axis_name={axis_name!r}"
+        )
+    return Axis(devices, replicas, _size(devices) or 1, _size(replicas) or 1)
+
+
+def worker_index(axis_name: AxisName = "workers") -> Int32[Array, ""]:
+    """The index of this worker, from 0 to W - 1.
+
+    Unlike `jax.lax.axis_index`, it also works if each device holds several workers.
+
+    Args:
+      axis_name: the worker axis.
+
+    Returns:
+      An int32 scalar.
+
+    Raises:
+      ValueError: the axis is not bound.
+    """
+    return bound(axis_name).worker()
+
+
+def stack_replicas(array: Array, workers: Axis) -> Array:
+    """Returns the arrays of all workers on this device, [R, ...]."""
+    if workers.replicas is None:
+        return array[None]
+    if _device_axes() and would_vary_over(lambda: lax.axis_index(_device_axes()[0])):
+        raise ValueError(
+            f"the workers of the axis {workers.replicas!r} are under jax.vmap inside jax.shard_map, "
+            f"where JAX cannot combine their values: give jax.shard_map check_vma=False"
+        )
+    # Untiled, `all_gather` would put an Explicit sharding on the wrong dimension.
+    return lax.all_gather(array[None], workers.replicas, tiled=True)
+
+
+def replica_rows(array: Array, workers: Axis) -> Array:
+    """`stack_replicas` for reading single rows; ValueError if an Explicit mesh axis shards them."""
+    stack = stack_replicas(array, workers)
+    if sharded_over := _mesh.spec_of(stack)[0]:
+        raise ValueError(
+            f"the workers of jax.vmap are sharded over the mesh axis {sharded_over!r}: map them by "
+            f"jax.shard_map, or call gossip_jax.stacked(optimizer) outside jax.vmap"
+        )
+    return stack
+
+
+def of_first_replica(tree: PyTree, workers: Axis) -> PyTree:
+    """Gives all workers of a device the values of its first. Nothing is sent between devices."""
+
+    def first(leaf: Array) -> Array:
+        return replica_rows(leaf, workers)[0] if isinstance(leaf, Tracer) else leaf
+
+    return tree if workers.replicas is None else jax.tree.map(first, tree)
+
+
+def further_axes(tree: PyTree, axis_name: AxisName) -> tuple[str, ...]:
+    """The axes across devices, other than the workers', along which a value may differ."""
+    own = bound(axis_name).devices
+    if own is None or not any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(tree)):
+        return ()
+    names = set(_device_axes()).difference(own if isinstance(own, tuple) else [own])
+    if names and varying_over(lax.axis_index(own)):  # with check_vma=True, the types tell
+        names &= varying_over(tree)
+    return tuple(name for name in _device_axes() if name in names and lax.axis_size(name) > 1)
+
+
+def shared(value: Any, axis_name: AxisName) -> Array:
+    """Tells `jax.vmap` that a value is equal on all workers. Nothing is sent between devices.
+
+    A conditional on the result stays a conditional. On a batched predicate, vmap runs all branches.
+    """
+    workers = bound(axis_name)
+    if workers.replicas is None:
+        return value
+    # This is `lax.pmax`, which jax 0.12.2 cannot lower under vmap on a mesh with Explicit axes.
+    return jax.tree.map(lambda leaf: stack_replicas(jnp.asarray(leaf), workers).max(0), value)
+
+
+def is_on_cpu() -> bool:
+    """Whether code is being traced for CPUs: by the mesh's devices, else by the default backend."""
+    return _platform() == "cpu"
+
+
+def is_on_gpu() -> bool:
+    """Whether code is being traced for GPUs."""
+    return _platform() in ("gpu", "cuda", "rocm")
+
+
+def _platform() -> str:
+    """The one place that decides which program is traced. Tests replace it, to run all on the CPU."""
+    return compiled_for()
+
+
+def compiled_for() -> str:
+    """The platform whose compiler gets the program. Ask it only to avoid a fault of that compiler."""
+    device = jax.sharding.get_abstract_mesh().abstract_device
+    return jax.default_backend() if device is None else device.platform
+
+
+def varying_over(tree: Any) -> frozenset[str]:
+    """The axes over which shard_map considers a value to vary. Empty without `check_vma`."""
+    return frozenset(name for leaf in jax.tree.leaves(tree) for name in _mesh.varying_axes(leaf))
+
+
+def would_vary_over(make: Callable[[], Array]) -> frozenset[str]:
+    """`varying_over(make())`, without adding that value to the program.
+
+    jax 0.10.1 cannot lower an outer `axis_index` inside a nested shard_map, even an unused one.
+    """
+    found = set[str]()
+    jax.eval_shape(lambda: found.update(varying_over(make())))
+    return frozenset(found)
+
+
+def on_all_shards(flag: Array, axis_name: AxisName) -> Array:
+    """Whether a flag is true on every shard, if shard_map splits a worker over further axes."""
+    further = sorted(varying_over(flag) - varying_over(worker_index(axis_name)))
+    return lax.pmin(flag.astype(jnp.int32), tuple(further)) > 0 if further else flag
+
+
+def _size(name: Any) -> int | None:
+    try:
+        return None if name is None else lax.axis_size(name)
+    except NameError:
+        return None
+
+
+def _device_axes() -> tuple[str, ...]:
+    return jax.sharding.get_abstract_mesh().manual_axes
+
+
+def _is_across_devices(name: str) -> bool:
+    return name in _device_axes()
+
+
+def _is_within_device(name: str) -> bool:
+    return _size(name) is not None and not _is_across_devices(name)

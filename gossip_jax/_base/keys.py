@@ -1,0 +1,70 @@
+"""Random keys. Every key of a run is derived here from (seed, purpose, step, worker)."""
+
+import enum
+import operator
+
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jax.core import Tracer
+from jax.typing import ArrayLike
+from jaxtyping import Integer, Key
+
+from gossip_jax._base._mesh import as_constant
+
+_SCHEDULES = 0x676F7373  # the upper half of their keys; that of `jax.random.key(seed)` is 0
+
+
+class Purpose(enum.IntEnum):
+    """The use of a key. Runs are reproducible only if these numbers stay: append, never renumber."""
+
+    ROUNDS = 0
+    INITIALISE = 1
+    SHUFFLE = 2
+    MODEL = 3  # dropout and any other randomness in the loss
+    SPLIT = 4
+    ABSENCE = 5
+    COMPRESSION = 6
+    SHARDS = 7
+    SAMPLE = 8
+    PARTICIPATION = 9
+
+
+def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
+    """The root key of a run. It has the same bits on every backend and version of JAX.
+
+    It equals `jax.random.key(seed)` under JAX's default settings, but no setting changes it. The seed
+    may be traced, as under a `jax.vmap` over seeds.
+    """
+    is_traced = isinstance(seed, Tracer)
+    data = jnp.array([0, seed if is_traced else operator.index(seed) & 0xFFFF_FFFF], jnp.uint32)
+    return jax.random.wrap_key_data(data, impl="threefry2x32")
+
+
+def schedule_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:
+    """A key for the rounds of your own loop, which is unrelated to `jax.random.key` of any seed.
+
+    Your loop may split that key, or fold steps and workers into it, without meeting the numbers that
+    decide who communicates. The seed may be traced.
+    """
+    data = jax.random.key_data(run_key(seed)).at[0].set(_SCHEDULES)
+    return jax.random.wrap_key_data(data, impl="threefry2x32")
+
+
+def pinned(key: Key[Array, ""]) -> Key[Array, ""]:
+    """Converts any key to a threefry key. Other generators give different values under `jax.vmap`."""
+    return jax.random.wrap_key_data(jax.random.key_data(as_constant(key))[..., :2], impl="threefry2x32")
+
+
+def derive(key: Key[Array, ""], purpose: Purpose, *indices: ArrayLike) -> Key[Array, ""]:
+    """Folds a purpose into a key, and then each index (such as an epoch, a step or a worker)."""
+    key = jax.random.fold_in(as_constant(key), int(purpose))
+    for index in indices:
+        key = jax.random.fold_in(key, index)
+    return key
+
+
+def for_compression(step: ArrayLike, key: Key[Array, ""] | None = None) -> Key[Array, ""]:
+    """The key with which all workers compress a step's messages, from `key` or else `run_key(0)`."""
+    with jax.threefry_partitionable(True):  # the same key whatever the user's setting is
+        return derive(run_key(0) if key is None else key, Purpose.COMPRESSION, step)

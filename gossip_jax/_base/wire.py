@@ -1,0 +1,79 @@
+"""The wire format of a replica: the dtype in which it is sent."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+
+from gossip_jax._base import _finite
+
+
+def at_least_float32(array: Array) -> Array:
+    """Converts a narrow floating-point array to float32; wider ones are returned unchanged."""
+    array = array if hasattr(array, "dtype") else jnp.asarray(array)  # a Python number
+    # jnp.promote_types would refuse bfloat16 if jax_numpy_dtype_promotion is strict.
+    return array if array.dtype.itemsize >= 4 else array.astype(jnp.float32)
+
+
+def round_to(array: Array, dtype: np.dtype | None) -> Array:
+    """Rounds an array to the precision of `dtype`, but keeps its own dtype. None means no rounding.
+
+    Finite values beyond the range of `dtype` become its largest value. The derivative is that of the
+    identity (straight-through).
+    """
+    if dtype is None or dtype == array.dtype:
+        return array
+    # A cast there and back would not do: XLA may remove it (xla_allow_excess_precision).
+    wire, own = jnp.finfo(dtype), jnp.finfo(array.dtype)
+    # The largest value that both dtypes hold: one's maximum may round to infinity in the other.
+    largest = (2 - 2.0 ** -min(wire.nmant, own.nmant)) * 2.0 ** (min(wire.maxexp, own.maxexp) - 1)
+    clipped = lax.stop_gradient(_finite.clip_if(jnp.isfinite(array), array, largest))
+    rounded = lax.reduce_precision(clipped, wire.nexp, wire.nmant)
+    if wire.nexp < own.nexp:  # reduce_precision flushes the wire dtype's subnormals to zero
+        unit, is_subnormal = float(wire.tiny) * 2.0**-wire.nmant, jnp.abs(clipped) < float(wire.tiny)
+        rounded = jnp.where(is_subnormal, jnp.round(clipped / unit) * unit, rounded)
+    return _straight_through(array, rounded)
+
+
+def subtract_self(arrived: Array, weight: Array, own: Array, dtype: np.dtype | None) -> Array:
+    """Returns `arrived - weight * own`, where `arrived` is an `exchange.weighted_neighbour_sum`.
+
+    `own` is first rounded to the wire `dtype`, so that rounding does not count as a difference.
+    """
+    own = _finite.without_masks(at_least_float32(round_to(own, dtype)))
+    return arrived - weight.astype(own.dtype) * own
+
+
+@jax.custom_jvp
+def _straight_through(array: Array, rounded: Array) -> Array:
+    """Returns `rounded`, with the derivative of `array`."""
+    return rounded
+
+
+@_straight_through.defjvp
+def _(primals: Any, tangents: Any) -> Any:
+    return _straight_through(*primals), tangents[0]
+
+
+def encode(array: Array, dtype: np.dtype | None, as_integers: bool) -> Array:
+    """Converts an array, already rounded by `round_to`, to the message that is sent.
+
+    Args:
+      array: the values to send.
+      dtype: the wire dtype, or None for the array's own.
+      as_integers: whether to send raw bits in any case. Narrow floats always are, because XLA would
+        send them as float32 on CPU. Others are not by default, because there a bitcast is a copy.
+    """
+    array = array.astype(dtype or array.dtype)
+    if array.dtype.itemsize >= 4 and not as_integers:
+        return array
+    return lax.bitcast_convert_type(array, f"uint{8 * array.dtype.itemsize}")
+
+
+def decode(message: Array, dtype: np.dtype | None, own: np.dtype) -> Array:
+    """Inverts `encode`: converts a message in the wire `dtype` to an array of dtype `own`."""
+    dtype = np.dtype(dtype or own)
+    is_bits = message.dtype != dtype
+    return (lax.bitcast_convert_type(message, dtype) if is_bits else message).astype(own)

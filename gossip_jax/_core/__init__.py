@@ -1,1 +1,0 @@
-"""What all protocols share: their type, argument checks, and how they join an optimizer."""

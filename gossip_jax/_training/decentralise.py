@@ -1,0 +1,347 @@
+"""`decentralise`: combines a local optimizer, a protocol and a communication schedule."""
+
+import functools
+from collections.abc import Callable, Set
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import Array
+from jax.core import Tracer
+from jaxtyping import Key
+
+from gossip_jax._base import axis, keys
+from gossip_jax.protocols import SPECS
+from gossip_jax.protocols.exact_diffusion import DiffusionState
+from gossip_jax.protocols.gradient_tracking import TrackingState
+from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState
+from gossip_jax.schedules import CommunicationSchedule
+from gossip_jax.schedules.rounds import Round, silent_round
+from gossip_jax.spec import _accumulation, _order
+from gossip_jax.spec._optimizer import Optimizer, apply_gradients
+from gossip_jax.spec._protocol import Join, Protocol
+
+_KEEPS_COPY = {
+    "ScheduleFreeState": "schedule_free keeps a second copy of the parameters, z",
+    "SAMState": "sam goes back to a copy of the parameters at every sync_period-th step",
+}
+"""State classes of optimizers that keep a copy of the parameters, and must wrap the protocol."""
+
+_UNDOES_EXCHANGE = {
+    "MechanicState": "mechanize computes the parameters from their initial values",
+    "MadgradState": "madgrad computes the parameters from their initial values",
+    "COCOBState": "cocob computes the parameters from their initial values",
+}
+"""State classes of optimizers that undo an exchange, both inside and around the protocol."""
+
+_LINE_SEARCH = {"ScaleByZoomLinesearchState", "ScaleByBacktrackingLinesearchState"}
+"""State classes of line searches, which would follow each worker's own loss."""
+
+_ACCUMULATES = {"MultiStepsState", "ApplyEvery"}
+"""State classes of optimizers whose updates are zero while they accumulate gradients."""
+
+_ADDS_TO_UPDATES = TrackingState, DiffusionState, QuasiGlobalState
+"""State classes of protocols that move a worker even if its local update is zero."""
+
+
+class DecentralisedState(NamedTuple):
+    """State of an optimizer that counts its steps in order to draw its own rounds."""
+
+    count: Any  # int32 scalar: the completed steps, equal on all workers; the next round is count + 1
+    inner: Any  # the state of the local optimizer and the protocol
+
+
+def decentralise(
+    optimizer: optax.GradientTransformation | optax.MultiSteps,
+    protocol: optax.GradientTransformation | Join,
+    draw: CommunicationSchedule | None = None,
+    key: Key[Array, ""] | None = None,
+    axis_name: Any = None,
+    *,
+    explicit_rounds: bool = False,
+) -> optax.GradientTransformationExtraArgs:
+    """Adds a communication protocol to an optimizer, in the right position: before, after or around it.
+
+    The position matters: before the optimizer, or before a `scale(-learning_rate)`, Elastic Gossip
+    would drive replicas apart. So the learning rate belongs in `optimizer`.
+
+    With a communication schedule (`draw`), the optimizer decides by itself who communicates at each
+    step. Then `update(grads, state, params)` needs no further argument, so it works wherever an optax
+    optimizer does, such as in flax's `TrainState.apply_gradients`. The rounds are `draw(key, 1)`,
+    `draw(key, 2)` and so on; a `round=` that you pass takes precedence. Protocols in which all workers
+    synchronise periodically, such as `diloco`, need no schedule. For the fastest silent steps, call
+    `gj.apply_gradients` instead of `update`.
+
+    Every worker must run the same number of steps. So wrappers that decide per worker whether to step,
+    such as `optax.apply_if_finite`, go around the local optimizer, not around the result.
+
+    To accumulate gradients, pass `optax.MultiSteps(local, k)` as the optimizer. Rounds and periods then
+    count micro-steps: give the schedule `period=k`, and multiply a protocol's own period by k. Around
+    the result, `MultiSteps` would run each exchange k times. Only `exact_diffusion`,
+    `gradient_tracking` and `quasi_global_momentum` need it there, because they add to every update.
+
+    Under `jax.vmap` over the workers, a silent round runs no exchange. The exchange does run at every
+    step inside a conditional that differs between workers. Under a further `jax.vmap` over runs, such
+    as seeds, all runs take as long as the one that communicates most.
+
+    Calls can be nested, for example for the chips within each host. The inner one draws from a key
+    derived from its own. The outer protocol must then mix after the local step, as `dpsgd("atc")` does;
+    otherwise both exchanges start from the same parameters, and replicas can diverge.
+
+    Args:
+      optimizer: the local optimizer, including its learning rate.
+      protocol: a protocol, such as `elastic_gossip(alpha=0.5)`. To wrap it in another transformation,
+        pass a function from the local optimizer to the combination:
+        `lambda local: optax.chain(local, optax.masked(elastic_gossip(alpha=0.5), mask))`. A wrapped
+        protocol always needs a schedule, or `round=`.
+      draw: the communication schedule, such as `uniform_peers(num_workers, p)`. Without it, a protocol
+        that communicates with peers needs `round=` in each `update`.
+      key: the key of the schedule, equal on all workers. Default: `gj.keys.schedule_key(0)`. With
+        `gj.training.rounds_key(N)`, the rounds are those of a trainer run with `--seed N`.
+      axis_name: the worker axis of a wrapped protocol, if it is not `"workers"`. Any other protocol
+        takes it itself, as in `elastic_gossip(alpha=0.5, axis_name="batch")`.
+      explicit_rounds: whether the caller passes `round=` at every step, as `training.train_epoch` does.
+        The state then has no step counter, for any protocol.
+
+    Returns:
+      An optax optimizer. If it counts steps, because it has a schedule or a periodic protocol, its
+      state is a `DecentralisedState`.
+
+    Raises:
+      TypeError: an argument has the wrong type.
+      ValueError: optimizer and protocol are swapped, or there is a key without a schedule. In `init`:
+        the local optimizer keeps a copy of the parameters that the protocol would not exchange, or
+        accumulates gradients inside a protocol that adds to every update. In `update`: an exchange of
+        parameters is chained before the local optimizer, or before a learning rate.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> draw = gj.uniform_peers(num_workers=4, p=1 / 8)
+      >>> optimizer = decentralise(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5), draw)
+      >>> params = jnp.zeros((4, 3))
+      >>> state = jax.vmap(optimizer.init)(params)
+      >>> updates, state = jax.vmap(optimizer.update, axis_name="workers")(params, state, params)
+      >>> state.count
+      Array([1, 1, 1, 1], dtype=int32)
+    """
+    if isinstance(optimizer, optax.MultiSteps):  # its gradient_transformation() drops extra arguments
+        steps: Any = optimizer
+        optimizer = optax.GradientTransformationExtraArgs(steps.init, steps.update)
+    is_wrapped = not isinstance(protocol, Protocol)
+    protocol = _checked_protocol(optimizer, protocol)
+    local = _checked_local(optimizer, protocol, is_wrapped)
+    whole = protocol.join(local)
+    if explicit_rounds and draw is not None:
+        raise ValueError("decentralise: draw has no effect with explicit_rounds=True; pass only one")
+    if draw is None:
+        if key is not None:
+            raise ValueError(
+                "decentralise: key has no effect without a draw; give a draw too, or leave out key"
+            )
+        if explicit_rounds or not protocol.goes_by_step:
+            return whole
+    elif not callable(draw) or not hasattr(draw, "num_workers"):
+        raise TypeError(
+            f"decentralise: draw must be a communication schedule, such as "
+            f"uniform_peers(num_workers, p); got {draw!r}"
+        )
+    if key is not None:
+        _check_key(key)
+    name = protocol.axis_name if axis_name is None else axis_name
+
+    def init(params: Any) -> DecentralisedState:
+        return DecentralisedState(jnp.zeros((), jnp.int32), whole.init(params))
+
+    def counted(
+        step: Callable[..., Any], updates: Any, state: Any, params: Any = None, **extra_args: Any
+    ) -> tuple[Any, DecentralisedState]:
+        """Calls the `update` or `apply` of the combination with the round of the next step."""
+        if not isinstance(state, DecentralisedState):
+            raise TypeError(
+                f"decentralise: the state belongs to another optimizer, such as one without a "
+                f"schedule, or was restored without its types. Start from the state of init, or use "
+                f"that as the target when restoring; got {type(state).__name__}"
+            )
+        count = optax.safe_increment(state.count)
+        depth = extra_args.get("outer_rounds", 0)  # the number of enclosing calls of decentralise
+        if extra_args.get("round") is None or depth:
+            extra_args["round"] = _draw_round(draw, key, count, depth, name)
+        result, inner = step(updates, state.inner, params, **extra_args)
+        return result, DecentralisedState(count, inner)
+
+    def update(updates: Any, state: Any, params: Any = None, *, round: Any = None, **extra_args: Any):
+        return counted(whole.update, updates, state, params, round=round, **extra_args)
+
+    return Optimizer(
+        init, update, functools.partial(counted, functools.partial(apply_gradients, whole))
+    )
+
+
+def _draw_round(
+    draw: CommunicationSchedule | None, key: Array | None, count: Array, depth: int, axis_name: Any
+) -> Round:
+    step, num_workers = axis.shared(count, axis_name), axis.bound(axis_name).size
+    if draw is None:
+        return silent_round(num_workers, step)
+    _check_size(draw, num_workers, axis_name)
+
+    def of_step(step: Array) -> Round:
+        # The default key is made only here: a program may create its optimizer before setting up JAX.
+        own = keys.schedule_key(0) if key is None else key
+        # With the same key, nested protocols would all communicate at the same steps.
+        return draw(keys.derive(own, keys.Purpose.ROUNDS, depth) if depth else own, step)
+
+    # All workers count the same steps, so only a traced key or p can give them different rounds.
+    is_traced = any(isinstance(value, Tracer) for value in jax.make_jaxpr(of_step)(step).consts)
+    return of_step(step).replace(is_common=not is_traced)
+
+
+def _check_size(draw: CommunicationSchedule, num_workers: int, axis_name: Any) -> None:
+    if draw.num_workers != num_workers:
+        raise ValueError(
+            f"decentralise: the draw is for {draw.num_workers} workers, and there are {num_workers} on "
+            f"the axis {axis_name!r}"
+        )
+
+
+def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:
+    """Checks the types and order of the first two arguments, and returns the second as a `Protocol`."""
+    if isinstance(optimizer, Protocol):
+        raise ValueError(
+            "decentralise: the optimizer comes first and then the protocol, as in "
+            "decentralise(optax.sgd(0.1), elastic_gossip(alpha=0.5)); the first given is a protocol"
+        )
+    if not isinstance(optimizer, optax.GradientTransformation):
+        raise TypeError(f"decentralise: optimizer must be an optax transformation; got {optimizer!r}")
+    if name := next((name for name, spec in SPECS.items() if protocol is spec.factory), None):
+        raise TypeError(f"decentralise: call {name} to make the protocol: {name}(...), not {name}")
+    if isinstance(protocol, Protocol):
+        return protocol
+    if callable(protocol) and not isinstance(protocol, type):
+        wrapped: Any = protocol
+
+        def both(local: Any) -> Any:
+            if isinstance(whole := wrapped(local), Protocol):
+                raise TypeError(
+                    "decentralise: the function of the local optimizer must return both together, as "
+                    "optax.chain(local, protocol) is; it returned the protocol alone"
+                )
+            whole = optax.with_extra_args_support(whole)
+            return optax.GradientTransformationExtraArgs(whole.init, _order.watched(whole.update))
+
+        return Protocol(*optax.identity(), place=both)
+    raise TypeError(
+        f"decentralise: protocol must be what a factory such as elastic_gossip(alpha=0.5) returns; got "
+        f"{'an optax transformation' if isinstance(protocol, tuple) else repr(protocol)}. One that is "
+        f"wrapped is given as a function of the local optimizer: "
+        f"lambda local: optax.chain(local, optax.masked(elastic_gossip(alpha=0.5), mask))"
+    )
+
+
+def _checked_local(
+    optimizer: optax.GradientTransformation, protocol: Protocol, is_wrapped: bool
+) -> optax.GradientTransformationExtraArgs:
+    """Returns the local optimizer with an `init` that refuses it if the protocol cannot work."""
+
+    def init(params: Any) -> Any:
+        state = optimizer.init(params)
+        _check_state(state, is_before=protocol.place == "before")
+        if protocol.place == "after" and _classes_in(state, _ACCUMULATES):
+            _check_accumulating(jax.eval_shape(protocol.init, params))
+        if protocol.place != "before" and not is_wrapped:  # a wrapper may only average gradients
+            _check_master_weights(optimizer, params)
+        return state
+
+    steps = _accumulation.as_multi_steps(optimizer)
+    if steps is None:
+        return optax.GradientTransformationExtraArgs(init, _nested(optimizer))
+    # It stays recognisable as a MultiSteps, so that all_reduce can communicate once per update.
+    update: Any = _accumulation.with_inner_update(steps, _nested(steps.inner_opt)).update
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _nested(optimizer: optax.GradientTransformation) -> Callable[..., Any]:
+    """Returns an `update` that tells any `decentralise` inside it that the round is not its own."""
+    inner = optax.with_extra_args_support(optimizer)
+
+    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        extra_args["outer_rounds"] = extra_args.get("outer_rounds", 0) + 1
+        _order.check_before_exchange(params)
+        result = inner.update(updates, state, params, **extra_args)
+        _order.note_local_step()
+        return result
+
+    return update
+
+
+def _classes_in(state: Any, names: Set[str]) -> list[str]:
+    """Returns those of the class names that occur in an optimizer state."""
+
+    def is_wanted(node: Any) -> bool:
+        return type(node).__name__ in names
+
+    nodes = jax.tree.leaves(state, is_leaf=is_wanted)
+    return [type(node).__name__ for node in filter(is_wanted, nodes)]
+
+
+def _check_state(state: Any, is_before: bool) -> None:
+    # A protocol that averages gradients does not exchange parameters.
+    refused = _LINE_SEARCH if is_before else _LINE_SEARCH | _KEEPS_COPY.keys() | _UNDOES_EXCHANGE.keys()
+    for name in _classes_in(state, refused):
+        if name in _LINE_SEARCH:
+            raise ValueError(
+                "decentralise: the local optimizer runs a line search (as lbfgs does), in which each "
+                "worker would follow its own loss. Use another local optimizer"
+            )
+        if name in _KEEPS_COPY:
+            wrapper = _KEEPS_COPY[name].split()[0]
+            raise ValueError(
+                f"decentralise: {_KEEPS_COPY[name]}, which the protocol would not exchange: replicas "
+                f"would drift apart. Put it around: {wrapper}(decentralise(optimizer, protocol, draw), "
+                f"...)"
+            )
+        raise ValueError(
+            f"decentralise: {_UNDOES_EXCHANGE[name]}, which undoes each exchange. Use another "
+            f"local optimizer, or all_reduce"
+        )
+
+
+def _check_master_weights(optimizer: optax.GradientTransformation, params: optax.Params) -> None:
+    """Refuses an optimizer that moves 16-bit parameters back to where they were in `init`.
+
+    It is tried on one number. One that cannot run so, as with a mask for a certain model, passes.
+    """
+
+    def first_update(initial: float) -> float:
+        start, moved, grads = (jnp.full(1, value, jnp.bfloat16) for value in (initial, 2, 0))
+        with jax.numpy_dtype_promotion("standard"):
+            return jnp.asarray(optimizer.update(grads, optimizer.init(start), moved)[0]).item()
+
+    dtypes = [getattr(leaf, "dtype", None) for leaf in jax.tree.leaves(params)]
+    if jnp.bfloat16 not in dtypes and jnp.float16 not in dtypes:
+        return
+    with ThreadPoolExecutor(1) as pool:  # another thread is outside the caller's trace and mesh
+        moves_back = pool.submit(lambda: abs(first_update(2) - first_update(1) - 1) < 0.05)
+    if moves_back.exception() is None and moves_back.result():
+        raise ValueError(
+            "decentralise: the local optimizer keeps master weights, which would undo each exchange. "
+            "Put it around decentralise, or keep float32 parameters and cast them in the loss"
+        )
+
+
+def _check_accumulating(protocol_state: Any) -> None:
+    if isinstance(protocol_state, _ADDS_TO_UPDATES):
+        raise ValueError(
+            "decentralise: the protocol adds to each update, and would also do so while gradients are "
+            "only accumulated. Accumulate around it: "
+            "optax.MultiSteps(decentralise(optimizer, protocol, draw), k)"
+        )
+
+
+def _check_key(key: Any) -> None:
+    if not isinstance(key, jax.Array):
+        raise TypeError(
+            f"decentralise: key must be a key, as gj.keys.schedule_key(seed) makes it; got {key!r}"
+        )

@@ -1,0 +1,224 @@
+"""Metrics of a run: accuracy, the mean replica, and the consensus distance."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jaxtyping import Float, Int, Int32, Shaped
+
+from gossip_jax._base import _finite, _groups
+from gossip_jax._base._mesh import on_own_mesh
+from gossip_jax._base._typing import Values, jitted
+from gossip_jax._base.wire import at_least_float32
+
+_LOWEST = float(jnp.finfo(jnp.bfloat16).min)  # masks of -inf or finfo.min are at or below this
+
+
+def num_correct(
+    logits: Callable[[Any], Array],
+    inputs: Shaped[Array | np.ndarray, "n ..."],
+    labels: Int[Array | np.ndarray, " n"],
+    batch_size: int = 500,
+) -> Int32[Array, ""]:
+    """Counts the examples that a classifier gets right. The batch size need not divide their number.
+
+    An example with a NaN score counts as wrong, so a diverged replica gets none right.
+
+    Args:
+      logits: maps inputs [B, ...] to class scores [B, classes].
+      inputs: [n, ...].
+      labels: integers [n].
+      batch_size: B, the examples scored at once. It bounds memory and does not affect the result.
+
+    Returns:
+      An int32 scalar, at most n.
+
+    Raises:
+      ValueError: there is not one label for each input.
+    """
+    x, classes = jnp.asarray(inputs), jnp.asarray(labels)  # a scan cannot index NumPy arrays
+    if classes.shape != x.shape[:1]:
+        raise ValueError(
+            f"num_correct: labels must be integers {list(x.shape[:1])}, one for each input; got "
+            f"{list(classes.shape)}"
+        )
+    num_examples = len(classes)
+    batch_size = min(batch_size, num_examples)
+    num_batches = -(-num_examples // batch_size)
+    batches = jnp.arange(num_batches * batch_size).reshape(num_batches, batch_size)
+
+    def score(correct: Array, indices: Array) -> tuple[Array, None]:
+        scores = logits(x[indices])
+        found = jnp.where(jnp.isnan(scores).any(axis=-1), -1, scores.argmax(axis=-1))
+        right = found.astype(jnp.int32) == classes[indices].astype(jnp.int32)
+        return correct + jnp.sum(right & (indices < num_examples), dtype=jnp.int32), None
+
+    return lax.scan(score, jnp.int32(0), batches)[0]
+
+
+def mean_replica(params: Any, weights: Values | None = None) -> Any:
+    """Averages stacked parameters over workers: leaves [W, ...] become [...].
+
+    The mean is computed in float32 or wider, and returned in the leaf's dtype. Leaves that are not
+    floating point, such as counters and keys, are taken from worker 0. Leaves that are not arrays, such
+    as a function in a module, are unchanged.
+
+    Args:
+      params: stacked parameters.
+      weights: positive numbers [W], what each replica counts. Default: all count equally.
+
+    Raises:
+      ValueError: the arrays' leading axes differ, as they do in a single replica; or `weights` has
+        another shape.
+    """
+    leaves, structure = jax.tree.flatten(params)
+    arrays = _stacked("mean_replica", leaves)
+    if weights is not None and arrays and np.shape(weights) != arrays[0].shape[:1]:
+        raise ValueError(
+            f"mean_replica: weights must have shape {arrays[0].shape[:1]}; got {np.shape(weights)}"
+        )
+    means = iter(_means(arrays, _groups.of_stacked(arrays), weights))
+    return structure.unflatten([next(means) if _is_array(leaf) else leaf for leaf in leaves])
+
+
+@on_own_mesh
+@jitted("buckets")
+def _means(leaves: list[Array], buckets: _groups.Indices, weights: Values | None = None) -> list[Array]:
+    def reduce(leaf: Array) -> Array:
+        return _mean(leaf, weights).astype(leaf.dtype) if _is_floating(leaf) else _first(leaf)
+
+    return _by_bucket(reduce, leaves, buckets)
+
+
+def _by_bucket(
+    reduce: Callable[[Array], Array], leaves: list[Array], buckets: _groups.Indices
+) -> list[Array]:
+    """Reduces every leaf over workers, with one call of `reduce` for each bucket."""
+    reduced: dict[int, Array] = {}
+    for bucket in buckets:
+        own = [leaves[index] for index in bucket]
+        row = reduce(_groups.join_rows(own))
+        reduced.update(zip(bucket, _groups.split_rows(row, own), strict=True))
+    return [reduced[index] for index in range(len(leaves))]
+
+
+def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
+    """The root mean square distance of the replicas from their mean θ̄: `sqrt(mean_i ‖θ_i - θ̄‖²)`.
+
+    Args:
+      params: stacked parameters, with leaves [W, ...]. All floating-point leaves count, so leave out
+        the optimizer's state. A mask of `-inf` or `finfo.min` that all workers hold adds nothing.
+      mean: θ̄, if you have it from `mean_replica`. Then only a scalar is sent between devices. The
+        result is the same up to rounding, which includes that of θ̄ to its dtype.
+
+    Returns:
+      A scalar in the parameters' dtype, but at least float32.
+
+    Raises:
+      ValueError: the arrays' leading axes differ, as they do in a single replica; or `mean` does not
+        have the shapes of one replica.
+    """
+    leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
+    spans_processes = any(map(_groups.spans_processes, leaves))
+    if mean is None:
+        if spans_processes:
+            return _distance_in_buckets(leaves, _groups.of_stacked(leaves))
+        return _distance(leaves, _groups.of_small_rows(leaves))
+    means = [leaf for leaf in jax.tree.leaves(mean) if _is_array(leaf) and _is_floating(leaf)]
+    if [leaf.shape for leaf in means] != [leaf.shape[1:] for leaf in leaves]:
+        raise ValueError(
+            "consensus_distance: mean must have the shapes of one replica, as mean_replica(params) has"
+        )
+    if spans_processes:  # an array on this process's devices alone cannot enter the program
+        means = [leaf if _groups.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
+    return _distance_from(leaves, means)
+
+
+@on_own_mesh
+@jitted("buckets")
+def _distance_in_buckets(leaves: list[Array], buckets: _groups.Indices) -> Array:
+    return _distance_from(leaves, _by_bucket(_mean, leaves, buckets))
+
+
+@on_own_mesh
+@jitted()
+def _distance_from(leaves: list[Array], means: list[Array]) -> Array:
+    """Sums each worker's squares over all leaves first, so that the workers add up one scalar."""
+
+    def squares(leaf: Array, mean: Array) -> Array:
+        leaf = _real(at_least_float32(leaf))
+        deviation = jnp.where(leaf <= _LOWEST, 0, leaf - _real(mean[None]).astype(leaf.dtype))
+        return jnp.square(deviation).sum(axis=range(1, leaf.ndim))
+
+    return jnp.sqrt(_total([squares(*pair) for pair in zip(leaves, means, strict=True)]).mean())
+
+
+@on_own_mesh
+@jitted("buckets")
+def _distance(leaves: list[Array], buckets: _groups.Indices) -> Array:
+    joined = [_groups.join_rows([leaves[index] for index in bucket]) for bucket in buckets]
+    squares = [_mean_square_distance(_real(at_least_float32(rows))) for rows in joined]
+    return jnp.sqrt(_total(squares))
+
+
+def _total(squares: list[Array]) -> Array:
+    is_wide = any(square.dtype == jnp.float64 for square in squares)
+    total = jnp.float64 if is_wide else jnp.float32
+    return sum((square.astype(total) for square in squares), start=jnp.zeros((), total))
+
+
+def _mean_square_distance(leaf: Array) -> Array:
+    # On CPU, a product sums a few long rows ten times faster than XLA's reduction.
+    num_workers = len(leaf)
+    total = jnp.einsum("w,w...->...", jnp.ones(num_workers, leaf.dtype), leaf, precision="highest")
+    # If only some workers hold a mask in an entry, the others still make the distance infinite.
+    deviation = jnp.where(leaf <= _LOWEST, 0, leaf - total[None] / num_workers)
+    return jnp.sum(jnp.square(deviation)) / num_workers
+
+
+def _stacked(owner: str, leaves: list[Any]) -> list[Any]:
+    """The arrays among the leaves; ValueError unless all have the same leading axis."""
+    arrays = [leaf for leaf in leaves if _is_array(leaf)]
+    num_rows = {leaf.shape[:1] for leaf in arrays}
+    if len(num_rows) > 1 or () in num_rows:
+        raise ValueError(
+            f"{owner}: params must be those of all workers, with the same leading axis W in every "
+            f"array. In a mapped function there is only one worker: call {owner} outside"
+        )
+    return arrays
+
+
+def _is_array(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array | np.ndarray)
+
+
+def _is_floating(leaf: Array) -> bool:
+    return jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _real(leaf: Array) -> Array:
+    """Splits complex numbers into their real and imaginary parts."""
+    return jnp.stack([leaf.real, leaf.imag], axis=1) if jnp.iscomplexobj(leaf) else leaf
+
+
+def _first(leaf: Array) -> Array:
+    """Worker 0's row. On Explicit mesh axes, JAX cannot index an axis that is sharded."""
+    sharding = jax.typeof(leaf).sharding
+    if not sharding.mesh.empty:
+        whole = jax.P(None, *sharding.spec[1:])
+        leaf = jax.sharding.reshard(leaf, jax.NamedSharding(sharding.mesh, whole))
+    return leaf[0]
+
+
+def _mean(leaf: Array, weights: Values | None = None) -> Array:
+    if jnp.iscomplexobj(leaf):
+        return lax.complex(_mean(leaf.real, weights), _mean(leaf.imag, weights))
+    leaf = at_least_float32(leaf)
+    if weights is not None:
+        weights = jnp.asarray(weights, leaf.dtype)
+        leaf = _finite.weighted(leaf, weights / weights.mean())
+    total = (leaf * _finite.summand_scale(len(leaf))).sum(axis=0)
+    return _finite.mean_from_scaled_sum(total, len(leaf))

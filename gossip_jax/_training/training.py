@@ -1,0 +1,300 @@
+"""A worker's state, one training step, and an epoch as one compiled loop.
+
+All are written for a single worker. Map them over workers with `gossip_jax.place(...).map(...)`.
+"""
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import Array, lax
+from jax.typing import ArrayLike
+from jaxtyping import Float, Key
+
+from gossip_jax import exchange
+from gossip_jax._base import axis, keys
+from gossip_jax._base._typing import jitted
+from gossip_jax._base.keys import Purpose
+from gossip_jax.schedules import CommunicationSchedule
+from gossip_jax.schedules.rounds import Round, all_routes, for_all_workers, routes_in_use, silent_round
+from gossip_jax.spec._optimizer import apply_gradients
+
+_MAX_BRANCHES = 8
+_SMALL = 2**22  # bytes of a worker's state that a conditional can copy in negligible time
+
+Loss = Callable[[Any, Any, Any, Key[Array, ""]], tuple[Float[Array, ""], Any]]
+"""(params, model_state, batch, key) -> (loss, model_state)"""
+
+Update = Callable[[Any, Any, Round, Key[Array, ""]], tuple[Any, Float[Array, ""]]]
+"""(state, batch, round, key) -> (state, loss)"""
+
+
+class WorkerState(NamedTuple):
+    """One worker's training state. A run's state is the same, stacked over workers: [W, ...]."""
+
+    params: Any  # the replica θ_i
+    opt_state: Any  # the state of the optimizer and the protocol; not exchanged
+    model_state: Any  # other model variables, such as batch-norm statistics; not exchanged
+
+
+def init_worker(params: Any, model_state: Any, optimizer: optax.GradientTransformation) -> WorkerState:
+    """Returns a worker's initial state. All workers must start from the same parameters."""
+    return WorkerState(params, optimizer.init(params), model_state)
+
+
+def rounds_key(seed: int) -> Key[Array, ""]:
+    """Returns the key from which a trainer run with `--seed seed` draws its rounds.
+
+    With `decentralise(optimizer, protocol, draw, key=rounds_key(seed))` and the run's communication
+    schedule, your own loop exchanges between the same workers at the same steps as that run.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> draw = gj.uniform_peers(4, p=0.5)
+      >>> recorded = draw_rounds(draw, gj.keys.run_key(3), first_step=1, num_updates=10)
+      >>> bool((draw(rounds_key(3), 10).peer == recorded.peer[-1]).all())
+      True
+    """
+    return keys.derive(keys.run_key(seed), Purpose.ROUNDS)
+
+
+@jitted("draw", "num_updates")
+def draw_rounds(
+    draw: CommunicationSchedule, key: Key[Array, ""], first_step: ArrayLike, num_updates: int
+) -> Round:
+    """Returns the stacked rounds of consecutive steps. Compiled once for each `draw` and `num_updates`.
+
+    The rounds use a key derived from the run's, so `train_epoch` can take the same `key`. For
+    `key=run_key(seed)`, `decentralise(..., key=rounds_key(seed))` draws the same rounds.
+
+    Args:
+      draw: the communication schedule.
+      key: the run's key.
+      first_step: the first step, counted from 1.
+      num_updates: the number of steps, T.
+
+    Returns:
+      Stacked rounds, with `step` int32 [T].
+    """
+    steps = first_step + jnp.arange(num_updates, dtype=jnp.int32)
+    return jax.vmap(draw, in_axes=(None, 0))(keys.derive(key, Purpose.ROUNDS), steps)
+
+
+def train_update(
+    loss: Loss, optimizer: optax.GradientTransformationExtraArgs
+) -> Callable[[WorkerState, Any, Round, Array], tuple[WorkerState, Array]]:
+    """Returns one worker's training step: `(state, batch, round, key) -> (state, loss)`."""
+
+    def update(state: WorkerState, batch: Any, round: Round, key: Array) -> tuple[WorkerState, Array]:
+        gradient = jax.value_and_grad(loss, has_aux=True)
+        with jax.named_scope("gradient"):
+            (value, model_state), grads = gradient(state.params, state.model_state, batch, key)
+        with jax.named_scope("optimizer"):
+            params, opt_state = apply_gradients(
+                optimizer, grads, state.opt_state, state.params, round=round
+            )
+        return WorkerState(params, opt_state, model_state), value
+
+    return update
+
+
+def train_epoch(
+    loss: Loss,
+    optimizer: optax.GradientTransformationExtraArgs,
+    batch_size: int,
+    axis_name: str = "workers",
+    lockstep: str | None = None,
+    wrap: Callable[[Update], Update] | None = None,
+) -> Callable[..., tuple[Any, Array]]:
+    """Returns one worker's epoch as one loop: `(state, shard, rounds, key) -> (state, mean loss)`.
+
+    The shard is this worker's part of the training set, a pytree of arrays [n, ...]. It is shuffled in
+    every epoch, and examples that do not fill a last batch are left out of that epoch. Share `rounds`
+    and `key` between workers (`in_axes=None`). The example order and the model's keys are derived from
+    the steps of the rounds, so give each epoch the rounds of its own steps.
+
+    An optional fifth argument, `worker`, is the ID from which the shuffle and dropout keys are derived;
+    by default the axis index. Pass the original ID after workers were removed, to keep their random
+    streams.
+
+    Steps are compiled separately for silent rounds, for rounds with one route and for rounds with more,
+    as far as `Round.num_routes` allows these. A silent step thus costs as much as without a protocol,
+    plus a look at the next round on GPUs. If a worker's state is at most 4 MiB, all steps share one
+    program, which halves the compile time; except with one device per worker and a `wrap`, which may
+    skip silent steps. An epoch has no reverse-mode derivative.
+
+    On CPU, do not use it for a model with convolutions. Inside a loop, XLA computes their gradients
+    with naive code that is over ten times slower. Call a mapped `train_update` for each step instead.
+
+    Args:
+      loss: one worker's training loss.
+      optimizer: the local optimizer with its protocol, as `decentralise` returns it.
+      batch_size: the number of examples in one worker's mini-batch.
+      axis_name: the worker axis.
+      lockstep: the name of a `jax.vmap` axis over several runs, each with its own rounds. They advance
+        together, and if one communicates, all run the communicating step.
+      wrap: transforms the step function, as `gossip_jax.health.track_nonfinite` does. The state is then
+        that of the transformed step.
+
+    Returns:
+      The epoch. It runs one step for each of its stacked rounds, at most `n // batch_size`.
+
+    Raises:
+      ValueError: when the epoch is traced, if the rounds are not stacked or too many for the shard, or
+        if the shard's arrays have different numbers of examples.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> def loss(params, model_state, batch, key):
+      ...     return jnp.mean((params - batch) ** 2), model_state
+      >>> optimizer = optax.chain(optax.sgd(0.1), gj.elastic_gossip(alpha=0.5))
+      >>> workers, draw, key = gj.place(2), gj.uniform_peers(2, p=1 / 4), jax.random.key(0)
+      >>> epoch = workers.map(train_epoch(loss, optimizer, batch_size=4), in_axes=(0, 0, None, None))
+      >>> state = workers.replicate(init_worker(jnp.zeros(()), {}, optimizer))
+      >>> examples = workers.split(jnp.ones(80))  # 40 for each worker: ten steps
+      >>> for first in (1, 11, 21):
+      ...     state, mean_loss = epoch(state, examples, draw_rounds(draw, key, first, 10), key)
+      >>> [round(one, 3) for one in state.params.tolist()]
+      [0.999, 0.999]
+    """
+    update = train_update(loss, optimizer)
+    update = update if wrap is None else wrap(update)
+
+    def epoch(
+        state: WorkerState, shard: Any, rounds: Round, key: Array, worker: ArrayLike | None = None
+    ) -> tuple[WorkerState, Array]:
+        if rounds.step.ndim != 1:
+            raise ValueError(
+                f"train_epoch: rounds must be stacked, with step [T]; got {rounds.step.shape}"
+            )
+        lengths = sorted({leaf.shape[0] for leaf in jax.tree.leaves(shard)})
+        if len(lengths) > 1:
+            raise ValueError(
+                f"train_epoch: the arrays of a shard must have the same number of examples; got "
+                f"{' and '.join(map(str, lengths))}"
+            )
+        num_updates, num_examples = rounds.step.shape[0], lengths[0]
+        if num_updates * batch_size > num_examples:
+            raise ValueError(
+                f"train_epoch: {num_updates} updates of {batch_size} examples need a shard of "
+                f"{num_updates * batch_size}; got {num_examples}"
+            )
+        rounds = for_all_workers(rounds, axis_name)
+        crosses_devices = axis.bound(axis_name).devices is not None
+        # On CPU, transfers do not overlap with computation, and the branches would copy the state. In
+        # lockstep, each run has its own route, so all branches would run.
+        can_overlap = crosses_devices and lockstep is None and not axis.is_on_cpu()
+        routed_update = by_route(update) if can_overlap else update
+        worker = axis.worker_index(axis_name) if worker is None else worker
+        shuffle_key = keys.derive(key, Purpose.SHUFFLE, rounds.step[0], worker)
+        order = jax.random.permutation(shuffle_key, num_examples)
+        batches = order[: num_updates * batch_size].reshape(num_updates, batch_size)
+        is_small = sum(leaf.nbytes for leaf in jax.tree.leaves(state)) <= _SMALL
+        may_skip_steps = crosses_devices and wrap is not None
+        kinds, kind_of = _kinds(rounds, lockstep, is_small and not may_skip_steps)
+
+        def step(carry: Any, counts: range) -> Any:
+            t, state, total = carry
+            round = jax.tree.map(lambda leaf: leaf[t], rounds).replace(num_routes=counts)
+            if counts == range(1):  # a silent round is a constant
+                round = silent_round(rounds.num_workers, round.step)
+            step_key = keys.derive(key, Purpose.MODEL, round.step, worker)
+            batch = jax.tree.map(lambda leaf: leaf[batches[t]], shard)
+            state, value = routed_update(state, batch, round, step_key)
+            return t + 1, state, total + value.astype(jnp.float32)
+
+        def advance(carry: Any, kind: int, counts: range) -> Any:
+            """Runs consecutive steps for as long as their rounds are of this kind."""
+
+            def is_next(carry: Any) -> Array:
+                t, *_ = carry
+                return (t < num_updates) & (kind_of[t] == kind)
+
+            return lax.while_loop(is_next, functools.partial(step, counts=counts), carry)
+
+        def advance_all(carry: Any) -> Any:
+            if len(kinds) == 1:
+                return step(carry, kinds[0])
+            for kind, counts in enumerate(kinds):
+                carry = advance(carry, kind, counts)
+            return carry
+
+        _, state, total = lax.while_loop(
+            lambda carry: carry[0] < num_updates,
+            advance_all,
+            (jnp.int32(0), state, exchange.varying(jnp.float32(0), axis_name)),
+        )
+        return state, total / num_updates
+
+    return epoch
+
+
+def _kinds(rounds: Round, lockstep: str | None, is_small: bool) -> tuple[list[range], Array]:
+    """Returns the separately compiled kinds of step, as route counts, and each round's kind, int32 [T].
+
+    This makes silent steps free, and fuses an exchange over a single route with the update.
+    """
+    counts = rounds.num_routes
+    count = routes_in_use(rounds).sum(axis=1)
+    is_one_kind = 0 not in counts or not max(counts)
+    if lockstep is not None and not is_one_kind:  # one run may communicate while others are silent
+        return [range(1), counts], lax.pmax((count > 0).astype(jnp.int32), lockstep)
+    if is_small or lockstep is not None:
+        return [counts], jnp.zeros_like(count)
+    few = [range(number, number + 1) for number in (0, 1) if number in counts]
+    more = counts[len(few) :]
+    kind_of = jnp.where(count > 1, len(few), count if 0 in counts else 0)
+    return [*few, more] if more else few, kind_of.astype(jnp.int32)
+
+
+def by_route(update: Update) -> Update:
+    """Compiles a step once for each route, if its round is known to use exactly one.
+
+    A transfer over a route that is known at compile time overlaps with the gradient computation. This
+    hides the communication of one-peer graphs, which use one of a few routes per step. The program
+    grows with the number of routes. So with more than eight, or if an exchange takes two routes, the
+    step is left as it is, with a conditional around the transfer.
+
+    Args:
+      update: one worker's step, `(state, batch, round, key) -> (state, loss)`. Create its optimizer
+        without a `draw`: only a round that is an argument is known before the gradient.
+
+    Examples:
+      >>> import gossip_jax as gj
+      >>> draw, workers = gj.schedules.round_robin(gj.graphs.exponential(4)), gj.place(4, "vmap")
+      >>> optimizer = gj.decentralise(optax.sgd(0.1), gj.dpsgd())
+      >>> def update(state, batch, round, key):
+      ...     params, opt_state = state
+      ...     updates, opt_state = optimizer.update(params - batch, opt_state, params, round=round)
+      ...     return (optax.apply_updates(params, updates), opt_state), jnp.sum((params - batch) ** 2)
+      >>> train, key = workers.map(by_route(update), in_axes=(0, 0, None, None)), keys.run_key(0)
+      >>> state = workers.replicate((jnp.zeros(3), optimizer.init(jnp.zeros(3))))
+      >>> for t in range(1, 51):
+      ...     state, loss = train(state, jnp.ones((4, 3)), draw(key, t), key)
+      >>> bool(loss.max() < 1e-3)
+      True
+    """
+
+    def routed(state: Any, batch: Any, round: Round, key: Array) -> tuple[Any, Array]:
+        round = for_all_workers(round, "workers")
+        graph = round.graph
+        if not (
+            round.peer is None
+            and round.num_routes == range(1, 2)
+            and 1 < graph.num_routes == graph.num_turns <= _MAX_BRANCHES
+            and (graph.inverse is None or graph.has_only_matchings)
+        ):
+            return update(state, batch, round, key)
+
+        def on_turn(turn: int, state: Any, batch: Any, key: Array) -> tuple[Any, Array]:
+            known = all_routes(graph.turn(turn), round.step).replace(inactive=round.inactive)
+            return update(state, batch, known, key)
+
+        jax.eval_shape(update, state, batch, round, key)  # a protocol may refuse a graph that changes
+        turns = [functools.partial(on_turn, turn) for turn in range(graph.num_turns)]
+        return lax.switch(round.routes.argmax(), turns, state, batch, key)
+
+    return routed

@@ -1,0 +1,427 @@
+"""Placing workers on devices, and running a function of one worker on all of them."""
+
+import dataclasses
+import functools
+import warnings
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Literal, Protocol, get_args
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import Tracer
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
+
+from gossip_jax._base import _groups, axis, limits
+from gossip_jax._base._mesh import on_own_mesh
+from gossip_jax._training.workers import _explicit, _mapping, _shard_map
+from gossip_jax._training.workers._pmap import Pmapped
+
+Backend = Literal["auto", "pmap", "vmap", "shard_map"]
+
+
+class Mapped(Protocol):
+    """A compiled function of all workers' values, as `Placement.map` returns it."""
+
+    def __call__(self, *arguments: Any) -> Any:
+        """Runs the function on all workers. The results are stacked: [W, ...]."""
+        ...
+
+    def lower(self, *arguments: Any) -> jax.stages.Lowered:
+        """Lowers the mapped function for such arguments, like `jax.jit(...).lower`."""
+        ...
+
+
+class IdleDevicesWarning(UserWarning):
+    """Some devices are idle because the workers cannot be divided evenly among all devices."""
+
+
+def place(
+    num_workers: int | None = None,
+    backend: Backend = "auto",
+    axis_name: str = "workers",
+    devices: Sequence[Any] | None = None,
+    mesh: Mesh | None = None,
+) -> "Placement":
+    """Assigns workers to devices.
+
+    Args:
+      num_workers: W, from 1 to `limits.MAX_WORKERS`. With a `mesh`, a multiple of the size of its
+        worker axis. Default: that size.
+      backend: the layout. "pmap": one worker on each device. "shard_map": W / D workers on each of D
+        devices. "vmap": all workers on one device. "auto": pmap if there are enough devices; otherwise
+        shard_map on the largest number of devices that divides W, or vmap if that number is 1.
+        "pmap" names only the layout: `Placement.map` compiles it as `jax.jit` of `jax.shard_map`, which
+        is also how JAX implements pmap. `Placement.pmap` calls `jax.pmap` itself.
+      axis_name: the name of the worker axis.
+      devices: the devices to use. Default: all devices or, with several processes (`jax.distributed`),
+        the same number from each process. Under vmap a function runs where its arguments are;
+        `scatter` and `share` put them on the first of these devices.
+      mesh: your own mesh, with an axis `axis_name`. The backend is then shard_map. Each worker is
+        sharded over the other axes, so it can be data-parallel or FSDP. Axes may be Auto or Explicit.
+        On Explicit axes a mapped function may use `out_sharding=` and `reshard`, but need not: if it
+        leaves shardings open, it runs with Auto axes.
+
+    Returns:
+      A placement.
+
+    Raises:
+      ValueError: the backend is unknown; W is out of range; there is no device; pmap has more workers
+        than devices; the workers cannot be divided evenly among the devices or processes; vmap is used
+        with several processes; the mesh has no worker axis, or is given together with `devices`.
+
+    Warns:
+      IdleDevicesWarning: `devices` is not given, and some devices get no worker.
+
+    Examples:
+      >>> placement = place(num_workers=4, backend="vmap")
+      >>> average = placement.map(lambda x: jax.lax.pmean(x, placement.axes))
+      >>> average(jnp.arange(4.0))
+      Array([1.5, 1.5, 1.5, 1.5], dtype=float32)
+    """
+    if backend not in get_args(Backend):
+        raise ValueError(f"place: backend must be one of {get_args(Backend)}; got {backend!r}")
+    if mesh is not None:
+        return _place_on_mesh(num_workers, backend, axis_name, devices, mesh)
+    num_workers = limits.checked_workers("place", num_workers)
+    may_be_idle = devices is not None or backend == "vmap"  # the caller chose that
+    devices = tuple(_default_devices(num_workers) if devices is None else devices)
+    if not devices:
+        raise ValueError("place: devices must name one device or more; got none")
+    used = max(d for d in range(1, min(num_workers, len(devices)) + 1) if num_workers % d == 0)
+    if backend == "auto":
+        backend = "pmap" if used == num_workers else "shard_map" if used > 1 else "vmap"
+    _check_backend(backend, num_workers, devices)
+    available = len(jax.devices())
+    if used < available and not may_be_idle:
+        warnings.warn(
+            f"place: {num_workers} workers can be divided among {used} of {available} devices, so "
+            f"{available - used} stay idle; use a multiple of {available} workers, or pass devices=",
+            IdleDevicesWarning,
+            stacklevel=2,
+        )
+    if backend == "vmap":
+        return Placement(num_workers, backend, axis_name, devices[:1])
+    mesh_axis = axis_name if used == num_workers else axis.device_axis_name(axis_name)
+    mesh = Mesh(np.array(devices[:used]), (mesh_axis,), axis_types=(AxisType.Auto,))
+    return Placement(num_workers, backend, axis_name, devices[:used], mesh, mesh_axis)
+
+
+def _check_backend(backend: Backend, num_workers: int, devices: Sequence[Any]) -> None:
+    if backend == "vmap" and _has_several_processes(devices):
+        raise ValueError(
+            f"place: vmap runs all workers on one device, but there are {jax.process_count()} "
+            f"processes with {len(devices)} devices for {num_workers} workers; use pmap or "
+            f"shard_map, with the same number of workers on each device"
+        )
+    if backend == "pmap" and len(devices) < num_workers:
+        raise ValueError(
+            f"place: pmap puts one worker on each device, but there are {num_workers} workers and "
+            f"{len(devices)} {devices[0].platform} device(s). Use the backend auto, which puts several "
+            f"on each, or, to try it on CPU, make CPU devices before the first use of JAX: "
+            f'jax.config.update("jax_num_cpu_devices", {num_workers}), or JAX_NUM_CPU_DEVICES='
+            f"{num_workers} in the environment"
+        )
+
+
+def _place_on_mesh(
+    num_workers: int | None, backend: Backend, axis_name: str, devices: Any, mesh: Mesh
+) -> "Placement":
+    if devices is not None or backend not in ("auto", "shard_map"):
+        raise ValueError(
+            f"place: with a mesh, leave out devices, and let the backend be auto or shard_map; got the "
+            f"backend {backend!r}{' and devices' if devices is not None else ''}"
+        )
+    if axis_name not in mesh.shape:
+        raise ValueError(
+            f"place: the mesh must have an axis {axis_name!r} for the workers; its axes are "
+            f"{mesh.axis_names}"
+        )
+    size = mesh.shape[axis_name]
+    num_workers = limits.checked_workers("place", size if num_workers is None else num_workers)
+    if num_workers % size:
+        raise ValueError(
+            f"place: the axis {axis_name!r} of the mesh has {size} devices, which share the workers "
+            f"equally, so there must be a multiple of {size}; got {num_workers}"
+        )
+    rows = np.moveaxis(mesh.devices, mesh.axis_names.index(axis_name), 0).reshape(size, -1)
+    # Renamed if it does not cover all workers, so that a pmean over it cannot miss some by accident.
+    mesh_axis = axis_name if size == num_workers else axis.device_axis_name(axis_name)
+    names = [mesh_axis if name == axis_name else name for name in mesh.axis_names]
+    auto = Mesh(mesh.devices, names, axis_types=(AxisType.Auto,) * len(names))
+    explicit = mesh if mesh.explicit_axes else None
+    return Placement(num_workers, "shard_map", axis_name, tuple(rows[:, 0]), auto, mesh_axis, explicit)
+
+
+def _has_several_processes(devices: Iterable[Any]) -> bool:
+    return len({device.process_index for device in devices}) > 1
+
+
+def _default_devices(num_workers: int) -> list[Any]:
+    """All devices or, with several processes, as many of each as divide its share of the workers."""
+    devices, processes = jax.devices(), jax.process_count()
+    if processes == 1:
+        return devices
+    if num_workers % processes:
+        raise ValueError(
+            f"place: {processes} processes share the workers equally, so there must be a multiple of "
+            f"{processes} workers; got {num_workers}"
+        )
+    by_process = [[d for d in devices if d.process_index == process] for process in range(processes)]
+    share, fewest = num_workers // processes, min(map(len, by_process))
+    each = max(number for number in range(1, min(share, fewest) + 1) if share % number == 0)
+    return [device for local in by_process for device in local[:each]]
+
+
+@dataclasses.dataclass(frozen=True)
+class Placement:
+    """The devices of W workers. Stacked values have a leading axis of W, with worker i at index i.
+
+    With several processes, each must call the same methods with the same values in the same order.
+    Each process holds only its own workers' parts.
+    """
+
+    num_workers: int
+    backend: Literal["pmap", "vmap", "shard_map"]
+    axis_name: str
+    devices: tuple[Any, ...]  # jax.Device
+    """The device of each group of workers; its first device if a group is sharded over several."""
+    mesh: Mesh | None = None
+    """The mesh of all devices in use, with Auto axes. None under vmap."""
+    mesh_axis: str = ""
+    """The mesh axis that the workers are sharded over."""
+    explicit_mesh: Mesh | None = None
+    """The mesh given to `place`, if it has Explicit axes. While it is set, results are on it."""
+
+    @property
+    def workers_per_device(self) -> int:
+        """R, the number of workers on each device."""
+        return self.num_workers // len(self.devices)
+
+    @property
+    def axes(self) -> Any:
+        """The axis names that cover all workers, for `jax.lax.pmean` and other collectives in `map`."""
+        if self.backend == "vmap" or self.workers_per_device == 1:
+            return self.axis_name
+        return self.mesh_axis, axis.replica_axis_name(self.axis_name)
+
+    @property
+    def has_several_processes(self) -> bool:
+        """Whether the workers are divided among processes of `jax.distributed`."""
+        return _has_several_processes(self.devices if self.mesh is None else self.mesh.devices.flat)
+
+    @property
+    def supports_pmap(self) -> bool:
+        """Whether `pmap` can be used: the backend is pmap, and there is a single process."""
+        return self.backend == "pmap" and jax.process_count() == 1
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        in_axes: int | Sequence[int | None] | None = 0,
+        donate_argnums: int | Sequence[int] = (),
+    ) -> Mapped:
+        """Compiles a function of one worker's values into a function of all workers' values.
+
+        Args:
+          function: runs under the worker axis. Its arguments and results have no worker dimension.
+          in_axes: for each argument, 0 for a stacked value, of which each worker gets its row, or None
+            for a value that all workers share. A single 0 or None applies to all arguments.
+          donate_argnums: arguments whose buffers may be reused for the results.
+
+        Returns:
+          The compiled function. All its results are stacked: [W, ...].
+
+        Raises:
+          ValueError: `in_axes` holds something other than 0 and None. When the function is called: the
+            arguments do not match `in_axes`, a stacked one has a leading axis other than W, a result is
+            not an array, or the function mutates an nnx module and does not return the change.
+        """
+        in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
+
+        def jitted(mapped: Callable[..., Any]) -> Any:
+            checked = _mapping.with_argument_checks(mapped, in_axes, self.num_workers)
+            compiled = jax.jit(checked, donate_argnums=_as_tuple(donate_argnums))
+            has_inner_axes = self.mesh is not None and len(self.mesh.axis_names) > 1
+            is_renamed = has_inner_axes and self.mesh_axis != self.axis_name
+            return _shard_map.WithoutSetMesh(compiled) if is_renamed else compiled
+
+        if self.mesh is None:
+            size = self.num_workers
+            return jitted(jax.vmap(function, in_axes, axis_name=self.axis_name, axis_size=size))
+        if (given := self.explicit_mesh) is None:
+            return jitted(self._sharded(function, in_axes, self.mesh, self.mesh))
+        renamed = Mesh(given.devices, self.mesh.axis_names, axis_types=given.axis_types)
+        auto, explicit = (
+            jitted(self._sharded(function, in_axes, mesh, renamed)) for mesh in (self.mesh, renamed)
+        )
+        return _explicit.ExplicitMapped(given, self.axis_name, self.mesh, auto, explicit)
+
+    def pmap(
+        self,
+        function: Callable[..., Any],
+        in_axes: int | Sequence[int | None] | None = 0,
+        donate_argnums: int | Sequence[int] = (),
+    ) -> Mapped:
+        """Like `map`, with the same arguments and results, but under `jax.pmap` itself.
+
+        `jax.pmap` is stricter than `map`. At least one argument must be stacked, and arrays that are
+        committed to devices must already be placed: by `scatter` if stacked, by `share` if shared.
+
+        Raises:
+          ValueError: `supports_pmap` is false, or as for `map`.
+        """
+        if not self.supports_pmap:
+            raise ValueError(
+                f"pmap: jax.pmap needs the backend pmap and a single process; got the backend "
+                f"{self.backend} and {jax.process_count()} process(es). Use map"
+            )
+        in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
+        return Pmapped(function, in_axes, _as_tuple(donate_argnums), self.axis_name, self.devices)
+
+    def _sharded(
+        self, function: Callable[..., Any], in_axes: _mapping.Axes, mesh: Mesh, typed_on: Mesh
+    ) -> Callable[..., Any]:
+        """Maps over `mesh`. Arguments with Explicit types first move to its twin `typed_on`."""
+
+        def renamed(leaf: Any, in_axis: int | None) -> Any:
+            if not typed_on.explicit_axes or not jax.typeof(leaf).sharding.mesh.explicit_axes:
+                return leaf
+            return _shard_map.reshard(leaf, typed_on, None if in_axis is None else self.mesh_axis)
+
+        def sharded(*arguments: Any) -> Any:
+            axes = _mapping.axes_per_argument(in_axes, len(arguments))
+            both = zip(arguments, axes, strict=True)
+            arguments = tuple(jax.tree.map(functools.partial(renamed, in_axis=a), x) for x, a in both)
+            mapped = _shard_map.shard_map_workers(
+                function, axes, mesh, self.mesh_axis, self.axis_name, self.workers_per_device
+            )
+            with jax.sharding.use_abstract_mesh(mesh.abstract_mesh):  # overrides jax.set_mesh
+                results = mapped(*arguments)
+            if self.explicit_mesh is not None and mesh.explicit_axes:
+                return _shard_map.reshard(results, self.explicit_mesh, self.axis_name)
+            return results
+
+        return sharded
+
+    def scatter(self, tree: Any) -> Any:
+        """Puts each worker's row of stacked values [W, ...] on its device.
+
+        Sharding over the mesh's other axes is kept. As with `jax.device_put`, arrays that are already
+        in place are not copied, so donating the result also deletes the originals.
+        """
+
+        def put(leaf: Any) -> Any:
+            inner = [] if self.mesh is None else self._inner_spec(leaf)[1:]
+            return self._put(leaf, PartitionSpec(self.mesh_axis, *inner))
+
+        return self._for_caller(jax.tree.map(put, _mapping.as_arrays("scatter", tree)))
+
+    def share(self, tree: Any) -> Any:
+        """Puts a copy of values that all workers share on every device."""
+        shared = self._put(_mapping.as_arrays("share", tree), PartitionSpec())
+        return self._for_caller(shared, is_stacked=False)
+
+    def replicate(self, tree: Any) -> Any:
+        """Gives every worker a copy of the same values: [...] becomes [W, ...], on their devices.
+
+        Sharding over the mesh's other axes is kept: an FSDP array with `PartitionSpec("data")` becomes
+        one with `PartitionSpec("workers", "data")`.
+        """
+        leaves, structure = jax.tree.flatten(_mapping.as_arrays("replicate", tree))
+        if self.mesh is None:
+            return structure.unflatten(self._put(_copies(leaves, self.num_workers), PartitionSpec()))
+        specs = [self._inner_spec(leaf) for leaf in leaves]
+        one = [self._put(leaf, PartitionSpec(*spec)) for leaf, spec in zip(leaves, specs, strict=True)]
+        # Each device makes its own workers' copies, because all copies may not fit on one device.
+        shardings = [NamedSharding(self.mesh, PartitionSpec(self.mesh_axis, *spec)) for spec in specs]
+        with jax.sharding.use_abstract_mesh(self.mesh.abstract_mesh):  # overrides jax.set_mesh
+            copies = jax.jit(_copies, static_argnums=1, out_shardings=shardings)(one, self.num_workers)
+        return self._for_caller(structure.unflatten(copies))
+
+    def split(self, batch: Any) -> Any:
+        """Divides a batch among the workers: [n, ...] becomes [W, n / W, ...], on their devices.
+
+        Raises:
+          ValueError: n is not a multiple of W.
+        """
+
+        def parts(leaf: Any) -> Any:
+            shape = np.shape(leaf)
+            if not shape or shape[0] % self.num_workers:
+                raise ValueError(
+                    f"split: a batch is divided among {self.num_workers} workers along its first axis, "
+                    f"which must be a multiple of {self.num_workers}; got an array of shape {shape}"
+                )
+            return leaf.reshape(self.num_workers, shape[0] // self.num_workers, *shape[1:])
+
+        stacked = jax.tree.map(parts, _mapping.as_arrays("split", batch))
+        return self._for_caller(self._put(stacked, PartitionSpec(self.mesh_axis)))
+
+    def gather(self, tree: Any) -> Any:
+        """Copies stacked values to the host of every process, as NumPy arrays [W, ...]."""
+        if not self.has_several_processes:
+            return jax.device_get(jax.tree.map(_alias, tree))
+        leaves, structure = jax.tree.flatten(tree)
+        gathered: dict[int, np.ndarray] = {}
+        # Bucket by bucket, because every device holds all W rows of what is being gathered.
+        for bucket in _groups.of_stacked(leaves):
+            own = [leaves[index] for index in bucket]
+            rows = jax.device_get(self.share(_join_rows(own) if len(own) > 1 else own[0]))
+            gathered.update(zip(bucket, _groups.split_rows(rows, own), strict=True))
+        return structure.unflatten([gathered[index] for index in range(len(leaves))])
+
+    def _inner_spec(self, leaf: Any) -> list[Any]:
+        """An array's PartitionSpec entries, without the worker axis and axes of other meshes."""
+        assert self.mesh is not None
+        spec = getattr(getattr(leaf, "sharding", None), "spec", ())
+        return _shard_map.restricted(spec, {*self.mesh.axis_names} - {self.mesh_axis})
+
+    def _put(self, tree: Any, spec: PartitionSpec) -> Any:
+        if self.mesh is None:
+            return jax.device_put(tree, self.devices[0])
+        sharding = NamedSharding(self.mesh, spec)
+        if not isinstance(tree, Tracer) and getattr(tree, "sharding", None) == sharding:
+            return tree  # as `jax.device_put` would, which takes far longer
+        if self.has_several_processes:
+            return jax.tree.map(lambda leaf: _put_local_shards(leaf, sharding), tree)
+        return jax.device_put(tree, sharding)
+
+    def _for_caller(self, tree: Any, is_stacked: bool = True) -> Any:
+        if self.explicit_mesh is None or not _explicit.is_set(self.explicit_mesh):
+            return tree
+        return _explicit.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
+
+
+_join_rows = on_own_mesh(jax.jit(_groups.join_rows))
+
+
+def _as_tuple(numbers: int | Sequence[int]) -> tuple[int, ...]:
+    return (numbers,) if isinstance(numbers, int) else tuple(numbers)
+
+
+def _copies(leaves: list[Any], number: int) -> list[Any]:
+    return [jnp.broadcast_to(leaf, (number, *jnp.shape(leaf))) for leaf in leaves]
+
+
+def _alias(leaf: Any) -> Any:
+    """A new array on the same buffers. JAX caches an array's host copy for as long as it lives."""
+    if not isinstance(leaf, jax.Array):
+        return leaf
+    # In jax 0.10.1, `addressable_shards` would put the array into a reference cycle.
+    parts = [*map(leaf.addressable_data, range(len(leaf.sharding.addressable_devices)))]
+    return jax.make_array_from_single_device_arrays(leaf.shape, leaf.sharding, parts)
+
+
+def _put_local_shards(leaf: Any, sharding: NamedSharding) -> Any:
+    """Places only this process's shards of a value.
+
+    `jax.device_put` would first send the whole value to every process, to check that all have the same.
+    """
+    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+        data = _put_local_shards(jax.random.key_data(leaf), sharding)
+        return jax.random.wrap_key_data(data, impl=jax.random.key_impl(leaf))
+    if isinstance(leaf, jax.Array) and not leaf.is_fully_addressable:
+        return jax.device_put(leaf, sharding)
+    values = np.asarray(leaf)
+    return jax.make_array_from_callback(values.shape, sharding, lambda index: values[index])

@@ -1,1 +1,0 @@
-"""Helpers for non-finite values, meshes and type annotations."""

@@ -1,0 +1,520 @@
+"""The coordinator: tracks the members of a run, and runs its barriers.
+
+It holds one connection to each supervisor and never calls JAX, so nothing in it can hang. A run is a
+sequence of generations. When one breaks, the coordinator has all trainers killed; once every supervisor
+is ready again, it starts the next generation with the processes that are connected then.
+"""
+
+import dataclasses
+import enum
+import math
+import select
+import socket
+import time
+from typing import Any, NamedTuple
+
+from gossip_jax.cluster.authentication import Authenticator
+from gossip_jax.cluster.clock import HEARTBEAT_INTERVAL, Clock
+from gossip_jax.cluster.connection import Connection
+from gossip_jax.cluster.messages import (
+    Abort,
+    AtBarrier,
+    Cause,
+    Crashed,
+    Data,
+    Devices,
+    Endpoint,
+    Evict,
+    Failed,
+    Finished,
+    Halt,
+    Heartbeat,
+    Hello,
+    Inventory,
+    Message,
+    Notice,
+    ProtocolError,
+    Ready,
+    Refused,
+    Released,
+    Route,
+    Start,
+    Timeout,
+    Transferring,
+)
+from gossip_jax.runner.util import strict_json
+from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
+from gossip_jax.runner.util.position import Position
+
+_NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
+_EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
+_REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its `Devices` or `Data`
+_MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
+
+
+def serve(
+    listener: socket.socket, secret: bytes, timeout: float = math.inf, trust_network: bool = False
+) -> None:
+    """Coordinates one run, until its last process has disconnected.
+
+    If all processes stop sending heartbeats, the network may be down. They then have their join timeout
+    to reconnect, as they would to a restarted coordinator.
+
+    Args:
+      listener: the socket that supervisors connect to.
+      secret: the shared secret.
+      timeout: seconds to wait for the first process. If it is infinite, processes that were refused
+        before they began to train, for example for different settings, can try again.
+      trust_network: whether processes may have public addresses. All of them must allow that too.
+    """
+    authenticator = Authenticator(listener, secret)
+    while timeout:
+        timeout = _Coordinator(authenticator, trust_network).run(timeout)
+    authenticator.close()
+
+
+class _State(enum.Enum):
+    GATHERING = enum.auto()  # waiting until enough processes are connected, and all are ready
+    TRAINING = enum.auto()
+    ENDING = enum.auto()  # waiting for the supervisors to disconnect
+
+
+@dataclasses.dataclass
+class _Member:
+    """A connected supervisor."""
+
+    connection: Connection
+    hello: Hello
+    route: Route | None  # from the coordinator
+    last_heard: float
+    ready: Ready | None  # None while it has a trainer, or has not answered a `Halt`
+    generation: int  # the last one that it trained in
+    is_training: bool = False  # in the current generation
+    is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
+    is_on_probation: bool = False  # it joined late and has not begun an epoch: its failure ends nobody
+
+
+@dataclasses.dataclass
+class _Barrier:
+    """A barrier that some trainers have reached."""
+
+    first: AtBarrier
+    since: float  # the first arrival, or the last transfer after it
+    values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
+
+
+class _Failure(NamedTuple):
+    cause: Cause
+    process: int
+    reason: str
+
+
+@dataclasses.dataclass
+class _Generation:
+    """The current generation or, between two, the last one."""
+
+    number: int = 0  # 0 until this coordinator has started one
+    position: Position = dataclasses.field(default_factory=Position)  # of the snapshots at its start
+    barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
+    last_barrier: str = "the start"
+    last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
+    timeout: Timeout | None = None  # from then to the next barrier
+    failures: list[_Failure] = dataclasses.field(default_factory=list)
+    is_finishing: bool = False  # a trainer has finished, so there will be no restart
+    defers_joins: bool = False  # until it has begun an epoch
+
+
+class _Coordinator:
+    """The state machine behind `serve`."""
+
+    def __init__(self, authenticator: Authenticator, trust_network: bool):
+        self._authenticator, self._trust_network = authenticator, trust_network
+        self._state = _State.GATHERING
+        self._members: dict[int, _Member] = {}
+        self._generation = _Generation()
+        self._reference: Hello | None = None  # the first of those from the latest generation
+        self._proposal: str | None = None
+        self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
+        self._reports: dict[tuple[type, int], tuple[Devices | Data, float]] = {}  # with their expiry
+        self._failures_in_a_row = 0
+        self._has_trained = False
+        self._may_reconnect = False  # the last process that was lost may only have been cut off
+        self._end_reason: str | None = None
+        self._exit_deadline = math.inf
+        self._num_missing = 0  # as last told to the user
+        self._clock = Clock()
+        self._last_arrival = 0.0
+        self._last_heartbeat = 0.0  # in real time: heartbeats are also due after a suspension
+
+    def run(self, timeout: float) -> float:
+        """Serves until no process is left, or none has connected within `timeout` seconds.
+
+        Returns:
+          The seconds for which processes may still connect; 0 if the run is over.
+        """
+        while self._members or not (self._reference or self._clock.now > timeout):
+            self._poll()
+        if self._reference is None:
+            return 0.0
+        if math.isinf(timeout) and not (self._generation.number or self._reference.generation):
+            return timeout
+        may_reconnect = self._may_reconnect and self._state is not _State.ENDING
+        return self._reference.join_timeout if may_reconnect else 0.0
+
+    @property
+    def _options(self) -> Hello:
+        """The `Hello` whose timeouts and policies apply to all."""
+        assert self._reference is not None
+        return self._reference
+
+    def _poll(self) -> None:
+        sockets = [*self._authenticator.sockets, *(one.connection for one in self._members.values())]
+        readable, _, _ = select.select(sockets, [], [], HEARTBEAT_INTERVAL / 2)
+        self._clock.update(self._reference.peer_timeout if self._reference else math.inf)
+        is_heartbeat_due = time.monotonic() - self._last_heartbeat >= HEARTBEAT_INTERVAL
+        if is_heartbeat_due:
+            self._last_heartbeat = time.monotonic()
+        for process, member in list(self._members.items()):
+            self._poll_member(process, member.connection in readable, is_heartbeat_due)
+        for connection, message in self._authenticator.poll(readable):
+            try:
+                route = connection.route
+            except OSError:  # it has disconnected already
+                connection.close()
+                continue
+            if isinstance(message, Devices | Data):
+                self._send_inventory(connection, route, message)
+            else:
+                self._admit(connection, route, message)
+        if self._state is _State.TRAINING:
+            self._check_progress()
+        elif self._state is _State.ENDING:
+            if self._clock.now > self._exit_deadline:
+                self._members.clear()
+        elif self._members and all(member.ready for member in self._members.values()):
+            self._try_to_start()
+
+    # Membership
+
+    def _send_inventory(
+        self, connection: Connection, route: Route | None, report: Devices | Data
+    ) -> None:
+        if refusal := self._exposure(f"process {report.process}", [*(route or ())], is_trusting=True):
+            connection.try_send(Refused(refusal))
+        else:
+            now, settings = self._clock.now, self._reference.settings if self._reference else None
+            recent = [one for one, expiry in self._reports.values() if now < expiry]
+            self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
+            connection.try_send(Inventory(recent, settings))
+        connection.close()
+
+    def _exposure(self, name: str, hosts: list[str], is_trusting: bool) -> str | None:
+        """Describes a public address of a newcomer or a member, unless all trust the network."""
+        members = self._members.values()
+        if self._trust_network and is_trusting and all(one.hello.trusts_network for one in members):
+            return None
+        for owner, own in [
+            (name, hosts),
+            *((one.hello.name, _hosts(one.hello, one.route)) for one in members),
+        ]:
+            if public := first_public(own):
+                command = "every process, and to a standalone coordinator,"
+                return str(UntrustedNetworkError(f"the connection of {owner}", public, command))
+        return None
+
+    def _admit(self, connection: Connection, route: Route | None, hello: Hello) -> None:
+        process = hello.process
+        if process in self._members and self._members[process].hello.name == hello.name:
+            self._lose(process, "it reconnected")  # it noticed first that its connection had broken
+        if process in self._members:
+            refusal = f"two processes have --process-id {process}: {hello.name} connected second"
+        else:
+            others = [member.hello for member in self._members.values()]
+            exposure = self._exposure(hello.name, _hosts(hello, route), hello.trusts_network)
+            refusal = exposure or _mismatch([*others, hello]) or self._end_reason
+        if refusal is None:
+            if self._reference is None or hello.generation > self._reference.generation:
+                self._reference = hello
+            now = self._last_arrival = self._clock.now
+            generation = 0 if self._has_trained else hello.generation  # it may be another coordinator's
+            self._members[process] = _Member(connection, hello, route, now, hello.ready, generation)
+            self._gpu_pools[process] = hello.gpu_pool
+            return
+        connection.try_send(Refused(refusal))
+        connection.close()
+        if process not in self._members and not self._generation.number:
+            self._end(Refused(refusal))
+
+    def _poll_member(self, process: int, is_readable: bool, is_heartbeat_due: bool) -> None:
+        member, timeout, now = self._members[process], self._options.peer_timeout, self._clock.now
+        try:
+            if is_readable:
+                member.last_heard = now
+                for message in member.connection.receive():
+                    self._handle(process, message)
+            if is_heartbeat_due:
+                member.connection.send(Heartbeat())
+            if now - member.last_heard > timeout:
+                raise TimeoutError(f"no heartbeat for {timeout:g} s")
+        except OSError as error:
+            was_cut_off = isinstance(error, TimeoutError) or now - self._clock.resumed_at < timeout
+            self._may_reconnect = was_cut_off and not member.is_done
+            self._lose(process, error.strerror or str(error))
+
+    def _handle(self, process: int, message: Message) -> None:
+        member = self._members[process]
+        match message:
+            case Heartbeat():
+                pass
+            case Ready():
+                member.ready, member.is_training = message, False
+            case AtBarrier():
+                if self._state is _State.TRAINING and member.is_training:
+                    self._arrive(process, message)
+            case Transferring():
+                self._generation.last_progress = self._clock.now
+                for barrier in self._generation.barriers.values():
+                    barrier.since = self._clock.now
+            case Crashed(cause, reason):
+                self._fail(_Failure(cause, process, f"{member.hello.name} {reason}"))
+            case Finished():
+                member.is_done = self._generation.is_finishing = True
+            case Failed(reason) if member.is_on_probation:
+                raise ConnectionError(f"it failed: {reason}")
+            case Failed(reason):
+                member.is_done = True
+                name = member.hello.name
+                self._end(Abort(reason if reason.startswith(name) else f"{name} failed: {reason}"))
+            case _:
+                raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
+
+    def _lose(self, process: int, reason: str) -> None:
+        member = self._members.pop(process)
+        member.connection.close()
+        if member.is_training and not member.is_done:
+            self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} is lost: {reason}"))
+
+    def _broadcast(self, message: Message) -> None:
+        for member in self._members.values():
+            member.connection.try_send(message)
+
+    # Ending a generation, or the run
+
+    def _fail(self, failure: _Failure) -> None:
+        self._generation.failures.append(failure)
+        if self._state is not _State.TRAINING:
+            return
+        if self._generation.is_finishing:
+            self._end(Abort(failure.reason))
+        else:
+            self._halt()
+
+    def _halt(self) -> None:
+        self._state = _State.GATHERING
+        for member in self._members.values():
+            member.ready = None  # until it answers, even if it had no trainer
+        self._broadcast(Halt())
+
+    def _end(self, message: Abort | Refused) -> None:
+        if self._state is not _State.ENDING:
+            self._state, self._end_reason = _State.ENDING, message.reason
+            self._exit_deadline = self._clock.now + _EXIT_TIMEOUT
+            self._broadcast(message)
+
+    # Starting a generation
+
+    def _try_to_start(self) -> None:
+        """Starts a generation, if enough processes are connected. All of them are ready."""
+        options, generation, reason = self._options, self._generation, None
+        waited = self._clock.now - self._last_arrival
+        missing = [str(process) for process in options.expected if process not in self._members]
+        has_quorum = len(self._members) >= options.min_processes and waited > options.peer_timeout
+        if missing and not generation.number and not has_quorum:
+            self._report_waiting(len(missing), waited)
+            if waited <= options.join_timeout:
+                return
+            reason = (
+                f"--process-id {', '.join(missing)} (of {options.num_processes} processes) did not "
+                f"connect within --join-timeout {options.join_timeout:g} s"
+            )
+            # If half are missing, those may have continued, and finished the run, without these.
+            if not options.generation or 2 * len(missing) >= len(options.expected):
+                self._end(Refused(reason))
+                return
+        if self._progress()[1] != generation.position:
+            self._failures_in_a_row = 0
+        if generation.failures:
+            _, process, reason = min(generation.failures, key=lambda failure: failure.cause)
+            if options.on_lost == "stop":  # without a lost process, the snapshots are incomplete
+                self._end(Abort(reason, saves=not missing))
+                return
+            self._count_failure(process, reason)
+        if self._members and self._state is not _State.ENDING:  # the last one may have been evicted
+            self._start(reason)
+
+    def _count_failure(self, process: int, reason: str) -> None:
+        """After repeated failures, evicts the process at fault, or aborts a run that cannot begin."""
+        if process not in self._members:
+            return
+        self._failures_in_a_row += 1
+        if self._failures_in_a_row < _MAX_FAILURES:
+            return
+        reason = f"{reason}; {self._failures_in_a_row} failures in a row"
+        if not self._generation.position and len(self._members) <= self._options.min_processes:
+            self._end(Abort(reason))
+            return
+        self._failures_in_a_row = 0
+        connection = self._members.pop(process).connection
+        connection.try_send(Evict(reason))
+        connection.close()
+
+    def _latest_generation(self) -> int:
+        return max(self._generation.number, *(one.generation for one in self._members.values()))
+
+    def _progress(self) -> tuple[set[int], Position]:
+        """Returns the processes with snapshots from the last generation, and how far all have come."""
+        latest = self._latest_generation()
+        reached = {
+            process: member.ready.snapshot
+            for process, member in self._members.items()
+            if member.ready and member.ready.snapshot is not None and member.generation == latest
+        }
+        return set(reached), min(reached.values(), default=Position())
+
+    def _start(self, reason: str | None) -> None:
+        processes, latest = sorted(self._members), self._latest_generation()
+        holders, position = self._progress()
+        current = [process for process in processes if self._members[process].generation == latest]
+        arrived = ", ".join(str(process) for process in processes if process not in current)
+        if self._proposal is None:
+            self._proposal = self._members[current[0]].hello.proposal
+        first = self._members[processes[0]]
+        assert first.ready is not None
+        port, names = first.ready.port, [self._members[process].hello.name for process in processes]
+        endpoints = _endpoints([self._members[process] for process in processes])
+        with_coordinator = tuple(one for one in processes if not self._members[one].hello.route)
+        for process, member in self._members.items():
+            member.ready, member.is_training, member.generation = None, True, latest + 1
+            member.is_on_probation = self._has_trained and bool(holders) and process not in holders
+            pool = sorted(one for one, key in self._gpu_pools.items() if key == member.hello.gpu_pool)
+            start = Start(
+                generation=latest + 1,
+                processes=processes,
+                names=names,
+                endpoints=endpoints,
+                with_coordinator=with_coordinator,
+                joining=[process for process in processes if process not in holders],
+                has_trained=self._has_trained,
+                proposal=self._proposal,
+                port=port,
+                pool_rank=pool.index(process),
+                pool_size=len(pool),
+                reason=reason or (f"process {arrived} joined" if arrived else "all have reconnected"),
+            )
+            member.connection.try_send(start)
+        # Otherwise a process that joins and fails in a loop would keep the others from training.
+        defers_joins = self._generation.number > 0 and position == self._generation.position
+        self._generation = _Generation(latest + 1, position, defers_joins=defers_joins)
+        self._state = _State.TRAINING
+
+    # Barriers
+
+    def _arrive(self, process: int, arrival: AtBarrier) -> None:
+        generation, training = self._generation, self._training()
+        barrier = generation.barriers.setdefault(arrival.number, _Barrier(arrival, self._clock.now))
+        if arrival.name != barrier.first.name:
+            name = self._members[process].hello.name
+            self._end(Abort(f"{name} is at {arrival.name}, and others are at {barrier.first.name}"))
+            return
+        barrier.values[process] = arrival.value
+        if len(barrier.values) < len(training):
+            return
+        if arrival.is_epoch_start:
+            if len(training) < len(self._members) and not generation.defers_joins:
+                self._halt()  # to let the waiting processes join: all trainers have a fresh snapshot
+                return
+            self._has_trained, generation.defers_joins = True, False
+            for member in self._members.values():
+                member.is_on_probation = False
+        del generation.barriers[arrival.number]
+        generation.last_barrier = arrival.name
+        generation.last_progress, generation.timeout = self._clock.now, arrival.next_timeout
+        self._broadcast(Released(arrival.number, [barrier.values[process] for process in training]))
+
+    def _training(self) -> list[int]:
+        """Returns the connected processes of the current generation, in ascending order."""
+        return sorted(process for process, member in self._members.items() if member.is_training)
+
+    def _check_progress(self) -> None:
+        """Fails the generation if a trainer is late for a barrier, or if none reaches one."""
+        generation, training, now = self._generation, self._training(), self._clock.now
+        if not training:
+            self._end(Refused("the run finished before this process could join"))
+            return
+        for barrier in generation.barriers.values():
+            late = [process for process in training if process not in barrier.values]
+            self._report_waiting(len(late), now - barrier.since)
+            seconds, flag = barrier.first.timeout
+            if late and now - barrier.since > seconds:
+                reason = (
+                    f"{', '.join(self._members[process].hello.name for process in late)} did not reach "
+                    f"{barrier.first.name} within {seconds:g} s of the first process: it is hung, or "
+                    f"needs a longer {flag}"
+                )
+                self._fail(_Failure(Cause.HUNG, late[0], reason))
+                return
+        if (timeout := generation.timeout) and now - generation.last_progress > timeout.seconds:
+            reason = (
+                f"no process has made progress for {timeout.seconds:g} s after "
+                f"{generation.last_barrier}: they hang, or need a longer {timeout.flag}"
+            )
+            self._fail(_Failure(Cause.HUNG, min(self._members), reason))
+
+    def _report_waiting(self, num_missing: int, waited: float) -> None:
+        """Before the first epoch, has the first process print how many others it is waiting for."""
+        if waited > _NOTICE_DELAY and num_missing != self._num_missing and not self._has_trained:
+            self._num_missing = num_missing
+            text = f"waiting for {num_missing} of {self._options.num_processes} processes"
+            self._members[min(self._members)].connection.try_send(Notice(text))
+
+
+def _hosts(hello: Hello, route: Route | None) -> list[str]:
+    """Returns the addresses that a process's traffic may use, as it and the coordinator see them."""
+    return [*filter(None, [hello.host]), *(hello.route or ()), *(route or ())]
+
+
+def _endpoints(members: list[_Member]) -> list[Endpoint]:
+    """Returns each member's address: the one it was given, or that of its route to the coordinator.
+
+    The members on the coordinator's machine get the address at which the others have reached it.
+    """
+    routes = [(one.route, one.hello.route) for one in members if one.route and one.hello.route]
+    here = Endpoint(next(filter(None, (one.hello.host for one in members)), "127.0.0.1"), None)
+    if routes:
+        here = _endpoint(*routes[0])
+    endpoints = []
+    for member in members:
+        hello = member.hello
+        found = _endpoint(hello.route, member.route) if hello.route else here
+        endpoints.append(found if hello.host in (None, found.host) else Endpoint(hello.host, None))
+    return endpoints
+
+
+def _endpoint(own: Route, other: Route | None) -> Endpoint:
+    """Returns one end of a connection, given how it and the other end see the connection."""
+    return Endpoint(own.local, other.remote if other and other.remote != own.local else None)
+
+
+def _mismatch(hellos: list[Hello]) -> str | None:
+    """Describes how a process differs from the first one; None if all belong to one run."""
+    first, *others = sorted(hellos, key=lambda hello: hello.process)
+    reference = f"process {first.process}"
+    for hello in others:
+        if hello.num_processes != first.num_processes:
+            return (
+                f"{hello.name} was started with --num-processes {hello.num_processes}, and {reference} "
+                f"with {first.num_processes}"
+            )
+        if differences := strict_json.differences(hello.settings, first.settings, f"in {reference}"):
+            return f"{hello.name} has different settings: {'; '.join(differences)}"
+    return None

@@ -1,0 +1,160 @@
+"""`--coordinator auto`: takes the coordinator's address and the process IDs from a cluster."""
+
+import dataclasses
+import importlib
+import json
+import os
+import socket
+from typing import Any, NamedTuple
+
+import jax
+
+from gossip_jax.cluster import hardware, transport
+from gossip_jax.cluster.gpus import LOCAL_DEVICES_VARIABLE
+from gossip_jax.cluster.options import AUTO, ProcessOptions
+from gossip_jax.runner.util import address, extras, plugins
+from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.files import brief
+
+
+class _Cluster(NamedTuple):
+    coordinator: str
+    process_id: int
+    num_processes: int
+    is_tpu: bool
+    gpus: str | None  # this process's, if it shares its host with others
+
+
+def resolve(options: ProcessOptions) -> ProcessOptions:
+    """Replaces `--coordinator auto` by what JAX detects. Other options are returned unchanged.
+
+    If processes share a host, this also sets JAX_LOCAL_DEVICE_IDS for the trainers.
+
+    Raises:
+      ValueError: there is no cluster, a package that its detection needs is missing, the cluster
+        has a public address that is not trusted, or not all processes started.
+    """
+    if options.coordinator != AUTO:
+        return options
+    method = _detection_method()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):  # it sees only its own
+        os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(map(str, range(1 + visible.count(",")))))
+    cluster = _detect_in_child(method, options.join_timeout, options.trust_network)
+    on_lost = (
+        "stop" if cluster.is_tpu else options.on_lost
+    )  # a slice cannot start without all its hosts
+    if cluster.gpus:
+        os.environ[LOCAL_DEVICES_VARIABLE] = cluster.gpus
+    if cluster.process_id == 0 and on_lost == "continue":
+        announce(
+            f"a lost process can rejoin with --coordinator {cluster.coordinator} --num-processes "
+            f"{cluster.num_processes} --process-id I{' --trust-network' * options.trust_network} "
+            f"instead of auto" + (f", and its GPUs in {LOCAL_DEVICES_VARIABLE}" if cluster.gpus else "")
+        )
+    return dataclasses.replace(
+        options,
+        coordinator=cluster.coordinator,
+        process_id=cluster.process_id,
+        num_processes=cluster.num_processes,
+        on_lost=on_lost,
+    )
+
+
+def _detection_method() -> str | None:
+    """Returns JAX's `cluster_detection_method`. Raises ValueError if it needs a missing package."""
+    environment = os.environ
+    if "OMPI_MCA_orte_hnp_uri" in environment:  # Open MPI up to version 4
+        return None
+    if "OMPI_COMM_WORLD_SIZE" in environment:
+        extras.require("mpi4py", "mpi", "--coordinator auto under Open MPI 5")
+        return "mpi4py"
+    # JAX detects these two by their variables, even inside Kubernetes.
+    has_other_method = {"SLURM_STEP_NODELIST", "TPU_WORKER_HOSTNAMES", "TPU_PROCESS_ADDRESSES"}
+    if "KUBERNETES_SERVICE_HOST" in environment and not has_other_method & environment.keys():
+        extras.require("kubernetes", "k8s", "--coordinator auto under Kubernetes")
+    return None
+
+
+def _detect_in_child(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
+    """Detection starts JAX's runtime, which a supervisor must not have."""
+    reader, writer = os.pipe()
+    child = os.fork()
+    if not child:
+        try:
+            os.close(reader)
+            try:
+                answer: dict[str, Any] = _detect(method, timeout, trust_network)._asdict()
+            except UntrustedNetworkError as error:
+                answer = {"refusal": str(error)}
+            except BaseException as error:
+                answer = {"error": brief(error)}
+            os.write(writer, json.dumps(answer).encode())
+        finally:
+            os._exit(0)
+    os.close(writer)
+    with open(reader, "rb") as pipe:
+        answer = json.loads(pipe.read() or b"{}")
+    os.waitpid(child, 0)
+    if not answer:  # JAX's runtime aborted the child
+        raise ValueError(
+            f"train: --coordinator auto: not all processes started within --join-timeout {timeout:g} "
+            f"s. To rejoin a run, give the --coordinator HOST:PORT that process 0 printed, with "
+            f"--num-processes and --process-id"
+        )
+    if "refusal" in answer:
+        raise ValueError(answer["refusal"])
+    if "error" in answer:
+        raise ValueError(
+            f"train: --coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
+            f"a TPU pod ({answer['error']}); give --coordinator HOST:PORT of process 0, with "
+            f"--num-processes and --process-id"
+        )
+    return _Cluster(**answer)
+
+
+def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> None:
+    """Joins the cluster's processes. By itself, JAX would use any address, and all interfaces."""
+    clusters = importlib.import_module("jax._src.clusters").ClusterEnv  # it has no public name
+    given = os.environ.get("JAX_COORDINATOR_ADDRESS")
+    found, *_ = clusters.auto_detect_unset_distributed_params(given, None, None, None, method, timeout)
+    if found is None:
+        raise ValueError("JAX detects none")
+    service = Address.parse(found)
+    bound = address.listening_address(service, trust_network)
+    hosts = address.resolve(service.host, trust_network)
+    host = bound.host or min(hosts, key=lambda host: ":" in host)  # IPv4 first, as the listener
+    jax.distributed.initialize(
+        str(Address(host, service.port)),
+        cluster_detection_method=method,
+        initialization_timeout=timeout,
+        coordinator_bind_address=str(Address(bound.host or "::", service.port)),
+    )
+
+
+def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
+    with transport.without_proxy():
+        _initialize_jax(method, int(timeout), trust_network)
+    if method == "mpi4py":  # mpirun fails a job whose processes exit without this
+        importlib.import_module("mpi4py.MPI").Finalize()
+    host = socket.gethostname()
+    # A pod can reach another one only by a name that includes its service.
+    reachable = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
+    # Through JAX's key-value store, which has no public name: gloo and NCCL have no address yet.
+    state = importlib.import_module("jax._src.distributed").global_state
+    is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
+    process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
+    own = json.dumps([host, reachable, free_port()])
+    state.client.key_value_set(f"gossip_jax/{process}", own)
+    rows = [
+        state.client.blocking_key_value_get(f"gossip_jax/{other}", int(1000 * timeout))
+        for other in range(state.num_processes)
+    ]
+    hosts, names, ports = zip(*map(json.loads, rows), strict=True)
+    coordinator = Address(names[0] if len({*names}) > 1 else "127.0.0.1", ports[0])
+    chosen = jax.config.values["jax_cuda_visible_devices"]
+    gpus = chosen if hosts.count(host) > 1 and chosen != "all" and hardware.uses_gpu() else None
+    cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)
+    jax.distributed.shutdown()
+    return cluster

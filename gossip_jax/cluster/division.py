@@ -1,0 +1,63 @@
+"""Divides a run's workers among processes that may have different numbers of devices."""
+
+import os
+from collections.abc import Mapping
+
+from gossip_jax.cluster import gpus, hardware, survey
+from gossip_jax.cluster.messages import Devices
+from gossip_jax.cluster.options import ProcessOptions
+
+SETTING = "workers_per_process"
+"""The name of the division among the settings that all processes must agree on."""
+
+
+def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: int) -> tuple[int, ...]:
+    """Returns the workers of each process: equally many if possible, or else by their devices.
+
+    Raises:
+      ValueError: neither is possible, or see `by_devices`.
+    """
+    num_processes = options.num_processes or 1
+    if num_workers % num_processes == 0:
+        return (num_workers // num_processes,) * num_processes
+    units = by_devices(options, devices_per_worker) if num_workers > num_processes else ()
+    if units and num_workers % sum(units) == 0:
+        return tuple(one * num_workers // sum(units) for one in units)
+    unequal = f", or of {sum(units)} to use all devices" if len({*units}) > 1 else ""
+    raise ValueError(
+        f"train: without --workers-per-process, --workers must be a multiple of --num-processes"
+        f"{unequal}; got {num_workers} for {num_processes} processes"
+    )
+
+
+def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, ...]:
+    """Waits for the other processes, and returns how many workers fill the devices of each.
+
+    A process that joins a run gets the numbers of that run.
+
+    Raises:
+      ValueError: the coordinator or a process did not answer within --join-timeout.
+      OSError: this process should start the coordinator, but the port is in use.
+    """
+    known, settings = survey.take(options, own := _own_devices(options))
+    if settings and SETTING in settings:
+        return tuple(settings[SETTING])
+    return fill({**known, own.process: own}, options.num_processes or 1, devices_per_worker)
+
+
+def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
+    """Returns how many workers fill each process's devices. An unknown one counts as the smallest."""
+    pools, counts = [one.gpu_pool for one in known.values()], {}
+    for process, one in known.items():
+        sharing = pools.count(one.gpu_pool) if one.gpu_pool else 1
+        counts[process] = max(one.count // sharing // devices_per_worker, 1)
+    return tuple(counts.get(process, min(counts.values())) for process in range(num_processes))
+
+
+def _own_devices(options: ProcessOptions) -> Devices:
+    (platform, count), pool = hardware.probe(), None
+    if platform == "gpu":
+        pool = gpus.pool_to_divide()
+        if chosen := os.environ.get(gpus.LOCAL_DEVICES_VARIABLE):
+            count = len(chosen.split(","))
+    return Devices(options.process_id or 0, count, pool.key if pool else None)

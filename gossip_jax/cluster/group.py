@@ -1,0 +1,149 @@
+"""The process group of several processes, whose barriers the coordinator runs."""
+
+import base64
+import contextlib
+import hashlib
+import json
+import time
+import zlib
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from typing_extensions import override
+
+from gossip_jax.cluster import collectives
+from gossip_jax.cluster.heartbeat import HeartbeatClient
+from gossip_jax.cluster.messages import Start, Timeout
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
+from gossip_jax.runner.util import packing
+from gossip_jax.runner.util.snapshots import SnapshotStore
+
+_EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
+_BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
+_MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
+_CHUNK = 1 << 15  # characters of a broadcast in one message
+
+
+class DistributedGroup(ProcessGroup):
+    """The trainers of one generation. Their barriers go through the coordinator, not through JAX."""
+
+    def __init__(
+        self, start: Start, options: ProcessOptions, client: HeartbeatClient, snapshots: SnapshotStore
+    ):
+        assert options.process_id is not None
+        self._process, self._start = options.process_id, start
+        self._options, self._client = options, client
+        self._progress_timeout = Timeout(options.progress_timeout, "--progress-timeout")
+        self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
+        self._longest = 0.0  # that of the current program
+        self._rank_by_jax_index: dict[int, int] = {}
+        self.size, self.rank = len(start.processes), start.processes.index(self._process)
+        self.hosts = {one: at.host for one, at in zip(start.processes, start.endpoints, strict=True)}
+        self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
+        self.processes, self.snapshots = start.processes, snapshots
+        self.has_snapshots = len(start.joining) < self.size
+        self.newcomers = start.joining if self.has_trained and self.has_snapshots else ()
+        if self.has_restarted:  # less than the others wait
+            self.lock_timeout = min(_MAX_LOCK_TIMEOUT, options.join_timeout / 2)
+
+    def exchange_jax_indices(self) -> None:
+        """Completes the group once JAX is initialised, with each `process_index`. This is a barrier."""
+        own = [[device.id, device.device_kind] for device in jax.local_devices()]
+        indices, kinds = zip(*self.all_gather([jax.process_index(), own], "the start"), strict=True)
+        self.device_kinds = {number: kind for pairs in kinds for number, kind in pairs}
+        self._rank_by_jax_index = {index: rank for rank, index in enumerate(indices)}
+
+    @override
+    def all_gather(self, value: Any, name: str) -> list[Any]:
+        return self._client.all_gather(name, value, self._barrier_timeout(), self._progress_timeout)
+
+    @override
+    def barrier(self, name: str, value: Any = None) -> list[Any]:
+        return self._client.all_gather(name, value, self._progress_timeout, self._progress_timeout)
+
+    @override
+    def post(self, value: Any, name: str) -> Callable[[], list[Any]]:
+        return self._client.post(name, value, self._epoch_timeout(), self._epoch_timeout())
+
+    @override
+    def broadcast(self, text: str, name: str, source: int = 0) -> str:
+        packed = ""
+        if self.rank == source:
+            packed = base64.b64encode(zlib.compress(text.encode(errors="surrogatepass"))).decode()
+        chunks: list[str] = []
+        while not chunks or len(chunks[-1]) == _CHUNK:
+            chunks.append(self.all_gather(packed[len(chunks) * _CHUNK :][:_CHUNK], name)[source])
+        return zlib.decompress(base64.b64decode("".join(chunks))).decode(errors="surrogatepass")
+
+    @override
+    def send(
+        self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
+    ) -> tuple[dict[str, np.ndarray] | None, int]:
+        name, given = f"a transfer to process {self._start.processes[target]}", arrays or {}
+        self.barrier(name)
+        layout = json.loads(self.broadcast(json.dumps(packing.layout(given)), name, source))
+        size, devices = packing.size(layout), self.sort_devices(collectives.first_devices())
+        received = collectives.send(given if self.rank == source else {}, size, devices, source, target)
+        self.barrier(f"the end of {name}")
+        return None if received is None else packing.split(received, layout), size
+
+    @override
+    @contextlib.contextmanager
+    def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
+        self._longest = self._longest_by_program.get(program, 0.0)
+        content = b"".join(np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(schedule))
+        digest = hashlib.sha256(content).hexdigest()
+        digests = self._client.all_gather(
+            name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
+        )
+        if others := [
+            who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]
+        ]:
+            raise DisagreementError(
+                f"{', '.join(others)} drew different rounds than process {self._start.processes[0]} "
+                f"for {name}"
+            )
+        began = time.monotonic()
+        yield
+        self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
+        self._client.all_gather(
+            f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout
+        )
+
+    @override
+    def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
+        total = self._options.num_processes or 1
+        counts = self.division or [num_workers // total] * total
+        processes = self._start.processes if processes is None else processes
+        return [sum(counts[:process]) + i for process in processes for i in range(counts[process])]
+
+    @override
+    def local_workers(self, num_workers: int) -> list[int]:
+        return self.workers(num_workers, [self._process])
+
+    @override
+    def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
+        if devices[0].client is not jax.devices()[0].client:  # CPUs beside accelerators have the rank
+            return sorted(devices, key=lambda device: device.process_index)
+        return sorted(devices, key=lambda device: self._rank_by_jax_index[device.process_index])
+
+    @override
+    def set_interruptible(self, resume_hint: str) -> None:
+        self._client.set_interruptible(resume_hint)
+
+    def _barrier_timeout(self) -> Timeout:
+        options = self._options
+        if self._longest:
+            return Timeout(_BARRIER_TIMEOUT_FACTOR * options.peer_timeout, "--peer-timeout")
+        # At first, some processes read and compile for longer than others.
+        return Timeout(max(options.join_timeout, options.peer_timeout), "--join-timeout")
+
+    def _epoch_timeout(self) -> Timeout:
+        options = self._options
+        if not self._longest:
+            return self._progress_timeout
+        seconds = max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)
+        return Timeout(seconds, "--join-timeout")

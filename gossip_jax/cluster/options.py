@@ -1,0 +1,176 @@
+"""The flags of a run with several processes."""
+
+import dataclasses
+import os
+from typing import Literal
+
+from gossip_jax._base import checks
+from gossip_jax.runner.util.address import Address, own_address, require_private
+from gossip_jax.runner.util.cli import announce, flag
+
+AUTO = "auto"
+_MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024
+
+# The variables for a process's rank and the number of processes. Open MPI comes first, because its
+# processes also inherit the variables of a SLURM job.
+_RANK_VARIABLES = (
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class ProcessOptions:
+    """Training with several processes."""
+
+    coordinator: str | None = None
+    """HOST:PORT of process 0, or of a standalone coordinator (gossip-jax launch --coordinator-only).
+    With "auto", JAX detects the cluster: SLURM, Open MPI, Kubernetes or a TPU pod."""
+
+    num_processes: int | None = None
+    """Number of processes. Start each one yourself, with the same settings. Default under srun and
+    mpirun: the number of tasks."""
+
+    process_id: int | None = None
+    """ID of this process, from 0. Default under srun and mpirun: the rank of the task."""
+
+    min_processes: int | None = None
+    """Start with this many processes, once no other has connected for --peer-timeout seconds. The rest
+    can join at any later epoch. Default: wait for all."""
+
+    without: tuple[int, ...] = ()
+    """Start without the processes of these IDs, such as lost ones; they can still join later. The first
+    of the others starts the coordinator, so --coordinator names its machine."""
+
+    on_lost: Literal["continue", "stop"] = "continue"
+    """What to do when a process is lost: continue without its workers, from the end of the last epoch,
+    or stop. Protocols that need every worker always stop."""
+
+    peer_timeout: float = 20.0
+    """Seconds without a heartbeat after which a process counts as lost. Before an epoch, the others
+    wait three times as long for a process that is alive but late.
+    """
+
+    progress_timeout: float = 3600.0
+    """Seconds that the first epoch may take before the processes count as hung. A later epoch may take
+    ten times as long as the longest one so far, and at least --join-timeout."""
+
+    join_timeout: float = 300.0
+    """Seconds to wait for the other processes at the start, and for a lost coordinator. Loading the
+    devices' drivers and every epoch may also take this long. No timeout but that of the heartbeats runs
+    while data moves between the processes."""
+
+    advertise_address: str | None = None
+    """The IP address or interface, such as wg0, at which the other processes connect to this one.
+    Default: that of this machine's route to the coordinator."""
+
+    jax_port: int | None = None
+    """Port of JAX's coordination service, which the first of the present processes runs. Give it if a
+    firewall admits only some ports. Default: any free port."""
+
+    trust_network: bool = False
+    """Allow addresses outside loopback and the private ranges, also with --ray. Traffic is not
+    encrypted, so give it only if nobody else can read or reach that network."""
+
+    def checked(self) -> "ProcessOptions":
+        """Returns these options, completed from the environment of srun or mpirun.
+
+        Raises:
+          ValueError: an option is missing or out of range, or contradicts another one.
+        """
+        for name in ("peer_timeout", "progress_timeout", "join_timeout"):
+            if not 1 <= (seconds := getattr(self, name)) <= 1e6:
+                raise ValueError(f"train: {flag(name)} must be 1 to 1e6 seconds; got {seconds}")
+        self._check_network()
+        if self.coordinator not in (None, AUTO):
+            options = self._with_rank_from_environment()
+            options._check_numbers()
+            return options
+        for name in ("num_processes", "process_id", "min_processes", "without"):
+            if getattr(self, name) in (None, ()):
+                continue
+            if self.coordinator is None:
+                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
+            raise ValueError(f"train: {flag(name)} must be left out with --coordinator {AUTO}")
+        return self
+
+    def _check_network(self) -> None:
+        for name in ("advertise_address", "jax_port"):
+            if getattr(self, name) is not None and self.coordinator is None:
+                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
+        if self.advertise_address is not None:
+            host = own_address(self.advertise_address)
+            if not self.trust_network:
+                require_private("this process (--advertise-address)", [host])
+        if self.jax_port is not None and not 0 < self.jax_port < 2**16:
+            raise ValueError(f"train: --jax-port must be 1 to 65535; got {self.jax_port}")
+
+    def _with_rank_from_environment(self) -> "ProcessOptions":
+        if self.num_processes is None and self.process_id is None:
+            for names in _RANK_VARIABLES:
+                rank, size = (os.environ.get(name, "") for name in names)
+                if rank.isdecimal() and size.isdecimal():
+                    return dataclasses.replace(self, process_id=int(rank), num_processes=int(size))
+        return self
+
+    def _check_numbers(self) -> None:
+        if self.num_processes is None or self.process_id is None:
+            missing = [
+                flag(one) for one in ("num_processes", "process_id") if getattr(self, one) is None
+            ]
+            raise ValueError(f"train: --coordinator {self.coordinator} needs {' and '.join(missing)}")
+        if Address.parse(self.coordinator or "").port == self.jax_port:
+            raise ValueError(
+                f"train: --jax-port must differ from the port of --coordinator; got {self.jax_port}"
+            )
+        count = checks.at_least_one("train", "--num-processes", self.num_processes)
+        if count > _MAX_PROCESSES:
+            raise ValueError(f"train: --num-processes must be at most {_MAX_PROCESSES}; got {count}")
+        if not 0 <= self.process_id < count:
+            raise ValueError(
+                f"train: --process-id must be 0 to {count - 1}, since there are {count} processes; got "
+                f"{self.process_id}"
+            )
+        if not {*self.without} <= {*range(count)} - {self.process_id}:
+            raise ValueError(
+                f"train: --without takes the IDs of other processes, from 0 to {count - 1}; got "
+                f"{' '.join(map(str, self.without))} in process {self.process_id}"
+            )
+        if not 1 <= self.quorum <= count:
+            raise ValueError(
+                f"train: --min-processes must be 1 to {count}, since there are {count} processes; got "
+                f"{self.min_processes}"
+            )
+
+    @property
+    def expected(self) -> list[int]:
+        """The processes that are waited for at the start."""
+        return [process for process in range(self.num_processes or 1) if process not in self.without]
+
+    @property
+    def quorum(self) -> int:
+        """The number of processes that is enough to start."""
+        return len(self.expected) if self.min_processes is None else self.min_processes
+
+    @property
+    def is_distributed(self) -> bool:
+        """Whether the run has a coordinator."""
+        return self.coordinator is not None
+
+    def for_protocol(self, name: str, survives_process_loss: bool) -> "ProcessOptions":
+        """Returns these options, with `on_lost="stop"` if the protocol needs every worker.
+
+        Raises:
+          ValueError: --min-processes or --without is given, although no process may be missing.
+        """
+        if self.on_lost == "continue" and survives_process_loss:
+            return self
+        if self.without or self.min_processes not in (None, self.num_processes):
+            given = "--without" if self.without else "--min-processes"
+            culprit = name if self.on_lost == "continue" else "--on-lost stop"
+            raise ValueError(f"train: {given} cannot be used with {culprit}, which needs every process")
+        if not self.is_distributed or self.on_lost == "stop":
+            return self
+        if not self.process_id:
+            announce(f"{name} needs every worker: if a process is lost, the others stop")
+        return dataclasses.replace(self, on_lost="stop")

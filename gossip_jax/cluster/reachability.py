@@ -1,0 +1,147 @@
+"""Tries the connections that JAX is about to make, to name the host and port that cannot be reached.
+
+JAX, gloo and NCCL wait for minutes on a blocked port, and then abort without naming it.
+"""
+
+import contextlib
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import ip_address
+from pathlib import Path
+from typing import NoReturn
+
+from gossip_jax.cluster.messages import Start
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.util.address import Address, listen
+
+_CONNECT_TIMEOUT = 10.0  # seconds, in which TCP tries four times
+_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_USE_VPN = "connect the machines by a VPN such as WireGuard, and give --coordinator an address in it"
+
+
+class Reachability:
+    """The checks of one trainer. Each is a barrier, and only one process reports a failure."""
+
+    def __init__(self, start: Start, options: ProcessOptions, group: ProcessGroup):
+        self._start, self._options, self._group = start, options, group
+        self._rank = start.processes.index(options.process_id or 0)
+        self._hosts = [ip_address(endpoint.host) for endpoint in start.endpoints]
+
+    def require_service(self, address: Address) -> None:
+        """Checks that all processes will reach JAX's coordination service, which the first one runs.
+
+        Raises:
+          ValueError: they will not, and this process should exit.
+          RuntimeError: they will not, and the trainers should restart.
+        """
+        self._require_one_family()
+        with contextlib.ExitStack() as held:
+            problem = None
+            if self._rank == 0:
+                try:
+                    held.enter_context(listen(address))
+                except OSError as error:
+                    problem = f"--jax-port: {error}"
+            problem, ports = self._group.all_gather([problem, _port_range()], "the network check")[0]
+            if problem:
+                self._fail(0, problem, is_transient=self._options.jax_port is None)
+            remedy = (
+                f"open that port in its firewall, or choose an open one with --jax-port. Gloo and NCCL "
+                f"also need {ports} on every machine"
+            )
+            self._require_connections({0: (address, remedy)})
+
+    def require_peers(self, is_gloo: bool) -> None:
+        """Checks that the processes reach each other's free ports. Raises as `require_service` does.
+
+        Args:
+          is_gloo: of each pair, only the process with the higher address connects, as in gloo.
+        """
+        own = self._hosts[self._rank]
+        family = socket.AF_INET if own.version == 4 else socket.AF_INET6
+        with socket.create_server((str(own), 0), family=family, backlog=socket.SOMAXCONN) as listener:
+            offers = self._group.all_gather(
+                [listener.getsockname()[1], _port_range()], "the network check of the devices"
+            )
+            targets = {}
+            for rank, (host, (port, ports)) in enumerate(zip(self._hosts, offers, strict=True)):
+                if not is_gloo or host.packed <= own.packed:
+                    remedy = (
+                        f"let its firewall admit the run's machines at {ports}, of which gloo and NCCL "
+                        f"take any. If {host} is on the wrong network, give it --advertise-address"
+                    )
+                    targets[rank] = Address(str(host), port), remedy
+            self._require_connections(targets)
+
+    def _require_one_family(self) -> None:
+        names, first = self._start.names, self._hosts[0]
+        if others := [rank for rank, host in enumerate(self._hosts) if host.version != first.version]:
+            rank, other = others[0], self._hosts[others[0]]
+            self._fail(
+                self._culprit(rank, 0),
+                f"{names[rank]} reaches port {Address.parse(self._options.coordinator or '').port} of "
+                f"the coordinator from the IPv{other.version} address {other}, but {names[0]} has the "
+                f"IPv{first.version} address {first}, and the two kinds cannot be mixed: give "
+                f"--coordinator, and any --advertise-address, the same kind of address everywhere",
+            )
+
+    def _require_connections(self, targets: dict[int, tuple[Address, str]]) -> None:
+        """Connects to an address of each target rank. The text is the remedy if that is blocked."""
+        timeout = min(_CONNECT_TIMEOUT, self._options.join_timeout / 2)  # the others wait meanwhile
+        with ThreadPoolExecutor(len(targets)) as pool:
+            errors = pool.map(lambda target: _try_to_connect(target[0], timeout), targets.values())
+            failed = [(rank, error) for rank, error in zip(targets, errors, strict=True) if error]
+        report = None
+        if failed:
+            rank, error = failed[0]
+            address, remedy = targets[rank]
+            report = (
+                self._culprit(self._rank, rank),
+                f"{self._start.names[self._rank]} cannot connect to {self._start.names[rank]} at "
+                f"{address} ({error}): {self._remedy_for_nat(rank) or remedy}",
+            )
+        for found in self._group.all_gather(report, "the end of the network check"):
+            if found:
+                self._fail(*found)
+
+    def _remedy_for_nat(self, rank: int) -> str | None:
+        endpoint = self._start.endpoints[rank]
+        if endpoint.translated is None:
+            return None
+        return f"it is behind NAT, where {endpoint.host} appears as {endpoint.translated}; {_USE_VPN}"
+
+    def _culprit(self, source: int, target: int) -> int:
+        """Returns which end of a failed connection should leave: a newcomer, if there is one."""
+        return target if self._is_joining(target) and not self._is_joining(source) else source
+
+    def _is_joining(self, rank: int) -> bool:
+        return self._start.processes[rank] in self._start.joining
+
+    def _fail(self, culprit: int, problem: str, is_transient: bool = False) -> NoReturn:
+        """Raises in one process. The coordinator then tells the others, and ends their trainers."""
+        while self._rank != culprit:
+            self._group.barrier("the report of a network fault")
+        if is_transient or not self._is_joining(culprit):
+            # An exit would end a run that is under way. As a failure of JAX's runtime, it is tried
+            # again, and then costs only this process.
+            raise RuntimeError(f"UNAVAILABLE: {problem}")
+        raise ValueError(problem)
+
+
+def _try_to_connect(address: Address, timeout: float) -> str | None:
+    """Returns why a TCP connection cannot be made; None if it can."""
+    try:
+        socket.create_connection(address, timeout).close()
+    except OSError as error:
+        return error.strerror or f"no answer for {timeout:g} s"
+    return None
+
+
+def _port_range() -> str:
+    """Names the ports that this machine gives to a listener that asks for any."""
+    try:
+        low, high = _PORT_RANGE.read_text(encoding="ascii").split()
+    except OSError:
+        return "all ephemeral TCP ports"
+    return f"the TCP ports {low} to {high} (sysctl net.ipv4.ip_local_port_range)"

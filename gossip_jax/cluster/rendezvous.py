@@ -1,0 +1,157 @@
+"""Connects a supervisor to the coordinator, which process 0 starts if none is running."""
+
+import contextlib
+import os
+import signal
+import socket
+import time
+
+from gossip_jax.cluster.authentication import authenticate
+from gossip_jax.cluster.connection import Connection
+from gossip_jax.cluster.coordinator import serve
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.runner.util.address import (
+    Address,
+    is_local,
+    listen,
+    listening_address,
+    require_private,
+    resolve,
+)
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.snapshots import SnapshotStore
+
+_RETRY_INTERVAL = 0.2  # seconds
+_NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
+
+_served: dict[Address, Address] = {}
+"""Where this process finds each coordinator that it has started, maybe to count devices.
+
+The name that was given may not lead back to this host.
+"""
+
+
+class Rendezvous:
+    """Makes a supervisor's connections to the coordinator: the first one, and those after a loss."""
+
+    def __init__(self, options: ProcessOptions, secret: bytes, snapshots: SnapshotStore | None = None):
+        """`snapshots` are the supervisor's; a forked coordinator must not keep them alive."""
+        self.address = Address.parse(options.coordinator or "")
+        self._options, self._secret, self._snapshots = options, secret, snapshots
+        self._may_serve = options.process_id == options.expected[0]  # until it finds a coordinator
+
+    @property
+    def _has_served(self) -> bool:
+        return self.address in _served
+
+    def connect(self) -> Connection:
+        """Returns an authenticated connection.
+
+        Raises:
+          ValueError: no coordinator answered within --join-timeout, it has a different secret, or
+            either end has a public address that is not trusted.
+          OSError: this process should start the coordinator, but the port is in use.
+        """
+        options, address = self._options, _served.get(self.address, self.address)
+        began, has_announced = time.monotonic(), False
+        # A coordinator on another host may be about to start. But the name of a service may also lead
+        # back to this host, so process 0 does not wait for long.
+        is_remote = not (self._has_served or is_local(address.host))
+        serve_after = min(options.peer_timeout, options.join_timeout) if is_remote else 0.0
+        while True:
+            try:
+                connection = self._connect_once(address)
+            except OSError as error:
+                waited = time.monotonic() - began
+                is_absent = isinstance(error, ConnectionRefusedError) and waited >= serve_after
+                if is_absent and self._may_serve:
+                    self._fork_coordinator()
+                    address = _served[self.address]
+                    continue
+                # A machine that runs no coordinator yet refuses; a firewall usually stays silent.
+                question = "Is process 0 running there?"
+                if is_blocked := not isinstance(error, ConnectionError):
+                    question = (
+                        f"Is that the right address, and does its firewall admit port {address.port}?"
+                    )
+                if waited > options.join_timeout:
+                    raise ValueError(
+                        f"no answer from --coordinator {self.address} for {options.join_timeout:g} s: "
+                        f"{error.strerror or error}. {question}"
+                    ) from error
+                if waited > _NOTICE_DELAY and not has_announced:
+                    why = f": {error.strerror or error}. {question}" if is_blocked else ""
+                    announce(f"waiting for the coordinator at {self.address}{why}")
+                    has_announced = True
+                time.sleep(_RETRY_INTERVAL)
+            else:
+                self._may_serve = self._has_served
+                return connection
+
+    def _connect_once(self, address: Address) -> Connection:
+        timeout = self._options.peer_timeout
+        connection = Connection(self._open(address), timeout)
+        try:
+            if not self._options.trust_network and (route := connection.route):
+                require_private("this process", [route.local])
+            authenticate(connection, self._secret)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _open(self, address: Address) -> socket.socket:
+        """Connects to the first usable IP address of a host that answers."""
+        *others, last = resolve(address.host, self._options.trust_network)
+        for host in others:
+            with contextlib.suppress(OSError):
+                return socket.create_connection((host, address.port), self._options.peer_timeout)
+        return socket.create_connection((last, address.port), self._options.peer_timeout)
+
+    def _fork_coordinator(self) -> None:
+        """Starts the coordinator as a daemon, which outlives this process."""
+        options = self._options
+        bound = listening_address(self.address, options.trust_network)
+        listener = listen(bound)
+        if os.fork():
+            listener.close()
+            if not self._has_served:
+                self._warn_if_confined()
+            _served[self.address] = Address(bound.host or "localhost", bound.port)
+            return
+        try:
+            os.setsid()
+            if self._snapshots is not None:
+                self._snapshots.close()
+            for number in stop_signals():
+                signal.signal(number, signal.SIG_IGN)
+            null = os.open(os.devnull, os.O_RDWR)
+            for stream in range(3):  # whoever reads the supervisor's output must not wait for a daemon
+                os.dup2(null, stream)
+            serve(listener, self._secret, options.join_timeout, options.trust_network)
+        finally:
+            os._exit(0)
+
+    def _warn_if_confined(self) -> None:
+        """SLURM kills the daemons of a node's last task, and a container those of its main process."""
+        if self._options.on_lost == "stop" or self.address.host in ("localhost", "127.0.0.1"):
+            return
+        if "SLURM_STEP_ID" in os.environ:
+            confinement = "SLURM step"
+        elif _is_in_container():
+            confinement = "container"
+        else:
+            return
+        announce(
+            f"note: the coordinator runs in the {confinement} of process 0 and can end with it. To "
+            f"survive the loss of process 0, run `gossip-jax launch --coordinator-only PORT` outside "
+            f"it, and pass that address as --coordinator"
+        )
+
+
+def _is_in_container() -> bool:
+    markers = ("/.dockerenv", "/run/.containerenv")
+    return (
+        os.getpid() == 1 or "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, markers))
+    )

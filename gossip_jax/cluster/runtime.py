@@ -1,0 +1,193 @@
+"""`supervise`, the entry point of elastic training, and the life of a trainer process."""
+
+import os
+import signal
+import traceback
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+import jax
+import jaxlib.version
+
+from gossip_jax.cluster import gloo, gpus, hardware, transport
+from gossip_jax.cluster.group import DistributedGroup
+from gossip_jax.cluster.messages import Cause, Crashed, Failed, Finished
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.reachability import Reachability
+from gossip_jax.cluster.secret import shared_secret
+from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
+from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.cli import announce, reported, require_devices
+from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.runtime_errors import is_runtime_failure
+
+Train = Callable[[ProcessGroup, str], str | None]
+
+_SHARD_AUTOTUNING = "xla_gpu_shard_autotuning"
+
+
+def supervise(
+    train: Train,
+    options: ProcessOptions,
+    settings: Mapping[str, Any],
+    proposal: str = "",
+    rescue: Rescue | None = None,
+    exchanges_on_cpu: bool = False,
+) -> str | None:
+    """Calls `train(group, proposal)`, and again in a new child process after every change of members.
+
+    Without a coordinator, `train` is simply called in this process. With one, this process becomes the
+    supervisor, and must not have used JAX's devices. An exception in one trainer ends all processes.
+
+    Args:
+      train: trains the run.
+      options: checked options, after `discovery.resolve`.
+      settings: what must be equal in all processes.
+      proposal: a text that all processes must agree on, such as the run's directory. Every trainer, of
+        every generation, gets the one that the first process proposed.
+      rescue: called in the supervisor if the coordinator's machine is lost.
+      exchanges_on_cpu: whether the CPU devices communicate even beside accelerators, as for --overlap.
+
+    Returns:
+      The result of the last call of `train`. By then, this process depends on no other.
+
+    Raises:
+      SystemExit: in a supervisor, if the run failed or could not start. The reason has been printed.
+    """
+    if not options.is_distributed:
+        return train(SINGLE_PROCESS, proposal)
+    # Compared before JAX starts: a process with GPUs would wait for those of all others.
+    uses_gpu = hardware.uses_gpu()
+    settings = {**settings, "uses a GPU (JAX_PLATFORMS=cpu turns it off):": uses_gpu}
+    if uses_gpu:
+        # XLA would divide its autotuning among the processes, which needs equal GPUs and programs.
+        xla.add_flag(_SHARD_AUTOTUNING, "false")
+    platforms = jax.config.values["jax_platforms"]
+    if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):
+        jax.config.update("jax_platforms", f"{platforms},cpu")  # JAX creates only those listed
+
+    def run_trainer(assignment: Assignment) -> int:
+        return _run_trainer(train, assignment, options, exchanges_on_cpu)
+
+    with reported(ValueError, OSError):
+        supervisor = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue)
+        code = supervisor.run()
+    if code:
+        raise SystemExit(code)
+    return supervisor.result
+
+
+def _run_trainer(
+    train: Train,
+    assignment: Assignment,
+    options: ProcessOptions,
+    exchanges_on_cpu: bool,
+) -> int:
+    """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
+    client, code, result = assignment.client, 0, None
+    group = DistributedGroup(assignment.start, options, client, assignment.snapshots)
+    try:
+        try:
+            with reported(ValueError):
+                _join_network(assignment, options, group, exchanges_on_cpu)
+            with reported():
+                result = train(group, assignment.start.proposal)
+        except SystemExit as exit:
+            # All processes agree on a `Stopped`, so they shut down together, as after a success.
+            if not isinstance(exit.__context__, Stopped):
+                raise
+            code = exit.__context__.exit_code
+        # The first process writes the last files, which may take longer than JAX's shutdown waits.
+        group.barrier("the end")
+        jax.distributed.shutdown()
+    except SystemExit as exit:  # the reason has been printed
+        client.leave(Failed(brief(exit.__context__ or exit)))
+        return exit.code if isinstance(exit.code, int) else 1
+    except Exception as error:
+        if is_runtime_failure(error):  # usually a lost peer; if none is lost, all trainers restart
+            client.leave(Crashed(Cause.ERROR, f"failed: {brief(error)}"))
+        else:
+            traceback.print_exception(error)
+            client.leave(Failed(brief(error)))
+        return 1
+    client.leave(Finished(code, result))
+    return code
+
+
+def _join_network(
+    assignment: Assignment, options: ProcessOptions, group: DistributedGroup, exchanges_on_cpu: bool
+) -> None:
+    """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
+    start = assignment.start
+    host = start.endpoints[start.processes.index(options.process_id or 0)].host
+    transport.configure_gloo(host)
+    is_nccl_at_host = transport.configure_nccl(host)
+    reachability = Reachability(start, options, group)
+    reachability.require_service(assignment.jax_address)
+    with transport.without_proxy():
+        _initialize_jax(assignment, options)
+    platform = jax.default_backend()
+    uses_gloo = platform == "cpu" or exchanges_on_cpu
+    if platform == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
+        reachability.require_peers(is_gloo=False)  # which includes gloo's connections
+    elif uses_gloo:
+        reachability.require_peers(is_gloo=True)
+    group.exchange_jax_indices()
+    # JAX reads this setting once, for all backends, at its first compilation.
+    if not is_compilation_cache_safe(platform, group.device_kinds.values(), uses_gloo):
+        jax.config.update("jax_enable_compilation_cache", False)
+    if uses_gloo:
+        _connect_cpus(group)
+
+
+def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
+    start, pool = assignment.start, assignment.gpu_pool
+    lacks_gpu = False
+    if pool and start.pool_size > 1:
+        share = gpus.share(pool.size, start.pool_rank, start.pool_size)
+        lacks_gpu = share is None
+        if share:
+            os.environ[gpus.LOCAL_DEVICES_VARIABLE] = share
+    on_terminate = signal.getsignal(signal.SIGTERM)
+    jax.distributed.initialize(
+        str(assignment.jax_address),
+        len(start.processes),
+        start.processes.index(options.process_id or 0),
+        cluster_detection_method="deactivate",
+        coordinator_bind_address=str(assignment.jax_address),
+        initialization_timeout=int(options.join_timeout),
+        # Longer than ours, so that the coordinator notices a loss before JAX aborts this trainer.
+        heartbeat_timeout_seconds=int(2 * options.peer_timeout) + 10,
+    )
+    # JAX has taken over SIGTERM as a preemption notice, after which it would keep running.
+    signal.signal(signal.SIGTERM, on_terminate or signal.SIG_DFL)
+    try:
+        require_devices()
+    except ValueError as error:
+        if error.__cause__ and is_runtime_failure(error.__cause__):
+            raise error.__cause__ from None
+        raise
+    if pool and lacks_gpu and jax.default_backend() == "gpu":
+        announce(
+            f"warning: {start.pool_size} processes on this host share {pool.size} GPU(s), but NCCL "
+            f"needs one for each: start fewer processes here, or set JAX_PLATFORMS=cpu for all"
+        )
+
+
+def is_compilation_cache_safe(platform: str, device_kinds: Collection[str], uses_gloo: bool) -> bool:
+    """Returns whether processes may load cached programs, though their caches may differ."""
+    if uses_gloo and jaxlib.version.__version_info__ >= (0, 11):
+        return False  # a cached program may wait for its peers for ever
+    if platform != "gpu":
+        return True
+    # An entry's key names only the first GPU's model. And with sharded autotuning, a process that
+    # compiles waits for all others to compile too.
+    return len({*device_kinds}) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()
+
+
+def _connect_cpus(group: ProcessGroup) -> None:
+    warm_up = gloo.compile_warm_up(group.sort_devices(jax.devices("cpu")))
+    group.all_gather(None, "the first connection")
+    warm_up()

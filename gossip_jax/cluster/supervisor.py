@@ -1,0 +1,500 @@
+"""The supervisor: starts and kills a process's trainer, and holds its snapshot.
+
+Native code cannot be trusted to return once a peer is lost. So training runs in a child process that
+may be killed at any moment, and the supervisor, which never creates a JAX backend, forks the next one.
+"""
+
+import contextlib
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from types import FrameType
+from typing import Any, NamedTuple, NoReturn
+
+import msgspec
+
+from gossip_jax.cluster import gpus
+from gossip_jax.cluster.clock import HEARTBEAT_INTERVAL, Clock
+from gossip_jax.cluster.connection import Connection
+from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
+from gossip_jax.cluster.heartbeat import HeartbeatClient
+from gossip_jax.cluster.messages import (
+    Abort,
+    AtBarrier,
+    Cause,
+    Crashed,
+    Evict,
+    Failed,
+    Finished,
+    Halt,
+    Heartbeat,
+    Hello,
+    Interruptible,
+    Message,
+    Notice,
+    ProtocolError,
+    Ready,
+    Refused,
+    Released,
+    Start,
+    Transferring,
+)
+from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.rendezvous import Rendezvous
+from gossip_jax.runner.util.address import Address, free_port, own_address
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
+from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore
+from gossip_jax.runner.util.streams import flush_output
+
+_POLL_INTERVAL = 0.05  # seconds
+_CLOSE_TIMEOUT = 1.0  # seconds for the coordinator to read the last message
+
+
+class Assignment(NamedTuple):
+    """What a new trainer gets from its supervisor."""
+
+    start: Start
+    jax_address: Address  # of the coordination service of `jax.distributed`
+    gpu_pool: gpus.Pool | None  # the GPUs to take a share of
+    client: HeartbeatClient
+    snapshots: SnapshotStore
+
+
+class Rescue(NamedTuple):
+    """What a supervisor does when its trainer cannot save the run. Both get the run's proposal."""
+
+    save: Callable[[SnapshotStore, str], object]
+    hint: Callable[[Mapping[int, str], str], str]
+    """Returns how to continue without the coordinator's machine, given the others' addresses."""
+
+
+class _Trainer:
+    """The child process, as its supervisor sees it."""
+
+    def __init__(self, pid: int, connection: Connection, now: float):
+        self.pid, self.connection, self.last_heard = pid, connection, now
+        self.outcome: Finished | Failed | Crashed | None = None  # as it announced before exiting
+        self.is_interruptible = False
+        self.is_starting = True  # until it reaches its first epoch
+        self.awaits_heartbeat = False
+        self.snapshot_barrier: int | None = None  # the number of its latest
+        self.has_begun_snapshot = False  # whether it has passed such a barrier
+
+    @property
+    def is_done(self) -> bool:
+        """Whether it is exiting for good, and needs no successor."""
+        return isinstance(self.outcome, Finished | Failed)
+
+    def join(self, timeout: float) -> int:
+        """Returns the exit code of a trainer that is done; the one it announced, if its exit hangs."""
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            if pid:
+                return exit_code(os.waitstatus_to_exitcode(status))
+            time.sleep(_POLL_INTERVAL)
+        self.kill()
+        return self.outcome.exit_code if isinstance(self.outcome, Finished) else PEER_LOST
+
+    def signal(self, number: int) -> None:
+        """Sends it a signal, if it still exists."""
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        """Kills it and waits for it."""
+        self.signal(signal.SIGKILL)
+        self.wait()
+
+    def wait(self) -> int:
+        """Waits for it, and returns its exit code, or -n if signal n ended it."""
+        self.connection.close()
+        return os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+
+
+class Supervisor:
+    """Supervises one process of a run.
+
+    Attributes:
+      result: that of the trainer that finished the run.
+    """
+
+    result: str | None = None
+    _coordinator: Connection
+
+    def __init__(
+        self,
+        train: Callable[[Assignment], int],
+        options: ProcessOptions,
+        secret: bytes,
+        settings: Mapping[str, Any],
+        proposal: str,
+        rescue: Rescue | None = None,
+    ):
+        """Creates a supervisor, without connecting it.
+
+        Args:
+          train: runs in a forked child, once for each generation, and returns its exit code.
+          options: checked options, with an explicit coordinator.
+          secret: the shared secret.
+          settings: what must be equal in all processes.
+          proposal: all trainers get the first process's proposal, in `Start.proposal`.
+          rescue: called in this process, which must not use JAX's devices.
+        """
+        assert options.process_id is not None
+        assert options.num_processes is not None
+        self._train, self._options, self._rescue = train, options, rescue
+        self._snapshots, self._gpu_pool = SnapshotStore(), gpus.pool_to_divide()
+        self._rendezvous = Rendezvous(options, secret, self._snapshots)
+        self._hello = Hello(
+            process=options.process_id,
+            num_processes=options.num_processes,
+            min_processes=options.quorum,
+            expected=options.expected,
+            generation=0,
+            name=f"process {options.process_id} (host {socket.gethostname()}, PID {os.getpid()})",
+            settings=json.loads(json.dumps(dict(settings), default=str)),
+            proposal=proposal,
+            on_lost=options.on_lost,
+            peer_timeout=options.peer_timeout,
+            join_timeout=options.join_timeout,
+            host=own_address(options.advertise_address) if options.advertise_address else None,
+            route=None,
+            trusts_network=options.trust_network,
+            gpu_pool=self._gpu_pool.key if self._gpu_pool else None,
+            ready=self._ready(),
+        )
+        self._trainer: _Trainer | None = None
+        self._clock = Clock()
+        self._last_heard = self._last_heartbeat = 0.0
+        self._reconnected_at: Position | None = None  # the last snapshot when the coordinator was lost
+        self._resume_hint = ""
+        self._survivors: dict[int, str] = {}  # if the coordinator's machine is lost: their addresses
+        self._is_rescued = False  # no trainer has started since the snapshot was saved
+        self._stop_request = StopRequest()
+        self._handlers = {number: signal.getsignal(number) for number in stop_signals()}
+
+    def run(self) -> int:
+        """Supervises trainers until the run is over, and returns the exit code for this process.
+
+        Raises:
+          ValueError: the run could not start: a process is missing, or has different settings or a
+            different secret.
+          OSError: the coordinator's port is in use.
+        """
+        try:
+            self._connect()
+            while True:
+                try:
+                    self._poll()
+                except OSError as error:
+                    self._reconnect(
+                        f"lost the coordinator at {self._rendezvous.address}: {error.strerror or error}"
+                    )
+        except SystemExit as exit:
+            return int(exit.code or 0)
+        finally:
+            self._restore_handlers()
+            self._snapshots.close()
+
+    def _poll(self) -> None:
+        trainer, timeout = self._trainer, self._options.peer_timeout
+        sockets = [self._coordinator, *([trainer.connection] if trainer else [])]
+        readable, _, _ = select.select(sockets, [], [], HEARTBEAT_INTERVAL)
+        now = self._clock.update(timeout)
+        if trainer and trainer.connection in readable:
+            self._receive_from(trainer)
+        elif trainer:
+            self._check_heartbeat(trainer)
+        if self._coordinator in readable:
+            self._last_heard = now
+            for message in self._coordinator.receive():
+                self._handle(message)
+        elif now - self._last_heard > timeout:
+            raise TimeoutError(f"no heartbeat for {timeout:g} s")
+        if time.monotonic() - self._last_heartbeat >= HEARTBEAT_INTERVAL:
+            self._last_heartbeat = time.monotonic()
+            # Heartbeats that a blocked trainer does not read would fill the socket's buffer.
+            if (trainer := self._trainer) and trainer.awaits_heartbeat:
+                trainer.awaits_heartbeat = False
+                trainer.connection.try_send(Heartbeat())
+            self._coordinator.send(Heartbeat())
+
+    # The coordinator
+
+    def _connect(self) -> None:
+        self._coordinator = self._rendezvous.connect()
+        route, ready = self._coordinator.route, self._ready()
+        self._coordinator.send(msgspec.structs.replace(self._hello, route=route, ready=ready))
+        self._last_heard = self._clock.now
+
+    def _reconnect(self, reason: str) -> None:
+        """Kills the trainer and waits for the coordinator, but at most once between two epochs."""
+        self._wait_for_snapshot()
+        position = self._snapshots.position or Position()
+        if self._options.on_lost == "stop":
+            self._abort(reason, PEER_LOST, saves=False)
+        if position == self._reconnected_at or (self._trainer and self._trainer.is_done):
+            self._abort(reason, LEFT_BEHIND)
+        self._reconnected_at = position
+        announce(f"{reason}; waiting for it")
+        self._coordinator.close()
+        self._kill_trainer()
+        if self._rescue and position:
+            self._save()
+            self._resume_hint = self._rescue.hint(self._survivors, self._hello.proposal)
+            announce(f"if it is gone for good, press Ctrl-C, and {self._resume_hint}")
+        if self._is_rescued and self._stop_request.signal:
+            raise SystemExit(128 + self._stop_request.signal)
+        try:
+            self._connect()
+        except ValueError as error:
+            self._abort(f"{reason}; {error}", LEFT_BEHIND)
+
+    def _ready(self) -> Ready:
+        return Ready(self._snapshots.position, self._options.jax_port or free_port())
+
+    def _handle(self, message: Message) -> None:
+        match message:
+            case Heartbeat():
+                pass
+            case Start():
+                self._start(message)
+            case Released(number):
+                if self._trainer:
+                    if number == self._trainer.snapshot_barrier:
+                        self._snapshots.clear()  # from now on, only the new one is worth waiting for
+                        self._trainer.has_begun_snapshot = True
+                    self._trainer.connection.try_send(message)
+            case Halt():
+                self._halt()
+            case Notice(text):
+                announce(text)
+            case Refused(reason) if not self._hello.generation:
+                raise ValueError(reason)
+            case Refused(reason) | Evict(reason):
+                self._abort(reason, LEFT_BEHIND)
+            case Abort(reason, saves):
+                self._abort(reason, PEER_LOST, saves)
+            case _:
+                raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
+
+    # The trainer
+
+    def _start(self, start: Start) -> None:
+        process = self._hello.process
+        if process == start.processes[0] and (text := _describe(start, self._hello.num_processes)):
+            announce(text)
+        at_risk = () if process in start.with_coordinator else start.with_coordinator
+        members = zip(start.processes, start.endpoints, strict=True)
+        self._survivors = {one: at.host for one, at in members if one not in at_risk}
+        self._is_rescued = False
+        self._hello = msgspec.structs.replace(  # for a restarted coordinator
+            self._hello,
+            generation=start.generation,
+            proposal=start.proposal,
+            expected=start.processes,
+            min_processes=len(start.processes),
+        )
+        parent_end, child_end = socket.socketpair()
+        flush_output()
+        # A signal must reach the supervisor's handler here, and the original one in the child.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, self._handlers)
+        if not (pid := os.fork()):
+            parent_end.close()
+            self._run_trainer(start, child_end, mask)
+        child_end.close()
+        connection = Connection(parent_end, self._options.peer_timeout)
+        self._trainer = _Trainer(pid, connection, self._clock.now)
+        for number in self._handlers:
+            signal.signal(number, self._on_signal)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _run_trainer(self, start: Start, supervisor: socket.socket, mask: set[Any]) -> NoReturn:
+        """Runs in the child, and never returns into the supervisor's call stack."""
+        code = 1
+        try:
+            os.setpgid(0, 0)  # otherwise a terminal's Ctrl-C would reach it twice
+            self._coordinator.close()  # that connection must end with the supervisor
+            self._restore_handlers()
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            address = _service_address(start, self._hello.process)
+            client = HeartbeatClient(Connection(supervisor, self._options.peer_timeout))
+            code = self._train(Assignment(start, address, self._gpu_pool, client, self._snapshots))
+        except KeyboardInterrupt:
+            code = 128 + signal.SIGINT
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            flush_output()
+            os._exit(code)
+
+    def _check_heartbeat(self, trainer: _Trainer) -> None:
+        timeout = self._options.peer_timeout
+        if trainer.is_starting:  # loading a GPU or TPU plugin holds the GIL, which stops the heartbeats
+            timeout = max(timeout, self._options.join_timeout)
+        if self._clock.now - trainer.last_heard <= timeout:
+            return
+        if isinstance(trainer.outcome, Finished):
+            self._exit(trainer.join(0))
+        self._kill_trainer()
+        self._coordinator.send(Crashed(Cause.HUNG, f"sent no heartbeat for {timeout:g} s"))
+
+    def _receive_from(self, trainer: _Trainer) -> None:
+        try:
+            messages = trainer.connection.receive()
+        except OSError:
+            self._reap(trainer)
+            return
+        trainer.last_heard, trainer.awaits_heartbeat = self._clock.now, True
+        for message in messages:
+            match message:
+                case AtBarrier():
+                    trainer.is_starting &= not message.is_epoch_start
+                    if message.name == BARRIER:
+                        trainer.snapshot_barrier = message.number
+                    self._coordinator.send(message)
+                case Transferring():
+                    self._coordinator.send(message)
+                case Finished(code, result):
+                    trainer.outcome, self.result = message, result
+                    self._coordinator.send(Finished(code))
+                case Failed():
+                    trainer.outcome = message
+                    self._coordinator.send(message)
+                case Crashed():  # forwarded once the trainer has exited
+                    trainer.outcome = message
+                case Interruptible(resume_hint):
+                    self._resume_hint, trainer.is_interruptible = resume_hint, True
+                    if (
+                        self._stop_request.signal
+                    ):  # it came early, or the last trainer did not act on it
+                        trainer.signal(self._stop_request.signal)
+                case _:
+                    pass
+
+    def _reap(self, trainer: _Trainer) -> None:
+        """Handles the trainer's exit. This process exits too, unless the trainer crashed."""
+        code, self._trainer = trainer.wait(), None
+        if trainer.is_done:
+            self._exit_like_trainer(exit_code(code))
+        if isinstance(trainer.outcome, Crashed):
+            crash = trainer.outcome
+        elif code == PEER_LOST:  # it got no heartbeat from this supervisor
+            crash = Crashed(Cause.HUNG, "was suspended for too long")
+        elif code >= 0 or -code in self._stop_request.received:
+            self._coordinator.try_send(Failed(f"it exited with code {exit_code(code)}"))
+            self._exit_like_trainer(exit_code(code))
+        else:
+            # JAX's runtime aborts the other trainers when the first one ends.
+            cause = Cause.ERROR if code == -signal.SIGABRT else Cause.KILLED
+            crash = Crashed(cause, f"was killed by {signal.Signals(-code).name}")
+        self._coordinator.send(crash)
+
+    def _halt(self) -> None:
+        while (trainer := self._trainer) and select.select([trainer.connection], [], [], 0)[0]:
+            self._receive_from(trainer)  # it may have ended by itself, and be the cause
+        self._kill_trainer()
+        self._coordinator.send(self._ready())
+
+    def _wait_for_snapshot(self) -> None:
+        """Lets the trainer finish a snapshot that it is writing, unless it has died or hangs."""
+        if not (trainer := self._trainer) or not trainer.has_begun_snapshot:
+            return
+        timeout, deadline = self._options.peer_timeout, self._clock.now + self._options.join_timeout
+        with contextlib.suppress(OSError):  # it has died
+            while self._snapshots.position is None:
+                if (now := self._clock.update(timeout)) > min(deadline, trainer.last_heard + timeout):
+                    break
+                self._coordinator.try_send(Heartbeat())
+                if select.select([trainer.connection], [], [], 0)[0]:
+                    trainer.connection.receive()
+                    trainer.connection.send(Heartbeat())
+                    trainer.last_heard = now
+                time.sleep(_POLL_INTERVAL)
+
+    def _kill_trainer(self) -> None:
+        self._wait_for_snapshot()
+        trainer, self._trainer = self._trainer, None
+        if trainer:
+            trainer.kill()
+
+    # Exiting
+
+    def _abort(self, reason: str, code: int, saves: bool = True) -> NoReturn:
+        """Ends the trainer and this process before the end of the run."""
+        if self._trainer and self._trainer.is_done:
+            self._exit_like_trainer(self._trainer.join(self._options.peer_timeout))
+        self._kill_trainer()
+        if saves:
+            self._save()
+        consequence = "this process exits too"
+        if code == LEFT_BEHIND:
+            consequence = "if the others are still training, rerun this command to rejoin"
+        parts = (f"error: {reason}", consequence, self._resume_hint)
+        with contextlib.suppress(OSError):  # the reader may be gone
+            print("; ".join(filter(None, parts)), file=sys.stderr, flush=True)
+        self._exit(code)
+
+    def _exit_like_trainer(self, code: int) -> NoReturn:
+        """Saves the snapshot after an error. After a signal, the run is saved or must stop at once."""
+        self._trainer = None
+        if 0 < code < 128:
+            self._save()
+        self._exit(code)
+
+    def _save(self) -> None:
+        if self._rescue and not self._is_rescued:
+            self._rescue.save(self._snapshots, self._hello.proposal)
+            self._is_rescued = True
+
+    def _exit(self, code: int) -> NoReturn:
+        self._coordinator.close_gracefully(_CLOSE_TIMEOUT)
+        raise SystemExit(code)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """Forwards a signal to the trainer. If there is a snapshot, waits for one that can save it."""
+        trainer, is_first = self._trainer, self._stop_request.signal is None
+        is_urgent = self._stop_request.add(number)
+        is_unsaved = self._snapshots.position is not None and not self._is_rescued
+        if not is_urgent and is_unsaved and not (trainer and trainer.is_interruptible):
+            if is_first:
+                with contextlib.suppress(OSError):  # `print` is not reentrant
+                    os.write(1, b"stopping once the run can be saved; Ctrl-C stops at once\n")
+        elif trainer:
+            trainer.signal(number)
+        else:
+            raise SystemExit(128 + number)
+
+    def _restore_handlers(self) -> None:
+        for number, handler in self._handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+
+
+def _service_address(start: Start, process: int) -> Address:
+    """Returns where a process finds JAX's coordination service, which the first member runs."""
+    first, local = start.endpoints[0], start.with_coordinator
+    # Ports of the coordinator's machine may be forwarded from the address at which it was reached.
+    is_forwarded = start.processes[0] in local and process not in local
+    return Address(first.translated if first.translated and is_forwarded else first.host, start.port)
+
+
+def _describe(start: Start, num_processes: int) -> str | None:
+    """Returns the line that tells the user about a new generation; None for a normal start."""
+    count = len(start.processes)
+    who = (
+        f"all {count} processes" if count == num_processes else f"{count} of {num_processes} processes"
+    )
+    if start.generation > 1:
+        origin = "the latest state" if len(start.joining) < count or start.has_trained else "the start"
+        subject = f"process {start.processes[0]} continues" if count == 1 else f"{who} continue"
+        return f"{start.reason}; {subject} from {origin}"
+    return f"starting with {who}; the others can join later" if count < num_processes else None

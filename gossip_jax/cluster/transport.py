@@ -1,0 +1,71 @@
+"""Points gloo, NCCL and gRPC at the network on which the processes found each other."""
+
+import contextlib
+import importlib
+import os
+from collections.abc import Iterator
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.address import interface_of
+
+_NCCL_INTERFACE = "NCCL_SOCKET_IFNAME"
+_LOOPBACK = "127.0.0.1"
+_GLOO_TIMEOUT = 1_000_000  # seconds; gloo counts milliseconds in 32 bits
+
+
+def configure_gloo(host: str) -> None:
+    """Makes gloo listen at this address, and wait for slow transfers. Call it before JAX has devices.
+
+    By itself, gloo takes the address that the machine's own name resolves to, which may be public.
+    JAX has no option for that, so this binds an argument of a private function of jaxlib.
+    """
+    # By default it gives up after 30 minutes, even if bytes still move. The coordinator finds hangs.
+    xla.add_flag("xla_cpu_collective_timeout_seconds", _GLOO_TIMEOUT)
+    private: Any = importlib.import_module("jaxlib._jax")
+    make = private.make_gloo_tcp_collectives
+
+    def make_at_host(*arguments: Any, **keywords: Any) -> Any:
+        return make(*arguments, **keywords | {"hostname": host})
+
+    private.make_gloo_tcp_collectives = make_at_host
+
+
+def configure_nccl(host: str) -> bool:
+    """Makes NCCL use this address's interface, unless the user chose one. Returns whether it does."""
+    address, chosen = ip_address(host), _nccl_variables()
+    interface = interface_of(_LOOPBACK if address.is_loopback else host)
+    if _NCCL_INTERFACE in chosen or not interface:
+        return False
+    os.environ[_NCCL_INTERFACE] = f"={interface}"  # without "=", eth1 would also match eth10
+    if "NCCL_SOCKET_FAMILY" not in chosen:
+        os.environ["NCCL_SOCKET_FAMILY"] = "AF_INET" if address.version == 4 else "AF_INET6"
+    return True
+
+
+def _nccl_variables() -> set[str]:
+    """Returns the names that are set in the environment, or in the files that NCCL reads."""
+    names = {*os.environ}
+    for path in (
+        os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"),
+        "/etc/nccl.conf",
+    ):
+        with contextlib.suppress(OSError):
+            lines = Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
+            names |= {line.partition("=")[0] for line in lines if "=" in line}
+    return names
+
+
+@contextlib.contextmanager
+def without_proxy() -> Iterator[None]:
+    """Hides a web proxy, through which gRPC would connect to JAX's coordination service.
+
+    gRPC reads the variables only when it creates a channel, so later downloads still use the proxy.
+    """
+    hidden = {name: os.environ.pop(name) for name in list(os.environ) if "_proxy" in name.lower()}
+    try:
+        yield
+    finally:
+        os.environ.update(hidden)

@@ -1,0 +1,304 @@
+"""Reads a model's config.json and refuses what `llama.Llama` would compute incorrectly."""
+
+import dataclasses
+import json
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.finetune import bnb, hub, rope
+
+MAX_LAYERS = 4096
+
+_CLASSES = {
+    "llama": "LlamaForCausalLM",
+    "mistral": "MistralForCausalLM",
+    "qwen2": "Qwen2ForCausalLM",
+    "qwen3": "Qwen3ForCausalLM",
+    "smollm3": "SmolLM3ForCausalLM",
+    "gemma3_text": "Gemma3ForCausalLM",
+}
+_FULL, _SLIDING = "full_attention", "sliding_attention"
+
+# What transformers assumes for an absent field, where that depends on the family.
+_QWEN = {"max_position_embeddings": 32_768, "sliding_window": 4096}
+_DEFAULTS: dict[str, dict[str, Any]] = {
+    "llama": {"max_position_embeddings": 2048},
+    "mistral": {"max_position_embeddings": 131_072, "sliding_window": 4096, "num_key_value_heads": 8},
+    "qwen2": _QWEN,
+    "qwen3": _QWEN | {"head_dim": 128},
+    "smollm3": {
+        "max_position_embeddings": 32_768,
+        "num_key_value_heads": 4,
+        "rope_theta": 2e6,
+        "tie_word_embeddings": True,
+    },
+    "gemma3_text": {
+        "max_position_embeddings": 131_072,
+        "sliding_window": 4096,
+        "vocab_size": 262_208,
+        "num_attention_heads": 8,
+        "num_key_value_heads": 4,
+        "head_dim": 256,
+        "query_pre_attn_scalar": 256,
+        "rope_theta": 1e6,
+        "tie_word_embeddings": True,
+    },
+}
+_NULLABLE = ("sliding_window", "num_key_value_heads")  # null means "none", not "the default"
+
+# Fields that change the computation, with the only value that is implemented. Null or absent is also
+# accepted. Fields that transformers does not know are ignored here, as they are there.
+_FIXED: dict[str, Any] = {
+    "attention_dropout": 0.0,
+    "partial_rotary_factor": 1.0,
+    "rope_interleaved": False,
+    "use_bidirectional_attention": False,
+    "attn_logit_softcapping": None,
+    "final_logit_softcapping": None,
+    "is_causal": True,
+    "per_layer_config": None,
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class LayerType:
+    """What differs between the layers of a model.
+
+    Attributes:
+      rope: the position embedding, if the layer has one.
+      window: the number of tokens that each attends to, itself included. None for all before it.
+    """
+
+    rope: rope.Rope | None
+    window: int | None
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Architecture:
+    """The shape of a Llama-family model. Fields are named as in config.json where it has them.
+
+    Attributes:
+      qk_norm: whether each head's queries and keys are normalised.
+      is_gemma: Gemma scales the embedding, gates with GELU, stores a norm's weight minus one, and also
+        normalises the outputs of attention and perceptron.
+      is_quantised: whether the config says that bitsandbytes has saved the model in NF4.
+    """
+
+    vocab_size: int
+    hidden_size: int
+    intermediate_size: int
+    num_hidden_layers: int
+    num_attention_heads: int
+    num_key_value_heads: int
+    head_dim: int
+    max_position_embeddings: int
+    rms_norm_eps: float
+    tie_word_embeddings: bool
+    qkv_bias: bool
+    output_bias: bool
+    mlp_bias: bool
+    qk_norm: bool
+    is_gemma: bool
+    attention_scale: float
+    layer_types: tuple[LayerType, ...]
+    eos_token_ids: tuple[int, ...]
+    is_quantised: bool = False
+
+
+def read(folder: Path) -> Architecture:
+    """Reads config.json; raises ValueError, naming the field, if it is invalid or unsupported."""
+    path = folder / hub.CONFIG
+    if not path.exists() and (folder / hub.ADAPTER_CONFIG).exists():
+        raise ValueError(
+            f"{folder} holds an adapter, not a model; give its base model, and this folder as --adapter"
+        )
+    config = hub.read_json(path)
+    try:
+        return parse(config)
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from error
+
+
+def parse(config: Mapping[str, Any]) -> Architecture:
+    """Converts the content of config.json, with the defaults of transformers."""
+    nulls = {name for name, value in config.items() if value is None}
+    config = {name: value for name, value in config.items() if name not in nulls}
+    _check_supported(config)
+    family = config["model_type"]
+    defaults = _DEFAULTS[family]
+    config = {name: defaults[name] for name in defaults.keys() - nulls.intersection(_NULLABLE)} | config
+    is_gemma = family == "gemma3_text"
+    hidden_size, heads = _count(config, "hidden_size"), _count(config, "num_attention_heads")
+    key_value_heads = _count(config, "num_key_value_heads", heads)
+    if heads % key_value_heads:
+        raise ValueError(
+            f"num_attention_heads {heads} is not a multiple of num_key_value_heads {key_value_heads}"
+        )
+    head_dim = _count(config, "head_dim", hidden_size // heads)
+    if head_dim % 2:
+        raise ValueError(f"head_dim must be even; got {head_dim}")
+    max_positions = _count(config, "max_position_embeddings")
+    vocab_size = _count(config, "vocab_size")
+    attention_bias = family not in ("qwen2", "mistral") and _flag(config, "attention_bias")
+    layer_types = _layer_types(config, max_positions)
+    return Architecture(
+        vocab_size=vocab_size,
+        hidden_size=hidden_size,
+        intermediate_size=_count(config, "intermediate_size"),
+        num_hidden_layers=len(layer_types),
+        num_attention_heads=heads,
+        num_key_value_heads=key_value_heads,
+        head_dim=head_dim,
+        max_position_embeddings=max_positions,
+        rms_norm_eps=_positive(config, "rms_norm_eps", 1e-6),
+        tie_word_embeddings=_flag(config, "tie_word_embeddings"),
+        qkv_bias=family == "qwen2" or attention_bias,
+        output_bias=attention_bias,
+        mlp_bias=family in ("llama", "smollm3") and _flag(config, "mlp_bias"),
+        qk_norm=is_gemma or family == "qwen3",
+        is_gemma=is_gemma,
+        attention_scale=1
+        / math.sqrt(_positive(config, "query_pre_attn_scalar") if is_gemma else head_dim),
+        layer_types=layer_types,
+        eos_token_ids=_eos_token_ids(config, vocab_size),
+        is_quantised="quantization_config" in config,
+    )
+
+
+def _check_supported(config: Mapping[str, Any]) -> None:
+    model_type = config.get("model_type")
+    if not isinstance(model_type, str) or model_type not in _CLASSES:
+        raise _unsupported("model_type", model_type, ", ".join(_CLASSES))
+    if config.get("architectures") not in (None, [], [_CLASSES[model_type]]):
+        raise _unsupported("architectures", config["architectures"], _CLASSES[model_type])
+    is_gemma = model_type == "gemma3_text"
+    own: dict[str, Any] = (
+        {"hidden_activation": "gelu_pytorch_tanh"} if is_gemma else {"hidden_act": "silu"}
+    )
+    if model_type == "llama":
+        own |= {"sliding_window": None, "use_sliding_window": False}
+    for name, value in (_FIXED | own).items():
+        if config.get(name, value) != value:
+            raise _unsupported(name, config[name], json.dumps(value))
+    if "quantization_config" in config:
+        bnb.require_nf4(config["quantization_config"])
+    if "AutoModelForCausalLM" in str(config.get("auto_map")):
+        raise _unsupported("auto_map", config["auto_map"], "models without custom code")
+
+
+def _layer_types(config: Mapping[str, Any], max_positions: int) -> tuple[LayerType, ...]:
+    family, count = config["model_type"], _count(config, "num_hidden_layers")
+    if count > MAX_LAYERS:
+        raise ValueError(f"num_hidden_layers must be at most {MAX_LAYERS}; got {count}")
+    numbers = range(1, count + 1)
+    window = _count(config, "sliding_window") if "sliding_window" in config else None
+    has_rope, slides = [True] * count, [window is not None] * count
+    if family == "gemma3_text":
+        slides = [number % _count(config, "sliding_window_pattern", 6) != 0 for number in numbers]
+    elif family == "smollm3":
+        has_rope = [number % _count(config, "no_rope_layer_interval", 4) != 0 for number in numbers]
+        has_rope = _per_layer(config, "no_rope_layers", (0, 1), has_rope)  # 1 means that it has RoPE
+        is_used = window is not None and _flag(config, "use_sliding_window")
+        slides = [is_used and not one for one in has_rope]
+    elif family in ("qwen2", "qwen3"):
+        window = window if _flag(config, "use_sliding_window") else None
+        full = config.get("max_window_layers", 28) if window else count
+        if type(full) is not int:
+            raise ValueError(f"max_window_layers must be an integer; got {json.dumps(full)}")
+        slides = [number > full for number in numbers]
+    allowed = (_FULL, _SLIDING) if window else (_FULL,)
+    kinds = _per_layer(config, "layer_types", allowed, [_SLIDING if one else _FULL for one in slides])
+    ropes = {kind: _rope(_for_layers(config, kind), max_positions) for kind in allowed}
+    return tuple(
+        LayerType(ropes[kind] if rotates else None, window if kind == _SLIDING else None)
+        for kind, rotates in zip(kinds, has_rope, strict=True)
+    )
+
+
+def _per_layer(
+    config: Mapping[str, Any], name: str, allowed: tuple[object, ...], default: list[Any]
+) -> list[Any]:
+    values = config.get(name) or default
+    if not isinstance(values, list) or len(values) < len(default):
+        raise ValueError(f"{name} must be a list with an entry for each of {len(default)} layers")
+    for value in values:
+        if value not in allowed:
+            raise _unsupported(name, value, ", ".join(map(str, allowed)))
+    return values[: len(default)]
+
+
+def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
+    """The config with the RoPE settings of one kind of layer. Only Gemma's differ."""
+    by_kind = config.get("rope_parameters", {})
+    if config["model_type"] != "gemma3_text" or not isinstance(by_kind, dict):
+        return config
+    for name in sorted(by_kind.keys() - {_FULL, _SLIDING}):
+        raise _unsupported(f"rope_parameters.{name}", by_kind[name], f"{_FULL} and {_SLIDING} only")
+    own = {"rope_parameters": by_kind.get(kind) or {}}
+    if kind == _SLIDING:
+        return own | {"rope_theta": _positive(config, "rope_local_base_freq", 10_000.0)}
+    if isinstance(own["rope_parameters"], dict) and isinstance(config.get("rope_scaling"), dict):
+        own["rope_scaling"] = own["rope_parameters"] | config["rope_scaling"]
+    return {**config, **own}
+
+
+def _rope(config: Mapping[str, Any], max_positions: int) -> rope.Rope:
+    # transformers 5 writes rope_parameters; earlier versions write rope_scaling and rope_theta.
+    section = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
+    given = config.get(section, {})
+    if not isinstance(given, dict):
+        raise ValueError(f"{section} must be an object; got {json.dumps(given)}")
+    given = {name: value for name, value in given.items() if value is not None}
+    kind = given.pop("rope_type", given.pop("type", "default"))
+    if kind not in rope.TYPES:
+        raise _unsupported(f"{section}.rope_type", kind, ", ".join(rope.TYPES))
+    for name, neutral in (("partial_rotary_factor", 1.0), ("truncate", True)):
+        if given.get(name) == neutral:
+            del given[name]
+    for name in sorted(given.keys() - {field.name for field in dataclasses.fields(rope.Rope)}):
+        raise _unsupported(f"{section}.{name}", given[name], "null")
+    if kind != "default" and "factor" not in given:
+        raise ValueError(f"{section} of type {kind} has no factor")
+    original = "original_max_position_embeddings"
+    given.setdefault("rope_theta", config.get("rope_theta", 10_000.0))
+    given[original] = config.get(original, given.get(original, max_positions))
+    numbers: dict[str, Any] = {name: _positive(given, name) for name in given}
+    return rope.Rope(rope_type=kind, **numbers)
+
+
+def _eos_token_ids(config: Mapping[str, Any], vocab_size: int) -> tuple[int, ...]:
+    given = config.get("eos_token_id", [])
+    ids = given if isinstance(given, list) else [given]
+    return tuple(one for one in ids if isinstance(one, int) and 0 <= one < vocab_size)
+
+
+def _unsupported(name: str, value: Any, supported: str) -> ValueError:
+    shown = json.dumps(value)
+    shown = shown if len(shown) <= 80 else shown[:77] + "..."
+    return ValueError(
+        f"{name} {shown} is not supported (supported: {supported}); to train such a model, define "
+        f"it yourself and use `gossip-jax train --task FILE.py:NAME`"
+    )
+
+
+def _count(config: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    value = config.get(name, default)
+    if type(value) is not int or not 0 < value < 2**31:
+        raise ValueError(f"{name} must be a positive integer; got {json.dumps(value)}")
+    return value
+
+
+def _positive(config: Mapping[str, Any], name: str, default: float | None = None) -> float:
+    value: Any = config.get(name, default)
+    if type(value) not in (int, float) or not 0 < value < math.inf:
+        raise ValueError(f"{name} must be a positive number; got {json.dumps(value)}")
+    return value
+
+
+def _flag(config: Mapping[str, Any], name: str) -> bool:
+    value = config.get(name, False)
+    if not isinstance(value, bool):
+        raise ValueError(f"{name} must be true or false; got {json.dumps(value)}")
+    return value

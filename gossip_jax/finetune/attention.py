@@ -1,0 +1,284 @@
+"""Causal grouped-query attention in memory that is linear in the length of the sequence.
+
+Queries are [B, T, heads, head_dim]; keys and values are [B, T, key-value heads, head_dim].
+
+References:
+  Dao, FlashAttention-2, arXiv:2307.08691.
+"""
+
+import concurrent.futures
+import functools
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array, lax
+from jax.ad_checkpoint import checkpoint_name
+
+from gossip_jax._base.axis import is_on_cpu, is_on_gpu
+from gossip_jax.finetune import loops
+
+BLOCK = 512
+"""The largest number of queries, and of keys, whose scores exist at one time."""
+
+RESULT = "attention"
+"""The `checkpoint_name` of the values that spare the backward pass a second forward pass."""
+
+_MASKED = -1e30  # finite, so that a block without any visible key gives no NaN
+
+
+def attend(
+    query: Array,
+    key: Array,
+    value: Array,
+    scale: float,
+    window: int | None = None,
+    positions: Array | None = None,
+    block: int | None = None,
+) -> Array:
+    """Lets each token attend to itself and to those before it.
+
+    Args:
+      query: the queries.
+      key: the keys.
+      value: the values.
+      scale: multiplies the scores.
+      window: the largest number of tokens that one attends to, itself included. None for all.
+      positions: int [B, T], each token's index in its packed example, which its attention does not
+        leave. None if each sequence is one example.
+      block: replaces `BLOCK`.
+
+    Returns:
+      An array like `query`.
+    """
+    length = query.shape[1]
+    window = None if window is None or window >= length else window
+    block = block or _block_for(length)
+    if length <= block:
+        return dense(query, key, value, scale, window, positions)
+    if positions is None and _can_use_cudnn(query, key, scale, window):
+        return _cudnn(query, key, value, scale, window)
+    return _blockwise(query, key, value, scale, window, positions, block)
+
+
+def dense(
+    query: Array,
+    key: Array,
+    value: Array,
+    scale: float,
+    window: int | None = None,
+    positions: Array | None = None,
+    start: Array | int = 0,
+) -> Array:
+    """As `attend`, with all scores at once. `start` is the index of the first query among the keys."""
+    indices = start + jnp.arange(query.shape[1])[None]
+    distance = indices[:, :, None] - jnp.arange(key.shape[1])[None, None]
+    reach = _reach(indices if positions is None else positions, window)
+    mask = (distance >= 0) & (distance <= reach[:, :, None])
+    return jax.nn.dot_product_attention(query, key, value, mask=mask[:, None], scale=scale)
+
+
+def _block_for(length: int) -> int:
+    """On CPU, smaller blocks pay: they stay in the cache, and leave out more of the masked scores."""
+    # A supervisor traces one token for the shapes of the weights, and must create no backend.
+    return min(max(length // 8, 128), BLOCK) if length > 1 and is_on_cpu() else BLOCK
+
+
+def _reach(positions: Array, window: int | None) -> Array:
+    """The number of earlier tokens that each token attends to."""
+    return positions if window is None else jnp.minimum(positions, window - 1)
+
+
+def _blockwise(
+    query: Array,
+    key: Array,
+    value: Array,
+    scale: float,
+    window: int | None,
+    positions: Array | None,
+    block: int,
+) -> Array:
+    """Cuts the sequence into equal blocks, and lists the pairs of them that the mask leaves."""
+    batch_size, length, heads, head_dim = query.shape
+    key_heads = key.shape[2]
+    count = -(-length // block)
+    width = -(-length // count)
+    back = count if window is None else -(-(window - 1) // width)
+    pairs = tuple((i, j) for i in range(count) for j in range(max(i - back, 0), i + 1))
+
+    def blocks(x: Array) -> Array:
+        """From [B, T, groups · group size, F] to [count, B, groups, width · group size, F]."""
+        x = jnp.pad(x, [(0, 0), (0, count * width - length), (0, 0), (0, 0)])
+        x = x.reshape(batch_size, count, width, key_heads, -1, x.shape[-1])
+        return x.transpose(1, 0, 3, 2, 4, 5).reshape(count, batch_size, key_heads, -1, x.shape[-1])
+
+    reach = _reach(jnp.arange(length)[None] if positions is None else positions, window)
+    reach = blocks(jnp.broadcast_to(reach[:, :, None, None], (*query.shape[:3], 1)))
+    is_needed = None
+    if positions is not None:  # no query of a block reaches further back than its first
+        later, earlier = np.array(pairs, np.int32).T
+        is_needed = positions[:, ::width].max(axis=0)[later] > (later - earlier - 1) * width
+    output = jnp.asarray(
+        _flash(blocks(query), blocks(key), blocks(value), reach, is_needed, scale, pairs)
+    )
+    output = output.reshape(count, batch_size, key_heads, width, -1).transpose(1, 0, 3, 2, 4)
+    return output.reshape(batch_size, count * width, heads, head_dim)[:, :length]
+
+
+Pairs = tuple[tuple[int, int], ...]
+"""Indices of a block of queries and a block of keys."""
+
+Triple = tuple[Array, Array, Array]
+Saved = tuple[tuple[Array, ...], Array | None]
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(5, 6))
+def _flash(
+    query: Array,
+    key: Array,
+    value: Array,
+    reach: Array,
+    is_needed: Array | None,
+    scale: float,
+    pairs: Pairs,
+) -> Array:
+    """Attention on blocks. The backward pass recomputes the scores instead of storing them."""
+    return _forward(query, key, value, reach, is_needed, scale, pairs)[0]
+
+
+def _forward(
+    query: Array,
+    key: Array,
+    value: Array,
+    reach: Array,
+    is_needed: Array | None,
+    scale: float,
+    pairs: Pairs,
+) -> tuple[Array, Saved]:
+    # The masks are equal in all layers. Unless they depend on the queries, differentiation moves them
+    # out of the scan over layers, and stores those of all pairs.
+    query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
+
+    def step(pair: Array, carry: Triple) -> Triple:
+        i, j = indices[pair]
+        peak, total, weighted = (running[i] for running in carry)
+        scores = _scores(query[i], key[j], reach[i], i - j, scale)
+        new_peak = jnp.maximum(peak, scores.max(axis=-1, keepdims=True))
+        weights, decay = jnp.exp(scores - new_peak), jnp.exp(peak - new_peak)
+        total = decay * total + weights.sum(axis=-1, keepdims=True)
+        weighted = decay * weighted + _product("qk,kf->qf", weights.astype(value.dtype), value[j])
+        return (
+            _put(carry[0], i, new_peak),
+            _put(carry[1], i, total),
+            _put(carry[2], i, weighted),
+        )
+
+    zeros = jnp.zeros_like(query, jnp.float32)
+    start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
+    peak, total, weighted = loops.sparse_loop(len(pairs), step, start, is_needed)
+    output = checkpoint_name((weighted / total).astype(query.dtype), RESULT)
+    log_total = checkpoint_name(peak + jnp.log(total), RESULT)
+    return output, ((query, key, value, reach, output, log_total), is_needed)
+
+
+def _backward(
+    scale: float, pairs: Pairs, saved: Saved, d_output: Array
+) -> tuple[Array, Array, Array, None, None]:
+    (query, key, value, reach, output, log_total), is_needed = saved
+    indices = jnp.array(pairs)
+    mean = jnp.sum(d_output.astype(jnp.float32) * output.astype(jnp.float32), axis=-1, keepdims=True)
+    # On CPU, a product that sums over the rows of both matrices takes three times as long.
+    query_t, d_output_t = query.mT, d_output.mT
+
+    def step(pair: Array, carry: Triple) -> Triple:
+        i, j = indices[pair]
+        d_query, d_key, d_value = carry
+        weights = jnp.exp(_scores(query[i], key[j], reach[i], i - j, scale) - log_total[i])
+        d_scores = scale * weights * (_product("qf,kf->qk", d_output[i], value[j]) - mean[i])
+        weights, d_scores = weights.astype(query.dtype), d_scores.astype(query.dtype)
+        return (
+            _put(d_query, i, d_query[i] + _product("qk,kf->qf", d_scores, key[j])),
+            _put(d_key, j, d_key[j] + _product("fq,qk->fk", query_t[i], d_scores)),
+            _put(d_value, j, d_value[j] + _product("fq,qk->fk", d_output_t[i], weights)),
+        )
+
+    start = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32), (query, key.mT, value.mT))
+    d_query, d_key, d_value = loops.sparse_loop(len(pairs), step, start, is_needed)
+    return (
+        d_query.astype(query.dtype),
+        d_key.mT.astype(key.dtype),
+        d_value.mT.astype(value.dtype),
+        None,
+        None,
+    )
+
+
+_flash.defvjp(_forward, _backward)
+
+
+def _scores(query: Array, key: Array, reach: Array, blocks_back: Array, scale: float) -> Array:
+    """The masked scores of one pair of blocks, float32 [B, groups, width · group size, width]."""
+    rows, width = query.shape[2], key.shape[2]
+    within = jnp.arange(rows)[:, None] // (rows // width) - jnp.arange(width)[None]
+    distance = (blocks_back * width + within)[None, None]
+    scores = scale * _product("qf,kf->qk", query, key)
+    return jnp.where((distance >= 0) & (distance <= reach), scores, _MASKED)
+
+
+def _product(axes: str, left: Array, right: Array) -> Array:
+    """A matrix product for each sequence and group, summed in float32."""
+    batched = "bg" + axes.replace(",", ",bg").replace("->", "->bg")
+    return jnp.einsum(batched, left, right, preferred_element_type=jnp.float32)
+
+
+def _put(blocks: Array, index: Array, block: Array) -> Array:
+    return lax.dynamic_update_index_in_dim(blocks, block, index, axis=0)
+
+
+def _cudnn(query: Array, key: Array, value: Array, scale: float, window: int | None) -> Array:
+    sizes = None if window is None else (window - 1, 0)
+    return jax.nn.dot_product_attention(
+        query, key, value, scale=scale, is_causal=True, local_window_size=sizes, implementation="cudnn"
+    )
+
+
+def _can_use_cudnn(query: Array, key: Array, scale: float, window: int | None) -> bool:
+    # With FSDP, XLA would have to partition the kernel, which the trial does not cover.
+    if not is_on_gpu() or query.dtype != jnp.bfloat16 or loops.is_partitioned():
+        return False
+    # In another thread, the trial is not part of the program that this one traces.
+    with concurrent.futures.ThreadPoolExecutor(1) as thread:
+        return thread.submit(agrees, _cudnn, query.shape, key.shape, scale, window).result()
+
+
+@functools.cache
+def agrees(
+    kernel: Callable[[Array, Array, Array, float, int | None], Array],
+    query_shape: tuple[int, ...],
+    key_shape: tuple[int, ...],
+    scale: float,
+    window: int | None,
+) -> bool:
+    """Whether a kernel runs on this device, with the result and gradients of blockwise attention."""
+
+    @jax.jit
+    def relative_errors(seed: Array) -> Array:
+        shapes = query_shape, key_shape, key_shape, query_shape
+        *inputs, d_output = (
+            jax.random.normal(jax.random.fold_in(seed, number), shape, jnp.bfloat16)
+            for number, shape in enumerate(shapes)
+        )
+
+        def results(function: Callable[..., Array]) -> list[Array]:
+            output, backward = jax.vjp(lambda *arrays: function(*arrays, scale, window), *inputs)
+            return [x.astype(jnp.float32).ravel() for x in (output, *backward(d_output))]
+
+        reference = functools.partial(_blockwise, positions=None, block=BLOCK)
+        both = zip(results(kernel), results(reference), strict=True)
+        return jnp.stack([jnp.linalg.norm(a - b) / jnp.linalg.norm(b) for a, b in both])
+
+    try:
+        return bool(np.all(np.asarray(relative_errors(jax.random.key(0))) < 0.02))
+    except Exception:  # JAX, XLA and cuDNN each have their own errors for what they do not support
+        return False

@@ -1,0 +1,220 @@
+"""Turns chats and completions into tokens, and marks those that count in the loss."""
+
+import contextlib
+import dataclasses
+import itertools
+import os
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip_jax.finetune import rendering
+from gossip_jax.finetune.template import ChatTemplate
+from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.runner.tasks.records.formats import Chat, Completion
+
+_BATCH = 32  # examples encoded in parallel
+_MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
+_MAX_TOKEN_CHARACTERS = 64  # on average; a longer text is too long without being tokenised whole
+
+
+class Example(NamedTuple):
+    """One record. Nothing predicts its first token, so that one never counts."""
+
+    tokens: np.ndarray  # int [n]
+    counts: np.ndarray  # bool [n]
+
+
+@dataclasses.dataclass
+class Tally:
+    """What became of the records. It holds only JSON values."""
+
+    kept: int = 0
+    chats: int = 0  # of those that are kept
+    too_long: int = 0
+    longest: int = 0  # of all records, in tokens, or at least that many
+    longest_place: str = ""
+    unanswered: int = 0
+    lost: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by what they lose
+
+
+@dataclasses.dataclass(frozen=True)
+class Encoder:
+    """Encodes records as examples.
+
+    Attributes:
+      tokenizer: the model's tokenizer.
+      template: renders chats.
+      context: an example has at most one token more, which is predicted but no input.
+      counts_all: whether all tokens count, and not only the answers.
+      is_literal: encode as version 0.4 did, for its runs.
+    """
+
+    tokenizer: Tokenizer
+    template: ChatTemplate
+    context: int
+    counts_all: bool = False
+    is_literal: bool = False
+
+    @property
+    def identity(self) -> list[object]:
+        """JSON values that, with the tokenizer, determine the examples."""
+        return [self.template.identity, self.context, self.counts_all, self.is_literal]
+
+    def encode(self, records: Iterable[Chat | Completion], tally: Tally) -> Iterator[Example]:
+        """Yields the examples, but for those that are too long or have no answer.
+
+        Raises:
+          ValueError: the template fails; the message names the record.
+        """
+        rendered = map(self._text, records)
+        limit = _MAX_TOKEN_CHARACTERS * (self.context + 1) + 2**16
+        while batch := [(one[0], one[1][:limit], one[2]) for one in itertools.islice(rendered, _BATCH)]:
+            encoded = self.tokenizer.encode_all([text for _, text, _ in batch])
+            for (record, text, lost), tokens in zip(batch, encoded, strict=True):
+                if isinstance(record, Completion):
+                    tokens = self.tokenizer.started(tokens) + self.tokenizer.ending(text, tokens)
+                if len(tokens) > tally.longest:
+                    tally.longest, tally.longest_place = len(tokens), record.place
+                if len(tokens) > self.context + 1 or len(text) == limit:
+                    tally.too_long += 1
+                    continue
+                counts = self._counted(record, text, tokens)
+                counts[:1] = False
+                if not counts.any():
+                    tally.unanswered += 1
+                    continue
+                tally.kept += 1
+                tally.chats += isinstance(record, Chat)
+                tally.lost |= {kind: tally.lost.get(kind, 0) + 1 for kind in lost}
+                yield Example(np.array(tokens), counts)
+
+    def answers(self, chat: Chat) -> list[str]:
+        """Returns the text of each answer, with what ends it. Raises like `encode`."""
+        chat, text, _ = rendering.repaired(chat, self._render)
+        return [text[start:end] for start, end in self._answers(chat, text)]
+
+    def _text(self, record: Chat | Completion) -> tuple[Chat | Completion, str, list[str]]:
+        if isinstance(record, Completion):
+            return record, (record.prompt + record.completion).encode(errors="replace").decode(), []
+        render = rendering.checked if self.is_literal else rendering.repaired
+        return render(record, self._render) if record.messages else (record, "", [])
+
+    def _render(self, chat: Chat, to_answer: bool = False) -> str:
+        try:
+            return self.template.render(chat.messages, chat.variables, to_answer)
+        except ValueError as error:
+            raise ValueError(f"{chat.place}: {error}") from error
+
+    def _counted(self, record: Chat | Completion, text: str, tokens: list[int]) -> np.ndarray:
+        """Which tokens count, bool [n]. One that spans the end of the prompt does, as in TRL."""
+        if self.counts_all and (self.is_literal or isinstance(record, Completion)):
+            return np.ones(len(tokens), bool)
+        if isinstance(record, Completion):
+            prompt = self.tokenizer.started(self.tokenizer.encode(text[: len(record.prompt)]))
+            return np.arange(len(tokens)) >= _common_length(prompt, tokens)
+        counts = np.full(len(tokens), self.counts_all)
+        for start, end in self._answers(record, text, are_wanted=not self.counts_all):
+            prompt, answered = self.tokenizer.encode_all([text[:start], text[:end]])
+            counts[_common_length(prompt, tokens) : len(answered)] = not self.counts_all
+        return counts
+
+    def _answers(self, chat: Chat, text: str, are_wanted: bool = True) -> Iterator[tuple[int, int]]:
+        """Yields where in a chat's text each answer starts, and where its end-of-turn token ends.
+
+        Templates may render a turn differently once others follow, so the text of the turns so far is
+        no prefix of the whole. Instead the whole is rendered again with a marker for the answer.
+        """
+        indices = [
+            index
+            for index, turn in enumerate(chat.messages)
+            if index >= chat.first_answer
+            and turn["role"] == "assistant"
+            and (turn.get("weight") != 0) == are_wanted
+        ]
+        if not indices:
+            return
+        header, end = self._header(chat._replace(messages=chat.messages[: indices[0]])), 0
+        marker = _MARKER
+        while marker in text:
+            marker += "9"
+        last = indices[-1]
+        has_others = sum(turn["role"] == "assistant" for turn in chat.messages) > len(indices)
+        _, closing = self._around(chat._replace(messages=chat.messages[: last + 1]), last, marker)
+        for index in indices:
+            try:
+                before, after = self._around(chat, index, marker)
+            except ValueError:  # a strict template takes no answer in place of a tool call
+                before, after = self._around(_answered_at_once(chat, index), index, marker)[0], None
+            start = len(os.path.commonprefix([before, text]))  # noqa: RUF071
+            if has_others and index and not self.is_literal:  # whose prompts must not be found below
+                end = max(end, self._start_of_turn(chat, index - 1, marker, text[:start]))
+            # The model also writes what follows the generation prompt, such as an empty <think> block.
+            if header and (found := text.rfind(header, end, start)) >= 0:
+                start = found + len(header)
+            if after is None:
+                rest = self._after_call(chat, index, marker, closing, text[start:])
+            else:
+                rest = after[self._end_of_turn(after, closing) :]
+            end = len(text) - len(rest)
+            if not text.endswith(rest) or end < start:
+                raise ValueError(
+                    f"{chat.place}: the answer in turn {index + 1} cannot be found in the chat "
+                    f"template's text; give another --chat-template, or --loss-on all"
+                )
+            yield start, end
+
+    def _header(self, asked: Chat) -> str:
+        """The generation prompt: what the template adds to have the assistant answer."""
+        if not asked.messages:
+            return ""
+        plain, prompted = self._render(asked), self._render(asked, to_answer=True)
+        return prompted[len(os.path.commonprefix([plain, prompted])) :]  # noqa: RUF071
+
+    def _around(self, chat: Chat, index: int, marker: str) -> tuple[str, str]:
+        """The text before and after the answer at an index."""
+        messages = [*chat.messages]
+        messages[index] = {"role": "assistant", "content": marker}
+        before, found, after = self._render(chat._replace(messages=messages)).partition(marker)
+        if not found:
+            raise ValueError(
+                f"{chat.place}: the chat template leaves out the answer in turn {index + 1}"
+            )
+        return before, after
+
+    def _start_of_turn(self, chat: Chat, index: int, marker: str, text: str) -> int:
+        """Where the content of a turn starts in the first part of a chat's text; 0 if it is unknown."""
+        messages = [*chat.messages]
+        messages[index] = messages[index] | {"content": marker}
+        with contextlib.suppress(ValueError):
+            before, found, _ = self._render(chat._replace(messages=messages)).partition(marker)
+            return len(before) if found and text.startswith(before) else 0
+        return 0
+
+    def _after_call(self, chat: Chat, index: int, marker: str, closing: str, text: str) -> str:
+        """What follows the tool call that begins a text, if it ends like an answer; else the marker."""
+        asked = [*chat.messages[: index + 1], {"role": "user", "content": "?"}]
+        _, after = self._around(chat._replace(messages=asked), index, marker)
+        ending = after[: self._end_of_turn(after, closing)].strip()
+        return text.partition(ending)[2] if ending and ending in text else marker
+
+    def _end_of_turn(self, after: str, closing: str) -> int:
+        """How much of the text `after` an answer ends it. `closing` follows the last of a chat."""
+        last, token = map(self.tokenizer.special.search, (closing, after))
+        # A token that comes later than at the chat's end belongs to another turn.
+        if last and token and (len(after[: token.start()].strip()) <= last.start() or self.is_literal):
+            return token.end()
+        return len(os.path.commonprefix([after, closing]))  # noqa: RUF071
+
+
+def _answered_at_once(chat: Chat, index: int) -> Chat:
+    """Returns the chat without the turns between an index and the user's next one."""
+    later = itertools.dropwhile(lambda turn: turn["role"] != "user", chat.messages[index + 1 :])
+    return chat._replace(messages=[*chat.messages[: index + 1], *later])
+
+
+def _common_length(first: list[int], second: list[int]) -> int:
+    """The number of tokens with which both lists begin."""
+    pairs = zip(first, second, strict=False)
+    return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))

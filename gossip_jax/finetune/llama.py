@@ -1,0 +1,336 @@
+"""Decoder-only transformers (Llama, Mistral, Qwen, SmolLM, Gemma 3) as one flax module.
+
+Parameters have the names and the [out, in] layout of Hugging Face checkpoints. The layers are stacked
+along a leading axis and scanned, so compile time does not grow with depth. Each weight is cast to the
+compute type where it is used (see `cast`). LoRA adapters are a second collection, "lora".
+
+A projection in 4 bits has "codes" and "scales" in place of its "weight". If that is so only in some
+layers, the others' weights are stacked under `UNQUANTISED`, and "row" is a layer's index there, or -1.
+"""
+
+import functools
+import math
+from typing import Any, NamedTuple
+
+import flax.linen as nn
+import jax
+import jax.numpy as jnp
+from flax import traverse_util
+from jax import Array, lax
+from jax.ad_checkpoint import checkpoint_name
+from jax.typing import DTypeLike
+from jaxtyping import PyTree
+
+from gossip_jax._base.axis import is_on_cpu
+from gossip_jax.finetune import attention, loops, nf4, rope
+from gossip_jax.finetune.architecture import Architecture, LayerType
+from gossip_jax.finetune.linear import times_transpose
+
+Cache = tuple[Array, Array]
+"""Keys and values of earlier positions, each [layers, B, length, key-value heads, head_dim]."""
+
+UNQUANTISED = "unquantised"
+
+_NORMAL = nn.initializers.normal(0.02)
+
+# What is cheap is always recomputed: norms, activation functions, and weights in the compute type.
+_PRODUCT = "product"
+_STORE_PRODUCTS = jax.checkpoint_policies.save_only_these_names(_PRODUCT, attention.RESULT)
+
+
+class Places(NamedTuple):
+    """Where the tokens of a call are.
+
+    Attributes:
+      start: the index of the first one in the cache, or None if nothing precedes it.
+      packed: int [B, T], the position of each in its packed example, or None without packing.
+    """
+
+    start: Array | int | None
+    packed: Array | None
+
+
+class Llama(nn.Module):
+    """Maps tokens to final hidden states; `logits` maps those to the vocabulary.
+
+    Attributes:
+      architecture: the shape of the model.
+      dtype: of activations and matrix products. Norms, RoPE, softmax and logits are float32.
+      lora_scale: multiplies the output of adapters: alpha / rank.
+      remat: whether to recompute each layer in the backward pass instead of storing its matrix
+        products, which `remat.activation_bytes` counts.
+    """
+
+    architecture: Architecture
+    dtype: DTypeLike = jnp.float32
+    lora_scale: float = 1.0
+    remat: bool = False
+
+    @nn.compact
+    def __call__(
+        self,
+        tokens: Array,
+        cache: Cache | None = None,
+        start: Array | int | None = None,
+        segments: Array | None = None,
+    ) -> tuple[Array, Cache | None]:
+        """Runs the model.
+
+        Args:
+          tokens: int [B, T].
+          cache: for decoding, from `empty_cache` or an earlier call.
+          start: the position of the first token, if the cache holds earlier ones.
+          segments: int [B, T], equal for the consecutive tokens of one packed example. Attention
+            and positions then stay within an example. Not for use with a cache.
+
+        Returns:
+          Hidden states [B, T, hidden_size], and the updated cache.
+        """
+        shape = self.architecture
+        table = Embedding(shape.vocab_size, shape.hidden_size, name="embed_tokens")()
+        if not shape.tie_word_embeddings:
+            Embedding(shape.vocab_size, shape.hidden_size, name="lm_head")()  # for `logits`
+        packed = None
+        if segments is not None:
+            indices = jnp.arange(tokens.shape[1])[None]
+            is_first = segments != jnp.roll(segments, 1, axis=1)
+            packed = indices - lax.cummax(jnp.where(is_first, indices, 0), axis=1)
+        layer = Layer
+        if not self.is_initializing():  # within `remat`, so that the backward pass widens again
+            others = self.get_variable("params", UNQUANTISED)
+            layer = nn.map_variables(
+                Layer, "params", lambda one: _widened(one, others, shape, self.dtype)
+            )
+        layers = nn.scan(
+            nn.remat(layer, prevent_cse=False, policy=None if self.remat else _STORE_PRODUCTS),
+            variable_axes={"params": 0, "lora": 0},
+            split_rngs={"params": True},
+            in_axes=(0, 0, nn.broadcast),  # pyright: ignore[reportArgumentType]
+            length=shape.num_hidden_layers,
+            check_constancy_invariants=False,  # the check would trace the layer twice
+        )(shape, self.lora_scale, name="layers")
+        x = cast(table[tokens], self.dtype)
+        if shape.is_gemma:
+            x *= math.sqrt(shape.hidden_size)
+        kinds = jnp.array([_distinct(shape).index(one) for one in shape.layer_types])
+        x, cache = layers(x, cache, kinds, Places(start, packed))
+        return RMSNorm(shape, name="norm")(x), cache
+
+    @nn.nowrap
+    def output_embedding(self, weights: Any) -> Array:
+        """The matrix [vocab_size, hidden_size] for `logits`, in the compute type."""
+        name = "lm_head" if "lm_head" in weights else "embed_tokens"
+        return cast(weights[name]["weight"], self.dtype)
+
+    @nn.nowrap
+    def empty_cache(self, batch_size: int, length: int) -> Cache:
+        """A key-value cache for `length` positions."""
+        shape = self.architecture
+        size = (shape.num_hidden_layers, batch_size, length, shape.num_key_value_heads, shape.head_dim)
+        return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
+
+
+def compute_type(name: str) -> str:
+    """Resolves "auto": bfloat16, but float32 on CPUs and on NVIDIA GPUs older than Ampere."""
+    if name != "auto":
+        return name
+    # Of all local devices, since they run one program. AMD's have names such as gfx90a.
+    majors = [
+        str(getattr(one, "compute_capability", "")).partition(".")[0] for one in jax.local_devices()
+    ]
+    is_old = any(major.isdigit() and int(major) < 8 for major in majors)
+    return "float32" if is_old or is_on_cpu() else "bfloat16"
+
+
+def cast(weight: Array, dtype: DTypeLike) -> Array:
+    """Converts a weight, which is either a float array or the bits of a bfloat16 array as uint16.
+
+    XLA on CPU widens a whole bfloat16 stack to float32 before it slices out one layer, which triples
+    the memory of frozen weights. It slices integers as they are.
+    """
+    if weight.dtype == jnp.uint16:
+        weight = lax.bitcast_convert_type(weight, jnp.bfloat16)
+    return jnp.asarray(weight, dtype)
+
+
+def _widened(
+    layer: PyTree, unquantised: PyTree, architecture: Architecture, dtype: DTypeLike
+) -> PyTree:
+    """The variables of one layer, with its 4-bit projections in the compute type."""
+    flat: Any = traverse_util.flatten_dict(layer["params"])
+    for block, name, _ in [path for path in flat if path[-1] == "codes"]:
+        codes, scales = flat.pop((block, name, "codes")), flat.pop((block, name, "scales"))
+        if loops.is_partitioned():  # FSDP gathers 4 bits an entry, and not the widened weight
+            codes, scales = lax.with_sharding_constraint((codes, scales), jax.P())
+        shape = weight_shapes(architecture)["layers"][block][name]["weight"].shape[1:]
+        weight = nf4.widen(codes, scales, shape).astype(dtype)
+        if (row := flat.pop((block, name, "row"), None)) is not None:
+            weight = jnp.where(row < 0, weight, cast(jnp.asarray(unquantised[name])[row], dtype))
+        flat[block, name, "weight"] = weight
+    return {"params": traverse_util.unflatten_dict(flat)}
+
+
+def logits(hidden: Array, output_embedding: Array) -> Array:
+    """From hidden states [..., hidden_size] to float32 [..., vocab_size]."""
+    return jnp.einsum("...i,oi->...o", hidden, output_embedding, preferred_element_type=jnp.float32)
+
+
+@functools.cache
+def weight_shapes(architecture: Architecture) -> Any:
+    """The "params" collection of a model, as `jax.ShapeDtypeStruct`s."""
+    tokens = jax.ShapeDtypeStruct((1, 1), jnp.int32)
+    return jax.eval_shape(lambda x: Llama(architecture).init(jax.random.key(0), x), tokens)["params"]
+
+
+class Layer(nn.Module):
+    """Pre-norm attention and a gated perceptron, each with a residual connection."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(
+        self, x: Array, cache: Cache | None, kind: Array, places: Places
+    ) -> tuple[Array, Cache | None]:
+        """From [B, T, hidden_size] to the same shape; `kind` is an index among the layer types."""
+        shape = self.architecture
+
+        def norm(name: str, y: Array) -> Array:
+            return RMSNorm(shape, name=f"{name}_layernorm")(y)
+
+        attend = Attention(shape, self.lora_scale, name="self_attn")
+        perceptron = Perceptron(shape, self.lora_scale, name="mlp")
+        attended, cache = attend(norm("input", x), cache, kind, places)
+        if shape.is_gemma:
+            x = x + norm("post_attention", attended)
+            return x + norm("post_feedforward", perceptron(norm("pre_feedforward", x))), cache
+        x = x + attended
+        return x + perceptron(norm("post_attention", x)), cache
+
+
+class Attention(nn.Module):
+    """Causal grouped-query attention with rotary position embeddings."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(
+        self, x: Array, cache: Cache | None, kind: Array, places: Places
+    ) -> tuple[Array, Cache | None]:
+        """From [B, T, hidden_size] to the same shape; `cache` is that of this layer."""
+        shape = self.architecture
+
+        def project(name: str, heads: int) -> Array:
+            y = Linear(heads * shape.head_dim, shape.qkv_bias, self.lora_scale, name=name)(x)
+            return y.reshape(*x.shape[:2], heads, shape.head_dim)
+
+        query = project("q_proj", shape.num_attention_heads)
+        key = project("k_proj", shape.num_key_value_heads)
+        value = project("v_proj", shape.num_key_value_heads)
+        if shape.qk_norm:
+            query, key = RMSNorm(shape, name="q_norm")(query), RMSNorm(shape, name="k_norm")(key)
+        # Layers share one scanned body, and a window must be static for its blocks to be skipped.
+        branches = [functools.partial(_attend, one, shape.attention_scale) for one in _distinct(shape)]
+        y, cache = lax.switch(kind, branches, query, key, value, cache, places)
+        output = Linear(shape.hidden_size, shape.output_bias, self.lora_scale, name="o_proj")
+        return output(y.reshape(*x.shape[:2], -1)), cache
+
+
+def _distinct(architecture: Architecture) -> list[LayerType]:
+    return list(dict.fromkeys(architecture.layer_types))
+
+
+def _attend(
+    layer: LayerType,
+    scale: float,
+    query: Array,
+    key: Array,
+    value: Array,
+    cache: Cache | None,
+    places: Places,
+) -> tuple[Array, Cache | None]:
+    start = 0 if places.start is None else places.start
+    if layer.rope is not None:
+        positions = start + jnp.arange(query.shape[1])[None] if places.packed is None else places.packed
+        angles = layer.rope.angles(positions, query.shape[-1])
+        query, key = rope.rotate(query, *angles), rope.rotate(key, *angles)
+    if cache is not None:
+        cache = (
+            lax.dynamic_update_slice_in_dim(cache[0], key, start, axis=1),
+            lax.dynamic_update_slice_in_dim(cache[1], value, start, axis=1),
+        )
+        if places.start is not None:
+            return attention.dense(query, *cache, scale, layer.window, start=start), cache
+    return attention.attend(query, key, value, scale, layer.window, places.packed), cache
+
+
+class Perceptron(nn.Module):
+    """The gated perceptron: down(activation(gate(x)) * up(x))."""
+
+    architecture: Architecture
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """From [B, T, hidden_size] to the same shape."""
+        shape = self.architecture
+        linear = functools.partial(Linear, use_bias=shape.mlp_bias, lora_scale=self.lora_scale)
+        gate = linear(shape.intermediate_size, name="gate_proj")(x)
+        up = linear(shape.intermediate_size, name="up_proj")(x)
+        activation = nn.gelu if shape.is_gemma else nn.silu
+        return linear(shape.hidden_size, name="down_proj")(activation(gate) * up)
+
+
+class Linear(nn.Module):
+    """x Wᵀ + b, plus lora_scale · x Aᵀ Bᵀ if the "lora" collection has an adapter for it."""
+
+    features: int
+    use_bias: bool
+    lora_scale: float
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """From [B, T, in] to [B, T, features], in the type of `x`."""
+        rows = x.reshape(-1, x.shape[-1])
+        weight = self.param("weight", _NORMAL, (self.features, x.shape[-1]))
+        y = times_transpose(rows, cast(weight, x.dtype))
+        if self.use_bias:
+            y += cast(self.param("bias", nn.initializers.zeros, (self.features,)), x.dtype)[None]
+        if self.has_variable("lora", "lora_A"):
+            down, up = (cast(self.get_variable("lora", name), x.dtype) for name in ("lora_A", "lora_B"))
+            low_rank = checkpoint_name(self.lora_scale * times_transpose(rows, down), _PRODUCT)
+            y += times_transpose(low_rank, up)
+        return checkpoint_name(y, _PRODUCT).reshape(*x.shape[:-1], -1)
+
+
+class RMSNorm(nn.Module):
+    """Root-mean-square normalisation, computed in float32."""
+
+    architecture: Architecture
+
+    @nn.compact
+    def __call__(self, x: Array) -> Array:
+        """Normalises the last axis."""
+        shape = self.architecture
+        weight = cast(self.param("weight", nn.initializers.ones, x.shape[-1:]), jnp.float32)
+        wide = x.astype(jnp.float32)
+        # An untrained token's zero embedding stays zero at the start of a sequence. Each norm would
+        # multiply its gradient by 1 / sqrt(eps), until it overflows.
+        is_zero = jnp.mean(wide**2, axis=-1, keepdims=True) < 1e-6 * shape.rms_norm_eps
+        wide = jnp.where(is_zero, lax.stop_gradient(wide), wide)
+        wide *= lax.rsqrt(jnp.mean(wide**2, axis=-1, keepdims=True) + shape.rms_norm_eps)
+        gain = 1 + weight if shape.is_gemma else weight
+        return (wide * lax.broadcast_to_rank(gain, x.ndim)).astype(x.dtype)
+
+
+class Embedding(nn.Module):
+    """A table with one row per token."""
+
+    vocab_size: int
+    features: int
+
+    @nn.compact
+    def __call__(self) -> Array:
+        """Returns the table, [vocab_size, features]."""
+        return jnp.asarray(self.param("weight", _NORMAL, (self.vocab_size, self.features)))

@@ -1,0 +1,111 @@
+"""Next-token cross-entropy. Logits are computed once, in chunks, and only for tokens that count."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+from jax.custom_derivatives import CustomVJPPrimal
+from jaxtyping import PyTree
+
+from gossip_jax.finetune import llama, loops
+from gossip_jax.finetune.packing import Packed
+
+CHUNK = 256
+"""Positions whose logits exist at one time: 50 MB for a vocabulary of 49,152."""
+
+_IGNORED = -1  # the target of a position that does not count
+
+Gradients = tuple[Array | None, Array | None]
+"""Of the hidden states and of the output embedding; None for one that is not wanted."""
+
+
+def mean_loss(
+    model: llama.Llama, variables: PyTree, batch: Array | Packed, chunk: int = CHUNK
+) -> Array:
+    """The mean loss of the tokens that count, in nats; 0 if none does. In plain text all do.
+
+    Args:
+      model: the model.
+      variables: its collections "params" and, optionally, "lora".
+      batch: sequences [B, T + 1]; each of the last T tokens is predicted from those before it.
+      chunk: the largest number of positions whose logits are computed at once.
+    """
+    is_packed = isinstance(batch, Packed)
+    tokens, segments = (batch.tokens, batch.segments[:, :-1]) if is_packed else (batch, None)
+    hidden = jnp.asarray(model.apply(variables, tokens[:, :-1], segments=segments)[0])
+    targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
+    if not loops.is_partitioned():  # a batch that is sharded over devices stays so
+        hidden, targets = hidden.reshape(1, targets.size, -1), targets.reshape(1, -1)
+        if is_packed:
+            counted_first = jnp.argsort(targets[0] == _IGNORED)
+            hidden, targets = hidden[:, counted_first], targets[:, counted_first]
+            chunk = min(chunk, targets.size // 4)  # only whole chunks are skipped
+    rows, length = targets.shape
+    count = -(-length // max(chunk // rows, 1))
+
+    def chunked(x: Array, fill: int) -> Array:
+        padding = [(0, 0), (0, -length % count)] + [(0, 0)] * (x.ndim - 2)
+        x = jnp.pad(x, padding, constant_values=fill).reshape(rows, count, -1, *x.shape[2:])
+        return lax.collapse(x.swapaxes(0, 1), 1, 3)
+
+    hidden, targets = chunked(hidden, 0), chunked(targets.astype(jnp.int32), _IGNORED)
+    total = _total(hidden, model.output_embedding(variables["params"]), targets, is_packed)
+    return jnp.asarray(total) / jnp.maximum(num_counted(batch), 1.0)
+
+
+def num_counted(batch: Array | Packed) -> Array:
+    """The number of tokens that `mean_loss` averages over, as float32."""
+    if isinstance(batch, Packed):
+        return jnp.sum(batch.counts[:, 1:], dtype=jnp.float32)
+    return jnp.float32(batch[:, 1:].size)
+
+
+def _sum_chunks(
+    hidden: Array, embedding: Array, targets: Array, may_skip: bool, zeros: Gradients
+) -> tuple[Array, Gradients]:
+    """Returns `_total`, and each gradient for which `zeros` holds an array."""
+    counts = targets != _IGNORED
+
+    def add(index: Array, carry: tuple[Array, Gradients]) -> tuple[Array, Gradients]:
+        total, (d_hidden, d_embedding) = carry
+        states, labels, is_counted = hidden[index], targets[index, :, None], counts[index, :, None]
+        logits = llama.logits(states, embedding)
+        peak = logits.max(axis=1, keepdims=True)
+        weights = jnp.exp(logits - peak)
+        norm = weights.sum(axis=1, keepdims=True)
+        losses = jnp.log(norm) + (peak - jnp.take_along_axis(logits, labels, axis=1))
+        is_label = (jnp.arange(len(embedding))[None] == labels).astype(jnp.float32)
+        d_logits = jnp.where(is_counted, weights / norm - is_label, 0.0).astype(states.dtype)
+        if d_hidden is not None:
+            d_hidden = lax.dynamic_update_index_in_dim(d_hidden, d_logits @ embedding, index, axis=0)
+        if d_embedding is not None:
+            d_embedding += d_logits.T @ states
+        return total + jnp.where(is_counted, losses, 0.0).sum(), (d_hidden, d_embedding)
+
+    is_needed = counts.any(axis=1) if may_skip else None
+    return loops.sparse_loop(len(hidden), add, (jnp.float32(0), zeros), is_needed)
+
+
+@functools.partial(jax.custom_vjp, nondiff_argnums=(3,))
+def _total(hidden: Array, embedding: Array, targets: Array, may_skip: bool) -> Array:
+    """The summed loss of states [chunks, width, hidden_size] and targets [chunks, width].
+
+    The gradient is formed in the forward pass, so the logits are neither stored nor recomputed.
+    """
+    return _sum_chunks(hidden, embedding, targets, may_skip, (None, None))[0]
+
+
+def _forward(
+    hidden: CustomVJPPrimal, embedding: CustomVJPPrimal, targets: CustomVJPPrimal, may_skip: bool
+) -> tuple[Array, Gradients]:
+    d_embedding = jnp.zeros_like(embedding.value) if embedding.perturbed else None
+    zeros = jnp.zeros_like(hidden.value), d_embedding
+    return _sum_chunks(hidden.value, embedding.value, targets.value, may_skip, zeros)
+
+
+def _backward(may_skip: bool, gradients: Gradients, d_total: Array) -> tuple[Array | None, ...]:
+    return *jax.tree.map(lambda x: (d_total * x.astype(jnp.float32)).astype(x.dtype), gradients), None
+
+
+_total.defvjp(_forward, _backward, symbolic_zeros=True)

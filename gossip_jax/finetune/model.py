@@ -1,0 +1,96 @@
+"""A pretrained model on disk: its architecture, tokenizer and weights."""
+
+import functools
+import hashlib
+import json
+import warnings
+from pathlib import Path
+
+from gossip_jax.finetune import architecture, hub, weights
+from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.runner.util import files
+
+
+class Pretrained:
+    """Opens a model by Hub name or folder. Tokenizer and weights are downloaded on first use.
+
+    An unsupported model is therefore refused after downloading only its config.
+
+    Args:
+      name: a Hugging Face name or a local folder.
+      revision: for a Hub model a branch, tag or commit. For a folder, the `revision` that it had
+        earlier, to make sure that its weights, config and tokenizer are still the same.
+
+    Attributes:
+      name: the Hub name, or the absolute path of the folder.
+      folder: where its files are.
+      architecture: the content of its config.
+
+    Raises:
+      ValueError: the model is not found, damaged or unsupported.
+    """
+
+    def __init__(self, name: str, revision: str | None = None):
+        self.is_local = hub.is_local(name)
+        self.folder: Path = hub.fetch(name, revision, [hub.CONFIG]).absolute()
+        self.name = str(self.folder) if self.is_local else name
+        self.architecture = architecture.read(self.folder)
+        if self.is_local and (self.folder / hub.ADAPTER_CONFIG).exists():
+            warnings.warn(
+                f"{self.folder} also holds an adapter, which only --adapter {self.folder} applies",
+                stacklevel=2,
+            )
+        self._expected = revision if self.is_local else None
+        described = (self._expected or "").partition("-")[2]  # runs up to version 0.8 lack this part
+        if described and described != self._description_checksum():
+            raise ValueError(
+                f"the config or the tokenizer in {self.folder} is not that which the run started from"
+            )
+
+    @property
+    def revision(self) -> str:
+        """The commit of a Hub model, or the checksums of a folder's weights and other files."""
+        if not self.is_local:
+            return self.folder.name
+        checksum = self._verified[1]
+        return self._expected or f"{checksum}-{self._description_checksum()}"
+
+    @functools.cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The model's tokenizer."""
+        self.download(*hub.TOKENIZER_FILES)
+        return Tokenizer(self.folder, self.architecture)
+
+    @property
+    def checkpoint(self) -> weights.Checkpoint:
+        """The model's weight files, verified."""
+        return self._verified[0]
+
+    @property
+    def is_quantised(self) -> bool:
+        """Whether its weights are stored in NF4. They are opened only if the config says so."""
+        return self.architecture.is_quantised and self.checkpoint.is_quantised
+
+    def download(self, *patterns: str) -> None:
+        """Makes sure that the matching files, if the model has them, are in `folder`."""
+        if not self.is_local:
+            hub.fetch(self.name, self.revision, patterns)
+
+    def _description_checksum(self) -> str:
+        """Of the config and the tokenizer's files. The weights themselves say if they are quantised."""
+        config = hub.read_json(self.folder / hub.CONFIG) | {"quantization_config": None}
+        found = (file for pattern in hub.TOKENIZER_FILES for file in self.folder.glob(pattern))
+        checksums = {file.name: files.checksum(file) for file in found if file.is_file()}
+        return hashlib.sha256(json.dumps([config, checksums], sort_keys=True).encode()).hexdigest()[:16]
+
+    @functools.cached_property
+    def _verified(self) -> tuple[weights.Checkpoint, str]:
+        self.download(*hub.WEIGHT_FILES)
+        checkpoint = weights.Checkpoint(self.folder, self.architecture)
+        checksum = checkpoint.checksum()
+        if self._expected and checksum != (expected := self._expected.partition("-")[0]):
+            raise ValueError(
+                f"the weights in {self.folder} are damaged or are not those that the run started "
+                f"from: their checksum is {checksum}, not {expected}"
+            )
+        return checkpoint, checksum

@@ -1,0 +1,202 @@
+"""The settings of the fine-tuning task: flags of `gossip-jax finetune`, and its `--task-args`."""
+
+import dataclasses
+import datetime
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, get_args
+
+from tyro.conf import DisallowNone, Suppress
+
+from gossip_jax.runner.tasks.spec import Arguments
+from gossip_jax.runner.util import keywords
+
+TASK = "gossip_jax.finetune.task:finetune"
+"""The value of `--task` in a fine-tuning run. Stored runs depend on this name."""
+
+PATHS = ("model", "eval_file", "adapter")
+"""The arguments that may be paths. A run also stores a checksum of each, so they may move."""
+
+ARGUMENTS = Arguments(PATHS, local=("remat", "padded_reader"), earlier=("literal_reader=True",))
+
+IN_4_BITS = "LoRA with --base-bits 4"
+"""The remedy for a model that does not fit."""
+
+DEFAULT_STEPS = 1000
+"""The default length of a run, unless it would make more than a few passes over the data."""
+
+DEFAULT_WARMUP = 10
+LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
+
+OF_EARLIER_RUNS = (
+    "legacy_reader",
+    "literal_reader",
+    "padded_reader",
+    "legacy_weights",
+    "shared_held_out",
+)
+"""The settings that are true only in the runs of earlier releases."""
+
+_STORED_BY_0_3 = {
+    "lora_rank",
+    "lora_alpha",
+    "context",
+    "dtype",
+    "remat",
+    "eval_sequences",
+    "sample_tokens",
+}
+
+ComputeType = Literal["auto", "bfloat16", "float32"]
+LossOn = Literal["answers", "all"]
+
+
+@dataclasses.dataclass(frozen=True)
+class FinetuneConfig:
+    """The adapters, the sequences, and how the model is computed."""
+
+    revision: str = ""
+    """A branch, tag or commit on Hugging Face. Default: main. A run stays with the commit that it
+    started from."""
+
+    lora_rank: int = 8
+    """Rank of the LoRA adapters, which alone are trained, exchanged and saved. 0 trains all weights."""
+
+    lora_alpha: float | None = None
+    """The adapters' output is scaled by alpha / rank. Default: twice the rank."""
+
+    lora_targets: str = ",".join(LORA_TARGETS)
+    """The linear layers that get an adapter, separated by commas, or all-linear."""
+
+    adapter: str = ""
+    """A PEFT LoRA adapter to start from: a folder or a Hugging Face name. It sets rank, alpha and
+    targets."""
+
+    adapter_checksum: Suppress[str] = ""
+    """Identifies the weights of the adapter that a stored run started from."""
+
+    context: int | Literal["auto"] = "auto"
+    """Tokens in a sequence. auto fits the longest chat or instruction, and is at most 1,024 for plain
+    text. With a number, longer records are left out; they are never cut."""
+
+    split: str = ""
+    """The split of a dataset to train on, such as train_sft. Default: train."""
+
+    loss_on: LossOn = "answers"
+    """The tokens of chats and instructions that count in the loss. In plain text all do."""
+
+    chat_template: str = ""
+    """A Jinja file that replaces the model's chat template. The run and its exports keep a copy."""
+
+    chat_date: str = ""
+    """The date for a chat template that asks for it, as YYYY-MM-DD. Default: the day the run starts."""
+
+    chat_template_text: Suppress[str] = ""
+    """The content of `chat_template`, which a run stores in its place."""
+
+    legacy_reader: Suppress[bool] = False
+    """Read the data as version 0.3 did, so that its runs resume on the same tokens."""
+
+    literal_reader: Suppress[bool] = False
+    """Likewise for version 0.4, which repaired no record and held out other data."""
+
+    worker_texts: Suppress[str] = ""
+    """The text of each worker, if machines have their own; see `readers.encode`."""
+
+    dtype: ComputeType = "auto"
+    """The compute type of training; auto is bfloat16, but float32 on CPUs and on GPUs older than
+    Ampere. Trained weights and evaluation are always float32."""
+
+    remat: DisallowNone[bool | None] = None
+    """Rematerialisation (gradient checkpointing): recompute each layer in the backward pass instead of
+    storing its activations. Default: only if memory requires it."""
+
+    eval_file: str = ""
+    """Held-out data for validation and test. Default: the validation and test files of --text-file, or
+    else at most a tenth of it."""
+
+    eval_sequences: int | Literal["auto", "all"] = "auto"
+    """The largest number of sequences in the validation set, and in the test set. auto scores all of
+    your held-out data, or else holds out 16 for each."""
+
+    prompt: str = ""
+    """The text that the final sample continues, or after chats answers. Default: held-out data."""
+
+    sample_tokens: int = 48
+    """Length of the final sample; 0 for none."""
+
+    base_bits: DisallowNone[Literal[4] | None] = None
+    """Hold the frozen projections in 4 bits (NF4, as in QLoRA), in 28% of their memory in bfloat16.
+    Default: as the model stores them."""
+
+    padded_reader: Suppress[bool] = False
+    """Keep the spaces around the cells of a CSV file, as version 0.5 did, for its runs."""
+
+    legacy_weights: Suppress[bool] = False
+    """For runs up to version 0.6: muon takes a weight's inputs for its outputs, and `base_bits` has no
+    effect if the config has a quantization_config, even beside weights that are not quantised."""
+
+    shared_held_out: Suppress[bool] = False
+    """For runs up to version 0.8: the test set may also be the validation set, or the training data."""
+
+    def check(self) -> None:
+        """Raises ValueError if a setting is out of range."""
+        for name, least in (
+            ("lora_rank", 0),
+            ("context", 1),
+            ("eval_sequences", 1),
+            ("sample_tokens", 0),
+        ):
+            value = getattr(self, name)
+            is_word = value in {"context": ["auto"], "eval_sequences": ["auto", "all"]}.get(name, [])
+            if not is_word and (type(value) is not int or value < least):
+                raise ValueError(f"--{name.replace('_', '-')} must be {least} or more; got {value}")
+        for flag, value, allowed in (
+            ("--dtype", self.dtype, ComputeType),
+            ("--loss-on", self.loss_on, LossOn),
+        ):
+            if value not in get_args(allowed):
+                raise ValueError(f"{flag} must be one of {', '.join(get_args(allowed))}; got {value}")
+        if self.base_bits not in (None, 4):
+            raise ValueError(f"--base-bits must be 4; got {self.base_bits}")
+        try:
+            datetime.date.fromisoformat(self.chat_date or "2000-01-01")
+        except ValueError:
+            raise ValueError(f"--chat-date must be YYYY-MM-DD; got {self.chat_date}") from None
+
+
+def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
+    """Returns the settings. Runs of version 0.3 give all of their own, but no `loss_on`."""
+    is_legacy = given.keys() >= _STORED_BY_0_3 and "loss_on" not in given
+    is_literal = is_legacy or "legacy_reader" in given  # later runs say so themselves
+    implied = dict.fromkeys(OF_EARLIER_RUNS, is_literal) | {"legacy_reader": is_legacy}
+    return FinetuneConfig(**{**implied, **given})
+
+
+def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) -> tuple[str, ...]:
+    """Returns the `--task-args` of a run. They include the defaults, which a release may change.
+
+    If an earlier release has `begun` the run, they keep that form, and differ only where settings do.
+    """
+    values = {"model": model, **vars(config)}
+    if begun and by_name(begun).keys() != values.keys():
+        before = {"model": None, **vars(from_task_args(begun)[1])}
+        values = by_name(begun) | {name: one for name, one in values.items() if one != before[name]}
+    return tuple(f"{name}={value}" for name, value in values.items())
+
+
+def by_name(arguments: Sequence[str]) -> dict[str, str]:
+    """Returns the text of each of a run's `--task-args`."""
+    return {name: text for name, _, text in (argument.partition("=") for argument in arguments)}
+
+
+def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
+    """Inverts `to_task_args`."""
+    given = by_name(arguments)
+    values = {
+        one.name: given[one.name]
+        if one.type in (str, Suppress[str])
+        else keywords.parse_value(given[one.name])
+        for one in dataclasses.fields(FinetuneConfig)
+        if one.name in given
+    }
+    return given.get("model", ""), from_keywords(values)

@@ -1,0 +1,275 @@
+"""Divides a user's data into a training stream, a validation set and a test set."""
+
+import contextlib
+import dataclasses
+import hashlib
+from pathlib import Path
+from typing import NamedTuple
+
+import jax
+import numpy as np
+
+from gossip_jax.finetune.examples import Encoder
+from gossip_jax.finetune.packing import Packed
+from gossip_jax.finetune.stream import TokenStream, shuffle
+from gossip_jax.finetune.token_cache import HoldOut, Tokens, tokenise, versions
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.records import hub
+from gossip_jax.runner.tasks.records.layout import ANY, TEST, VALIDATION
+from gossip_jax.runner.tasks.records.reader import EmptySplitError, Source, errors_named
+from gossip_jax.runner.util import cache
+
+ALL = 2**40
+"""The `eval_sequences` that scores all held-out data."""
+
+_LENGTH_STEP = 64  # tokens; an automatic context is a multiple
+_PLAIN_CONTEXTS, _PLAIN_SEQUENCES = (1024, 512, 256, 128, 64, 32), 200
+
+
+class Text(NamedTuple):
+    """Tokenised data, and its name for messages."""
+
+    name: str
+    tokens: Tokens
+
+
+class Texts(NamedTuple):
+    """The data of a run."""
+
+    train: Text
+    held_out: tuple[Text, ...] = ()  # for validation and test; one for both; or none
+
+
+def read(
+    source: Source,
+    eval_file: Path | None,
+    encoder: Encoder,
+    hold_out: HoldOut,
+    keeps_short: bool = False,
+) -> Texts:
+    """Tokenises the training data, and `eval_file` or else the data's own held-out splits.
+
+    One of those splits that is too short to evaluate on is left out, unless `keeps_short`.
+
+    Raises:
+      ValueError: the data is invalid, or the held-out data is the training data or of another kind.
+      OSError: it cannot be read.
+    """
+    name, most = str(source.path), None if source.is_literal else hold_out
+    path = hub.locate(source.path, None if source.is_literal else source.train_split)
+    source = dataclasses.replace(source, path=path)
+    if eval_file is None:
+        may_have_splits = path.is_dir() or tokenise(source, encoder, most).reading.other_splits
+        own = _held_out_splits(name, source, encoder) if may_have_splits else ()
+        held_out = tuple(
+            one
+            for one in own
+            if keeps_short or one.tokens.num_sequences(encoder.context) >= _least(one)
+        )
+        train = Text(name, tokenise(source, encoder, None if held_out else most))
+    else:
+        other = dataclasses.replace(source, path=hub.locate(eval_file), train_split=ANY)
+        source, other = _apart(source, other)
+        train = Text(name, tokenise(source, encoder))
+        held_out = _held_out_splits(str(eval_file), other, encoder)
+        held_out = held_out or (Text(str(eval_file), tokenise(other, encoder)),)
+    for text in held_out:
+        if text.tokens.is_packed != train.tokens.is_packed:
+            raise ValueError(
+                f"only one of {train.name} and {text.name} is plain text; held-out data must be of "
+                f"the same kind as the training data"
+            )
+    return Texts(train, held_out)
+
+
+def suitable_context(
+    source: Source, eval_file: Path | None, encoder: Encoder, hold_out: HoldOut
+) -> int:
+    """Returns a context that all examples fit, or that cuts plain text into enough sequences.
+
+    It reads the data with any `encoder`, and raises like `read`. The result is cached.
+    """
+
+    def measure() -> dict[str, np.ndarray]:
+        train, held_out = read(source, eval_file, encoder, hold_out, keeps_short=True)
+        if train.tokens.is_packed:
+            longest = max(text.tokens.tally.longest for text in (train, *held_out))
+            return {"context": np.array([max(-((1 - longest) // _LENGTH_STEP), 1) * _LENGTH_STEP])}
+        enough = (
+            context
+            for context in _PLAIN_CONTEXTS
+            if train.tokens.num_sequences(context) >= _PLAIN_SEQUENCES
+            and all(text.tokens.num_sequences(context) >= _least(text) for text in held_out)
+        )
+        return {"context": np.array([next(enough, _PLAIN_CONTEXTS[-1])])}
+
+    places = [hub.locate(source.path, None if source.is_literal else source.train_split)]
+    places += [hub.locate(eval_file)] if eval_file else []
+    name = hashlib.sha256(repr([place.resolve() for place in places]).encode()).hexdigest()[:16]
+    with errors_named():
+        key = [repr(source), [*map(versions, places)], encoder.tokenizer.checksum, encoder.identity]
+    return int(cache.arrays(f"context-{name}", key, measure)["context"][0])
+
+
+def require_fit(texts: Texts, context: int, whose: str) -> None:
+    """Raises ValueError if a record is longer than a context that the user has not chosen."""
+    for text in (texts.train, *texts.held_out):
+        if (tally := text.tokens.tally).too_long:
+            raise ValueError(
+                f"{tally.too_long:,} record(s) of {text.name} exceed {whose}, {context:,} tokens; the "
+                f"longest, {tally.longest_place}, has at least {tally.longest:,}. Shorten them, or "
+                f"give --context {context} to leave them out"
+            )
+
+
+def split(
+    texts: Texts, context: int, eval_sequences: int, is_literal: bool = False, may_share: bool = False
+) -> Dataset:
+    """Returns the dataset. Its examples are int32 [context + 1] for plain text, and else `Packed`.
+
+    Without held-out data, at most a tenth of the training data is held out, from all over it.
+
+    Args:
+      texts: the data.
+      context: the tokens that are predicted in a sequence.
+      eval_sequences: the largest size of the validation set, and of the test set.
+      is_literal: hold out as version 0.4 did: the end of plain text, or random packed sequences.
+      may_share: let the sets overlap, as up to version 0.8.
+
+    Raises:
+      ValueError: a text is too short, or the held-out data is a copy of the training data.
+    """
+    text, tokens = texts.train, texts.train.tokens
+    digests = " ".join(one.tokens.sha256 for one in (text, *texts.held_out))
+    about = {"file": Path(text.name).name, "tokens": tokens.total, "sha256": digests}
+    if not (texts.held_out or is_literal):
+        return dataclasses.replace(_divided(text, context, eval_sequences, may_share), about=about)
+    if not may_share:
+        distinct = {one.tokens.sha256: one for one in texts.held_out}
+        if copy := distinct.get(tokens.sha256):
+            raise ValueError(
+                f"{copy.name} is a copy of the training data; leave it out to have a part of the data "
+                f"held out"
+            )
+        texts = texts._replace(held_out=(*distinct.values(),))
+    if texts.held_out:
+        num_train = total = _count(text, context, 1, "one batch")
+    else:
+        total = _count(text, context, 3, "one batch and two held-out sequences")
+        num_train = total - 2 * min(eval_sequences, max(total // 20, 1))
+
+    def sequences(numbers: np.ndarray) -> object:
+        if tokens.is_packed:
+            flat = numbers.ravel()
+            numbers = shuffle(flat, total, 0, np.zeros_like(flat)).reshape(numbers.shape)
+        return tokens.sequences(numbers, context)
+
+    if len(texts.held_out) == 2:
+        validation, test = (_spread(one, context, 1, eval_sequences) for one in texts.held_out)
+    elif (
+        texts.held_out
+        and texts.held_out[0].tokens.num_sequences(context) == 1
+        and tokens.is_packed
+        and not may_share
+    ):
+        validation, test = _halved(texts.held_out[0], context)
+    else:
+        if texts.held_out:
+            both = _spread(texts.held_out[0], context, 2, eval_sequences)
+        else:
+            both = sequences(np.arange(num_train, total))
+        validation, test = (jax.tree.map(lambda leaf, n=n: leaf[n::2], both) for n in (0, 1))
+    stream = TokenStream(sequences, num_train, tokens.is_packed)
+    return Dataset(stream, test=test, validation=validation, about=about)
+
+
+def _divided(text: Text, context: int, most: int, may_share: bool) -> Dataset:
+    """Holds out a part of a text. With `may_share`, one sequence may serve for validation and test."""
+    least = 1 if may_share else 2
+    tokens, total = text.tokens, _count(text, context, 1 + least, "one batch and held-out sequences")
+    if tokens.is_packed:
+        held_out = np.arange(total - sum(tokens.held_out), total)
+        halves = np.split(held_out, tokens.held_out[:1])
+    else:
+        size = 2 * min(most, total // 20) or least
+        held_out = (2 * np.arange(size) + 1) * total // (2 * size)
+        halves = [held_out[0::2], held_out[1::2]]
+    trained_before = held_out - np.arange(len(held_out))
+
+    def sequences(numbers: np.ndarray) -> object:
+        return tokens.sequences(numbers + np.searchsorted(trained_before, numbers, "right"), context)
+
+    validation, test = (tokens.sequences(one if one.size else held_out, context) for one in halves)
+    stream = TokenStream(sequences, total - len(held_out), tokens.is_packed)
+    return Dataset(stream, test=test, validation=validation)
+
+
+def _halved(text: Text, context: int) -> tuple[Packed, Packed]:
+    """Divides the examples of a single packed sequence between validation and test."""
+    both = text.tokens.sequences(np.arange(1), context)
+    assert isinstance(both, Packed)
+    if both.segments.max() < 2:
+        raise ValueError(f"{text.name} has a single record, and validation and test need one each")
+    validation, test = (both._replace(counts=both.counts & (both.segments % 2 == n)) for n in (0, 1))
+    return validation, test
+
+
+def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
+    """Returns the sources so that they share no file."""
+    if train.is_legacy:
+        return train, held_out
+    with errors_named():
+        if held_out.path.samefile(train.path):
+            raise ValueError(
+                f"--eval-file {held_out.path} is the training data itself; leave it out to have a part "
+                f"of the data held out"
+            )
+    if train.path.resolve().is_relative_to(held_out.path.resolve()):
+        return train, dataclasses.replace(held_out, without=train.path)
+    return dataclasses.replace(train, without=held_out.path), held_out
+
+
+def _held_out_splits(name: str, source: Source, encoder: Encoder) -> tuple[Text, ...]:
+    found = []
+    if source.path.is_file() or source.path.is_dir():  # a pipe can be read only once
+        for split in (VALIDATION, TEST):
+            with contextlib.suppress(EmptySplitError):
+                tokens = tokenise(dataclasses.replace(source, split=split), encoder)
+                found.append(Text(f"the {split} split of {name}", tokens))
+    return tuple(found)
+
+
+def _least(held_out: Text) -> int:
+    """The sequences that held-out data needs. The examples of a packed one can be divided."""
+    return 1 if held_out.tokens.is_packed else 2
+
+
+def _spread(text: Text, context: int, num_sets: int, most: int) -> object:
+    """Sequences from all over a text, for sets of equal size."""
+    total = _count(text, context, _least(text), "two held-out sequences")
+    size = max(total, num_sets) if most == ALL else num_sets * min(most, max(total // num_sets, 1))
+    return text.tokens.sequences(np.arange(size) * total // size, context)
+
+
+def _count(text: Text, context: int, least: int, needed: str) -> int:
+    """The number of sequences; raises ValueError if there are fewer than `least`."""
+    tally, count = text.tokens.tally, text.tokens.num_sequences(context)
+    if count < least and tally.too_long > tally.kept:
+        raise ValueError(
+            f"{tally.longest_place} has at least {tally.longest:,} tokens, and {tally.too_long:,} "
+            f"record(s) in all exceed --context {context}, which leaves too few; give a larger one, "
+            f"or none"
+        )
+    if count < least and tally.unanswered > tally.kept:
+        raise ValueError(
+            f"{tally.unanswered:,} record(s) of {text.name} have no answer, which leaves too few; "
+            f"--loss-on all trains on every token"
+        )
+    if text.tokens.is_packed and tally.kept < least:
+        raise ValueError(f"{text.name} has {tally.kept} usable record(s), too few for {needed}")
+    if count < least:
+        raise ValueError(
+            f"{text.name} is shorter than {needed}: it has {text.tokens.total:,} tokens, and a "
+            f"sequence takes {context + 1:,}; use more text or a smaller --context"
+        )
+    return count

@@ -1,0 +1,361 @@
+"""The fine-tuning task, built on the public task interface."""
+
+import dataclasses
+import functools
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jaxtyping import PyTree
+from rich.filesize import decimal
+
+from gossip_jax.finetune import (
+    export,
+    llama,
+    lora,
+    loss,
+    packing,
+    readers,
+    remat,
+    sampling,
+    splits,
+    stopping,
+    template,
+    weights,
+)
+from gossip_jax.finetune.examples import Encoder
+from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune.packing import Packed
+from gossip_jax.finetune.settings import (
+    DEFAULT_STEPS,
+    DEFAULT_WARMUP,
+    IN_4_BITS,
+    FinetuneConfig,
+    from_keywords,
+)
+from gossip_jax.finetune.token_cache import HoldOut
+from gossip_jax.finetune.tokenizer import Tokenizer
+from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.tasks.records.reader import Source
+from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util import memory, progress
+from gossip_jax.runner.util.cli import DoesNotFitError
+
+LOSS = Metric(
+    name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
+)
+
+_HELD_OUT_SEQUENCES = 16  # for validation, and for the test, if they come from the training data
+_MEASURING_CONTEXT = 4096  # with which the data is read to find the context that suits it
+_PIPED_CONTEXT = 256  # a pipe can be read only once
+_PROMPT_TOKENS = 16  # of the held-out text, if there is no prompt
+
+
+def finetune(
+    model: str,
+    *,
+    revision: str = "",
+    lora_targets: str = FinetuneConfig.lora_targets,
+    eval_file: str = "",
+    prompt: str = "",
+    adapter: str = "",
+    chat_template: str = "",
+    chat_template_text: str = "",
+    chat_date: str = "",
+    split: str = "",
+    worker_texts: str = "",
+    **settings: Any,
+) -> Task:
+    """Returns the task of fine-tuning a pretrained model on the run's `text_file`.
+
+    The named settings are those that `--task-args` must pass as text, even if they look like numbers.
+
+    Args:
+      model: a Hugging Face name or a local folder.
+      revision: see `FinetuneConfig`.
+      lora_targets: see `FinetuneConfig`.
+      eval_file: see `FinetuneConfig`.
+      prompt: see `FinetuneConfig`.
+      adapter: see `FinetuneConfig`.
+      chat_template: see `FinetuneConfig`.
+      chat_template_text: see `FinetuneConfig`.
+      chat_date: see `FinetuneConfig`.
+      split: see `FinetuneConfig`.
+      worker_texts: see `FinetuneConfig`.
+      settings: the other fields of `FinetuneConfig`.
+
+    Raises:
+      ValueError: the model is not found or not supported, or a setting is invalid.
+    """
+    texts = {
+        "revision": revision,
+        "lora_targets": lora_targets,
+        "eval_file": eval_file,
+        "prompt": prompt,
+        "adapter": adapter,
+        "chat_template": chat_template,
+        "chat_template_text": chat_template_text,
+        "chat_date": chat_date,
+        "split": split,
+        "worker_texts": worker_texts,
+    }
+    config = from_keywords(texts | settings)
+    return Finetuning(Pretrained(model, revision or None), config).task()
+
+
+class Finetuning:
+    """The functions of the task.
+
+    The frozen parameters are the pretrained weights. The trained parameters are LoRA adapters or,
+    without LoRA, a float32 copy of the weights.
+    """
+
+    def __init__(self, base: Pretrained, config: FinetuneConfig):
+        config.check()
+        limit = base.architecture.max_position_embeddings
+        for flag, length in (("--context", config.context), ("--sample-tokens", config.sample_tokens)):
+            if isinstance(length, int) and length > limit:
+                raise ValueError(
+                    f"{flag} {length} exceeds the model's max_position_embeddings, {limit}"
+                )
+        self.base, self.config = base, with_template_text(config)
+        self.lora = lora.configured(config, base.architecture)
+        if self.lora is None and (config.base_bits or base.is_quantised):
+            remedy = "leave out --base-bits" if self._quantises else "give the unquantised model"
+            raise ValueError(f"--lora-rank 0 cannot train weights in 4 bits: use LoRA, or {remedy}")
+        self._held_out: np.ndarray | Packed | None = None  # a sequence, for the sample
+        self.has_chats = False
+
+    @functools.cached_property
+    def encoder(self) -> Encoder:
+        """The tokenizer and the chat template."""
+        config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
+        chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
+        if config.literal_reader:
+            tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
+        longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
+        context = longest if config.context == "auto" else config.context
+        return Encoder(tokenizer, chat, context, config.loss_on == "all", config.literal_reader)
+
+    @property
+    def _quantises(self) -> bool:
+        """Whether the projections are converted to 4 bits while they are loaded."""
+        described = self.base.architecture if self.config.legacy_weights else self.base
+        return bool(self.config.base_bits) and not described.is_quantised
+
+    def _eval_sequences(self, has_held_out: bool) -> int:
+        if (given := self.config.eval_sequences) == "auto":
+            return splits.ALL if has_held_out else _HELD_OUT_SEQUENCES
+        return splits.ALL if given == "all" else given
+
+    def unlearnable(self) -> list[str]:
+        """Returns the tokens that end answers, but that LoRA cannot learn. It reads the weights."""
+        if self.lora is None or not self.has_chats:
+            return []
+        checkpoint = weights.Checkpoint(self.base.folder, self.base.architecture)
+        found = stopping.indistinct(checkpoint, stopping.tokens(self.encoder))
+        return [self.encoder.tokenizer.decode([token], keep_special=True) for token in found]
+
+    def task(self) -> Task:
+        """Returns the task, with AdamW at the usual learning rate for LoRA or for full fine-tuning."""
+        return Task(
+            name="finetune",
+            data=self.data,
+            frozen=self.frozen,
+            init=self.init,
+            loss=self.loss,
+            score=self.score,
+            count=loss.num_counted,
+            metrics=(LOSS,),
+            sample=self.sample if self.config.sample_tokens else None,
+            export=self.export,
+            eval_batch_size=1,
+            stacked=lambda params: {name: name == "layers" for name in params},
+            outputs_first=None if self.config.legacy_weights else _outputs_first,
+            defaults={
+                "optimizer": "adamw",
+                "learning_rate": 2e-5 if self.lora is None else 2e-4,
+                "schedule": "constant",  # so that --resume can add steps
+                "warmup": DEFAULT_WARMUP,
+                "clip": 1.0,
+                "steps": DEFAULT_STEPS,
+            },
+        )
+
+    def data(
+        self,
+        text_file: Path | None = None,
+        text_encoding: str | None = None,
+        text_field: str | None = None,
+    ) -> Dataset:
+        """Tokenises the data, unless it is cached, and splits it."""
+        return self.split(self.read(text_file, text_encoding, text_field))
+
+    def read(self, text_file: Path | None, encoding: str | None, field: str | None) -> splits.Texts:
+        """Returns the tokens of the training data and of the held-out data, and settles the context."""
+        if text_file is None:
+            raise ValueError("fine-tuning needs --text-file, the data to train on")
+        config = self.config
+        source = Source(
+            Path(text_file),
+            encoding,
+            field,
+            is_legacy=config.legacy_reader,
+            is_literal=config.literal_reader,
+            train_split=config.split,
+            keeps_padding=config.padded_reader,
+        )
+        eval_file = Path(config.eval_file) if config.eval_file else None
+        hold_out = HoldOut(self._eval_sequences(False), least=1 if config.shared_held_out else 2)
+        if config.context != "auto":
+            return splits.read(source, eval_file, self.encoder, hold_out)
+        limit = self.base.architecture.max_position_embeddings
+        if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
+            context, whose = _PIPED_CONTEXT, "the default --context of a pipe"
+        else:
+            context = splits.suitable_context(source, eval_file, self.encoder, hold_out)
+            whose = "the model's context"
+        self.config = dataclasses.replace(config, context=min(context, limit))
+        vars(self).pop("encoder", None)
+        texts = splits.read(source, eval_file, self.encoder, hold_out)
+        splits.require_fit(texts, self.encoder.context, whose)
+        return texts
+
+    def split(self, texts: splits.Texts) -> Dataset:
+        """Returns the training stream, the validation set and the test set."""
+        config, most = self.config, self._eval_sequences(bool(texts.held_out))
+        dataset = splits.split(
+            texts, self.encoder.context, most, config.literal_reader, config.shared_held_out
+        )
+        self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
+        self.has_chats = texts.train.tokens.tally.chats > 0
+        stream = dataclasses.replace(dataset.train, texts=readers.decode(self.config.worker_texts))
+        return dataclasses.replace(dataset, train=stream)
+
+    def frozen(self, memory_limit: int | None = None) -> PyTree:
+        """Loads the pretrained weights. Raises ValueError if they are damaged or cannot fit."""
+        checkpoint, limit = self.base.checkpoint, memory_limit or memory.host_limit()
+        if (needed := checkpoint.num_bytes(self._quantises)) > limit:
+            least = checkpoint.num_bytes(quantise=True)
+            is_shared = limit < memory.host_limit()
+            whom = " to this one of the machine's processes" * is_shared
+            raise DoesNotFitError(
+                f"out of memory: the pretrained weights need {decimal(needed)} on the host, and "
+                f"{decimal(int(limit))} are available{whom}; use a smaller model"
+                + ", or fewer processes, since each holds a copy" * is_shared
+                + f", or {IN_4_BITS}, which needs {decimal(least)}" * (least < limit)
+            )
+        if self.config.base_bits and not (self._quantises or self.base.is_quantised):
+            progress.warn("--base-bits has had no effect in this run, which continues as it began")
+        return checkpoint.load(self._quantises)
+
+    def init(self, key: Array, frozen: Any) -> Any:
+        """Returns trained parameters with which the model equals the pretrained one."""
+        if self.lora is None:
+            return jax.tree.map(lambda weight: llama.cast(weight, jnp.float32), frozen)
+        return self.lora.init(self.base.architecture, key)
+
+    def loss(self, params: Any, batch: Array | Packed, frozen: Any) -> Array:
+        """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
+        dtype, recomputes = llama.compute_type(self.config.dtype), self.config.remat
+        if recomputes is None:
+            tokens = batch.tokens if isinstance(batch, Packed) else batch
+            stored = remat.activation_bytes(self.base.architecture, tokens.size, dtype)
+            recomputes = remat.is_needed(stored, params, frozen)
+        return loss.mean_loss(self._model(dtype, recomputes), self._variables(params, frozen), batch)
+
+    def score(self, params: Any, batch: Array | Packed, frozen: Any) -> dict[str, Array]:
+        """The same in float32, so that it equals the loss of the exported model."""
+        with jax.default_matmul_precision("float32"):
+            mean = loss.mean_loss(self._model("float32"), self._variables(params, frozen), batch)
+        return {LOSS.name: mean}
+
+    def sample(self, params: Any, key: Array, frozen: Any) -> str:
+        """The prompt and its continuation, up to an end-of-sequence token."""
+        tokenizer, prompt = self.encoder.tokenizer, self._prompt()
+        model, variables = self._model("float32"), self._variables(params, frozen)
+        tokens = np.array(prompt, np.int32)
+        new = sampling.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
+        ends = {*tokenizer.end, *self.base.architecture.eos_token_ids, *stopping.tokens(self.encoder)}
+        length = next((index for index, token in enumerate(new) if token in ends), len(new))
+        return tokenizer.decode(prompt + new[:length])
+
+    def export(
+        self,
+        params: Any,
+        folder: Path,
+        merge: bool = False,
+        dtype: str = "float32",
+        merge_into: str = "",
+    ) -> None:
+        """Writes a PEFT adapter or, with `merge`, `merge_into` or without LoRA, a whole model."""
+        if self.lora is None:
+            if merge_into:
+                raise ValueError("--merge-into needs an adapter, and this run trained all weights")
+            export.write_full(self.base, params, folder, dtype)
+        elif merge_into:
+            original = export.original_of(self.base, merge_into)
+            export.write_merged(self.base, self.lora, params, folder, dtype, into=original)
+        elif merge:
+            export.write_merged(self.base, self.lora, params, folder, dtype, self._quantises)
+            if self._quantises or self.base.is_quantised:
+                original = "original" if self._quantises else "UNQUANTISED_MODEL"
+                progress.warn(
+                    f"merged the adapter into the 4-bit weights that it was trained on. The result has "
+                    f"the run's loss, but quantising it again can round the tuning away: for a model "
+                    f"that will be quantised, use --merge-into {original}"
+                )
+        else:
+            export.write_adapter(self.base, self.lora, params, folder, dtype)
+            if self.base.is_local:
+                progress.note(
+                    f"the adapter names its base {self.base.folder.name}, without its path: load it "
+                    f"from the folder that holds that, or with PeftModel.from_pretrained(base, adapter)"
+                )
+            if self._quantises:
+                progress.note(
+                    "the adapter was trained on a 4-bit base: load it with quantization_config="
+                    'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
+                )
+            elif self.base.is_quantised:
+                progress.note("the adapter's base is stored in 4 bits: load it in PEFT without a dtype")
+        export.write_as_trained(self.base, self.encoder, self.config.chat_template_text, folder)
+
+    def _prompt(self) -> list[int]:
+        """The user's prompt, in the form of the data; or else a held-out one."""
+        tokenizer, text, held_out = self.encoder.tokenizer, self.config.prompt, self._held_out
+        if text and self.has_chats:
+            asked = self.encoder.template.render(
+                [{"role": "user", "content": text}], {}, to_answer=True
+            )
+            return tokenizer.encode(asked)[-self.encoder.context :]
+        if (given := tokenizer.encode(text)[-self.encoder.context :]) or held_out is None:
+            return tokenizer.started(given)
+        if not isinstance(held_out, Packed):
+            return held_out[:_PROMPT_TOKENS].tolist()
+        tokens, counts = packing.first_example(held_out)
+        return tokens[: _PROMPT_TOKENS if self.encoder.counts_all else counts.argmax()].tolist()
+
+    def _model(self, dtype: str, recomputes: bool = False) -> llama.Llama:
+        scale = 1.0 if self.lora is None else self.lora.scale
+        return llama.Llama(self.base.architecture, jnp.dtype(dtype), scale, recomputes)
+
+    def _variables(self, params: Any, frozen: Any) -> dict[str, Any]:
+        return {"params": params} if self.lora is None else {"params": frozen, "lora": params}
+
+
+def _outputs_first(params: PyTree) -> dict[str, bool]:
+    """Marks all weights but the embedding, whose first axis holds its inputs, the tokens."""
+    return {name: name != "embed_tokens" for name in params}
+
+
+def with_template_text(config: FinetuneConfig) -> FinetuneConfig:
+    """Replaces the path of a chat template by its text. Raises ValueError if it cannot be read."""
+    if not config.chat_template:
+        return config
+    text = template.read_file(Path(config.chat_template))
+    return dataclasses.replace(config, chat_template="", chat_template_text=text)

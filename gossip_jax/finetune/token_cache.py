@@ -1,0 +1,212 @@
+"""Tokenises data once into a file, and reads sequences from it through a memory map."""
+
+import contextlib
+import dataclasses
+import fcntl
+import hashlib
+import itertools
+import json
+import mmap
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from stat import S_ISREG
+from typing import BinaryIO, NamedTuple
+
+import numpy as np
+
+from gossip_jax.finetune import holdout, packing
+from gossip_jax.finetune.examples import Encoder, Tally
+from gossip_jax.runner.tasks import paths
+from gossip_jax.runner.tasks.records import reader
+from gossip_jax.runner.tasks.records.formats import Document
+from gossip_jax.runner.tasks.records.reader import Reading, Source
+from gossip_jax.runner.util import cache, progress
+
+_FORMAT = 4  # part of the cache key: raise it when the same data would give other tokens
+_DIGEST = hashlib.sha256().digest_size
+_QUIET_TOKENS = 10**5  # fewer need no report of progress
+_LENGTH = 8  # bytes that say where the tokens end
+
+_uncached: dict[str, "Tokens"] = {}  # for the life of the process, since a pipe can be read only once
+
+
+class Tokens:
+    """A file of tokens, their description in JSON, and a checksum. It may be deleted once it is open.
+
+    Plain text is one run of tokens. Examples are stored as packed sequences.
+
+    Attributes:
+      sha256: identifies the tokens.
+      total: their number, without padding.
+      counted: how many of them count in the loss.
+      reading: what they were read from.
+      tally: what became of the records, if they are examples.
+      packed_by: identifies the encoder of examples; None for plain text.
+      held_out: the numbers of validation and test sequences at the end, if records were held out.
+
+    Raises:
+      ValueError: the file is damaged.
+    """
+
+    def __init__(self, file: BinaryIO):
+        size = os.fstat(file.fileno()).st_size - _DIGEST
+        if size < _LENGTH or _digest(file, size) != file.read():
+            raise ValueError("the token file is damaged")
+        self._map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        end = int.from_bytes(self._map[size - _LENGTH : size])
+        about = json.loads(self._map[end : size - _LENGTH])
+        self.sha256: str = about["sha256"]
+        self.total: int = about["total"]
+        self.counted: int = about["counted"]
+        self.packed_by: str | None = about["packed_by"]
+        self.held_out: list[int] = about["held_out"]
+        self.reading, self.tally = Reading(**about["reading"]), Tally(**about["tally"])
+        dtype = np.dtype(about["dtype"])
+        self._tokens = np.frombuffer(self._map, dtype, end // dtype.itemsize)
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether the data are whole examples, and not plain text."""
+        return self.packed_by is not None
+
+    def num_sequences(self, context: int) -> int:
+        """How many sequences of `context` + 1 tokens there are; in plain text neighbours share one."""
+        return (
+            len(self._tokens) // (context + 1) if self.is_packed else max(self.total - 1, 0) // context
+        )
+
+    def sequences(self, numbers: np.ndarray, context: int) -> np.ndarray | packing.Packed:
+        """From sequence numbers, int [...], to int32 [..., context + 1], or to packed sequences."""
+        read, stride = np.empty((numbers.size, context + 1), np.uint32), context + self.is_packed
+        for row, number in zip(read, numbers.ravel().tolist(), strict=True):
+            row[:] = self._tokens[number * stride : number * stride + context + 1]
+            # Mapped pages count as resident memory, which would grow to the size of the file.
+            self._map.madvise(mmap.MADV_DONTNEED)
+        read = read.reshape(*numbers.shape, context + 1)
+        return packing.unpack(read) if self.is_packed else read.view(np.int32)
+
+
+class HoldOut(NamedTuple):
+    """How much of examples is set apart for validation and test."""
+
+    most: int  # sequences for each
+    least: int  # records for both
+
+
+def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) -> Tokens:
+    """Returns the tokens of data, from the user's cache if they are there and undamaged.
+
+    Raises:
+      ValueError: the data is invalid.
+      OSError: it cannot be read, or the tokens cannot be written.
+    """
+    path, directory = source.path, cache.directory("tokens")
+    with reader.errors_named():
+        # Named after the path, so that the tokens of an edited text replace the old ones.
+        name = _key(
+            [os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum, bool(hold_out)]
+        )
+        version = _key([versions(path), source.without and versions(source.without)])
+    packed_by = None, _key([encoder.identity, hold_out])
+    if directory is None or not (path.is_file() or path.is_dir()):
+        if (key := _key([name, version])) not in _uncached or _uncached[key].packed_by not in packed_by:
+            with tempfile.TemporaryFile() as file:
+                _uncached[key] = _write(source, encoder, hold_out, file)
+        return _uncached[key]
+    cached = directory / f"{name}-{version}.tokens"
+    with _locked(directory / f"{name}.lock"):
+        with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
+            if (tokens := Tokens(file)).packed_by in packed_by:
+                return tokens
+        for stale in directory.glob(f"{name}-*"):
+            stale.unlink(missing_ok=True)
+        partial = cached.with_suffix(".partial")
+        try:
+            with partial.open("w+b") as file:
+                tokens = _write(source, encoder, hold_out, file)
+            partial.replace(cached)
+        finally:
+            partial.unlink(missing_ok=True)
+        return tokens
+
+
+def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: BinaryIO) -> Tokens:
+    reading, tally, held_out = Reading(), Tally(), list[int]()
+    rest = reader.read(source, reading)
+    records = itertools.chain([first := next(rest)], rest)
+    if is_plain := isinstance(first, Document):
+        documents = (record.pieces for record in records if isinstance(record, Document))
+        pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_legacy)
+    else:
+        examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
+        pieces = packing.pack(examples, encoder.context + 1)
+        if hold_out:
+            pieces = holdout.pack(examples, encoder.context + 1, *hold_out, held_out)
+    digest, total, counted, report = hashlib.sha256(), 0, 0, progress.Reporter()
+    for piece in pieces:
+        digest.update(piece.data)
+        _append(file, piece.tobytes())
+        packed = None if is_plain else packing.unpack(piece)
+        total += len(piece) if packed is None else int(np.count_nonzero(packed.segments))
+        counted += len(piece) if packed is None else int(packed.counts.sum())
+        if total > _QUIET_TOKENS:
+            report(f"tokenising: {reading.records:,} records, {total:,} tokens")
+    about = {
+        "sha256": digest.hexdigest(),
+        "total": total,
+        "counted": counted,
+        "packed_by": None if is_plain else _key([encoder.identity, hold_out]),
+        "held_out": held_out,
+        "dtype": (encoder.tokenizer.dtype if is_plain else packing.DTYPE).str,
+        "reading": dataclasses.asdict(reading),
+        "tally": dataclasses.asdict(tally),
+    }
+    digest.update(trailer := json.dumps(about).encode() + file.tell().to_bytes(_LENGTH))
+    _append(file, trailer + digest.digest())
+    return Tokens(file)
+
+
+def _append(file: BinaryIO, data: bytes) -> None:
+    try:
+        file.write(data)
+        file.flush()
+    except OSError as error:
+        raise OSError(
+            f"the tokens cannot be written to the cache: {error.strerror}; XDG_CACHE_HOME moves it"
+        ) from error
+
+
+def _digest(file: BinaryIO, size: int) -> bytes:
+    """The SHA-256 of the first `size` bytes; leaves the file at that position."""
+    digest = hashlib.sha256()
+    file.seek(0)
+    for start in range(0, size, 2**20):
+        digest.update(file.read(min(2**20, size - start)))
+    return digest.digest()
+
+
+def versions(path: Path) -> list[tuple[object, ...]]:
+    """What changes when a file of the text is edited or replaced, or is read in another way."""
+    files = paths.files(path) if path.is_dir() else [path]
+    stats = {os.fsdecode(file.resolve()): file.stat() for file in files}
+    return [
+        (_FORMAT, name, one.st_size, one.st_mtime_ns, one.st_ctime_ns)
+        if S_ISREG(one.st_mode)
+        else (name, one.st_ino)
+        for name, one in stats.items()
+    ]
+
+
+def _key(content: object) -> str:
+    return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:20]
+
+
+@contextlib.contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    """Makes the processes of one machine wait while the first of them tokenises."""
+    with path.open("a") as file:
+        with contextlib.suppress(OSError):  # some network file systems have no locks
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield

@@ -1,0 +1,195 @@
+"""A model's tokenizer, for documents of any length."""
+
+import functools
+import hashlib
+import itertools
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import tokenizers
+
+from gossip_jax.finetune import hub
+from gossip_jax.finetune.architecture import Architecture
+from gossip_jax.runner.util.files import brief
+
+_CONFIG = "tokenizer_config.json"
+_FLAGS = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
+_PIECE = 8192  # characters encoded in one call
+_LAST_TOKENS = 8  # white space may follow the end-of-sequence token of a text
+_BATCH = 32  # pieces encoded in parallel
+# Greedy, so they find the last place: a single space between two words, or else a line break.
+_BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
+_BETWEEN_LINES = re.compile(r".*\S\n(?=\S)", re.DOTALL)
+# Put before a piece that starts at a space, and then dropped. SentencePiece tokenizers would
+# otherwise take the piece for the start of a text and add a second space.
+_LEAD = "a"
+
+
+class _Piece(NamedTuple):
+    text: str
+    is_first: bool
+    is_last: bool
+
+    @property
+    def needs_lead(self) -> bool:
+        return not self.is_first and self.text.startswith(" ")
+
+
+class Tokenizer:
+    """Wraps tokenizer.json.
+
+    Attributes:
+      start: the tokens that the tokenizer puts before a text, such as Llama's BOS.
+      end: the end-of-sequence token, if the model has one.
+      dtype: the smallest type that holds a token.
+      checksum: identifies the mapping from documents to tokens.
+      markers: the added tokens and `end`, which no ordinary text is spelt with.
+      changes: by file, the entries that an export needs for transformers to give the same tokens.
+
+    Raises:
+      ValueError: tokenizer.json is missing, damaged, or has more tokens than the model.
+    """
+
+    def __init__(self, folder: Path, architecture: Architecture, is_literal: bool = False):
+        """With `is_literal`, tokenizer_config.json changes no token, as in version 0.4."""
+        path = folder / "tokenizer.json"
+        if not path.exists():
+            raise ValueError(
+                f"the model in {folder} has no tokenizer.json; `save_pretrained` of a transformers "
+                f"tokenizer writes one"
+            )
+        stored = hub.read_json(path)
+        config = hub.read_json(folder / _CONFIG) if (folder / _CONFIG).exists() else {}
+        try:
+            self.changes = {path.name: {} if is_literal else _as_configured(stored, config)}
+        except (KeyError, TypeError, AttributeError, ValueError) as error:
+            raise ValueError(f"{path} or its {_CONFIG} is damaged: {brief(error)}") from error
+        stored |= self.changes[path.name]
+        if _is_llama(config) and "Metaspace" not in str(stored.get("pre_tokenizer")):
+            self.changes[_CONFIG] = {
+                "tokenizer_class": "PreTrainedTokenizerFast"
+            }  # which changes nothing
+        # Some files were saved with truncation or padding switched on.
+        content = json.dumps(stored | {"truncation": None, "padding": None})
+        try:
+            self._tokenizer = tokenizers.Tokenizer.from_str(content)
+        except Exception as error:  # tokenizers raises plain Exception
+            raise ValueError(f"{path} is damaged: {brief(error)}") from error
+        self._path, self._vocab_size = path, architecture.vocab_size
+        marked, plain = self._tokenizer.encode(_LEAD).ids, self.encode(_LEAD)
+        self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
+        self.end = self._end_of_sequence(config) or list(architecture.eos_token_ids[:1])
+        self._added = self._tokenizer.get_added_tokens_decoder()
+        self.markers = {*self._added, *self.end}
+        self.dtype = np.dtype("<u2" if architecture.vocab_size <= 2**16 else "<u4")
+        settings = repr((self.start, self.end, architecture.vocab_size))
+        self.checksum = hashlib.sha256((content + settings).encode()).hexdigest()
+
+    def encode(self, text: str) -> list[int]:
+        """The tokens of a short text, without `start` and `end`."""
+        return self._checked(self._tokenizer.encode(text, add_special_tokens=False).ids)
+
+    def encode_all(self, texts: list[str]) -> list[list[int]]:
+        """Like `encode`, for several texts in parallel."""
+        encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
+        return [self._checked(encoding.ids) for encoding in encodings]
+
+    def decode(self, tokens: Sequence[int], keep_special: bool = False) -> str:
+        """The text of tokens, by default without special tokens."""
+        return self._tokenizer.decode(list(tokens), skip_special_tokens=not keep_special)
+
+    def started(self, tokens: list[int]) -> list[int]:
+        """The tokens of a text after `start`, unless they begin with it already."""
+        return tokens if tokens[: len(self.start)] == self.start else self.start + tokens
+
+    def ending(self, text: str, tokens: list[int]) -> list[int]:
+        """What must follow the tokens of a text: `end`, unless the text ends with it already."""
+        has_end = any(
+            token in tokens[-_LAST_TOKENS:]
+            and text.rstrip().endswith(self._tokenizer.id_to_token(token) or "")
+            for token in self.end
+        )
+        return [] if has_end else self.end
+
+    @functools.cached_property
+    def special(self) -> re.Pattern[str]:
+        """Matches the text of any special token."""
+        texts = {one.content for one in self._added.values() if one.special}
+        texts |= {*filter(None, map(self._tokenizer.id_to_token, self.end))}
+        return re.compile("|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)")
+
+    def encode_documents(
+        self, documents: Iterable[Iterable[str]], always_enclose: bool = False
+    ) -> Iterator[np.ndarray]:
+        """Yields the tokens of documents, each between `start` and `end`, in bounded memory.
+
+        Args:
+          documents: each as consecutive parts of its text, which may be split anywhere.
+          always_enclose: add `start` and `end` even to a document that has them, as version 0.3 did.
+        """
+        pieces = itertools.chain.from_iterable(map(_pieces, documents))
+        lead = len(self.encode(_LEAD))
+        while batch := list(itertools.islice(pieces, _BATCH)):
+            texts = [_LEAD * piece.needs_lead + piece.text for piece in batch]
+            tokens = []
+            for piece, encoded in zip(batch, self.encode_all(texts), strict=True):
+                own = encoded[lead * piece.needs_lead :]
+                if piece.is_first:
+                    own = self.start + own if always_enclose else self.started(own)
+                if piece.is_last:
+                    own += self.end if always_enclose else self.ending(piece.text, own)
+                tokens += own
+            yield np.array(self._checked(tokens), self.dtype)
+
+    def _checked(self, tokens: list[int]) -> list[int]:
+        if (largest := max(tokens, default=0)) >= self._vocab_size:
+            raise ValueError(
+                f"{self._path} does not match the model: it gives token {largest}, but vocab_size is "
+                f"{self._vocab_size}"
+            )
+        return tokens
+
+    def _end_of_sequence(self, config: dict[str, Any]) -> list[int]:
+        """The tokenizer's EOS token. The config of a chat model lists several."""
+        token = config.get("eos_token")
+        token = token.get("content") if isinstance(token, dict) else token
+        found = self._tokenizer.token_to_id(token) if isinstance(token, str) else None
+        return [] if found is None else [found]
+
+
+def _is_llama(config: dict[str, Any]) -> bool:
+    return str(config.get("tokenizer_class")).startswith("LlamaTokenizer")
+
+
+def _as_configured(stored: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
+    """Returns the entries of tokenizer.json that transformers replaces, given tokenizer_config.json."""
+    added = {one["id"]: one for one in stored.get("added_tokens", [])}
+    for number, one in (config.get("added_tokens_decoder") or {}).items():
+        added[int(number)] = _FLAGS | added.get(int(number), {}) | one | {"id": int(number)}
+    found: dict[str, Any] = {"added_tokens": [added[number] for number in sorted(added)]}
+    if _is_llama(config) and "▁" in f"{stored.get('normalizer')}{stored.get('pre_tokenizer')}":
+        scheme = "always" if config.get("legacy") else "first"
+        scheme = "never" if config.get("add_prefix_space") is False else scheme
+        spaces = {"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": False}
+        found |= {"normalizer": None, "pre_tokenizer": spaces}
+    return {key: value for key, value in found.items() if value != stored.get(key)}
+
+
+def _pieces(parts: Iterable[str]) -> Iterator[_Piece]:
+    """Splits a document, if possible between words, where no token spans the split."""
+    text, is_first = "", True
+    for part in parts:
+        text, start = text + part, 0
+        while len(text) - start > _PIECE:
+            limit = start + _PIECE
+            found = _BETWEEN_WORDS.match(text, start, limit) or _BETWEEN_LINES.match(text, start, limit)
+            end = found.end() if found else limit
+            yield _Piece(text[start:end], is_first, False)
+            start, is_first = end, False
+        text = text[start:]
+    if text:
+        yield _Piece(text, is_first, True)

@@ -1,0 +1,368 @@
+"""Reads and writes Hugging Face safetensors checkpoints, in one file or sharded."""
+
+import contextlib
+import dataclasses
+import hashlib
+import itertools
+import json
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax.numpy as jnp
+import numpy as np
+import safetensors
+import safetensors.numpy
+from flax import traverse_util
+
+from gossip_jax.finetune import bnb, hub, llama, nf4
+from gossip_jax.finetune.architecture import Architecture
+from gossip_jax.runner.tasks import paths
+from gossip_jax.runner.util import cache, progress
+
+SINGLE = "model.safetensors"
+INDEX = "model.safetensors.index.json"
+SHARD_BYTES = 2 * 10**9
+HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
+
+_DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
+_ALIGNMENT = 64  # bytes: JAX uses a host array that is aligned like this on CPU without a copy
+_PIECE_BYTES = 2**24  # of a tensor that are read at once, since reading takes three times their memory
+
+
+class Tensor(NamedTuple):
+    """Where a tensor of a checkpoint is, and what it holds."""
+
+    file: Path
+    shape: tuple[int, ...]
+    dtype: str  # as safetensors names it
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in memory."""
+        return math.prod(self.shape) * _DTYPES[self.dtype].itemsize
+
+
+class Checkpoint:
+    """The weight files of a model. Opening checks their headers.
+
+    If the config ties the output layer to the embedding but the files hold a different one, that one
+    is used, as in transformers 5.
+
+    Attributes:
+      tensors: those that the model uses, by their Hugging Face names. One that is stored in NF4 is
+        described as `read` returns it.
+
+    Raises:
+      ValueError: a file is missing or damaged, or the tensors do not match the architecture.
+    """
+
+    def __init__(self, folder: Path, architecture: Architecture):
+        self._folder = folder
+        self._architecture = architecture
+        self._files = _weight_files(folder)
+        self._stored = {name: tensor for file in self._files for name, tensor in header(file).items()}
+        self._packed = {
+            name
+            for name in self._stored
+            if architecture.is_quantised and name + bnb.STATE in self._stored
+        }
+        parts = {name + suffix for name in self._packed for suffix in bnb.SUFFIXES}
+        found = {name: tensor for name, tensor in self._stored.items() if name not in parts}
+        for name in sorted(self._packed):
+            with self._reading(name):
+                found[name] = Tensor(found[name].file, bnb.shape_of(self._raw(name + bnb.STATE)), "F32")
+        self.tensors = self._matching(found)
+        if HEAD in found and HEAD not in self.tensors:
+            self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
+            tied, self.tensors = self.tensors, self._matching(found)
+            if np.array_equal(self.read(HEAD), self.read(EMBEDDING)):
+                self._architecture, self.tensors = architecture, tied
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The type of the model: that of its embedding."""
+        return _DTYPES[self.tensors[EMBEDDING].dtype]
+
+    @property
+    def is_quantised(self) -> bool:
+        """Whether any weight is stored in NF4. The config may say so of weights that are not."""
+        return bool(self._packed)
+
+    def read(self, name: str, quantise: bool = False) -> np.ndarray:
+        """One tensor with the values that `load` gives it; raises ValueError if it is damaged.
+
+        It has its stored type, or float32 if it is in 4 bits.
+        """
+        if self._in_4_bits(name, quantise):
+            return self._quantised(name).to_float32(self.tensors[name].shape)
+        tensor = self.tensors[name]
+        return self._fill(np.empty(tensor.shape, _DTYPES[tensor.dtype]), name)
+
+    def num_bytes(self, quantise: bool = False) -> int:
+        """The least memory that the result of `load` takes."""
+        return sum(
+            nf4.num_blocks(one.shape) * (nf4.BLOCK // 2 + 4)
+            if self._in_4_bits(name, quantise)
+            else one.nbytes
+            for name, one in self.tensors.items()
+        )
+
+    def load(self, quantise: bool = False) -> Any:
+        """The "params" collection of `llama.Llama`: host arrays in their stored types.
+
+        bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
+        to NF4, one at a time, unless the model was saved in NF4.
+        """
+        loaded, report, counter = {}, progress.Reporter(), itertools.count(1)
+
+        def count() -> None:
+            report(
+                f"loaded {next(counter):,} of {len(self.tensors):,} tensors"
+                + ", quantising to 4 bits" * quantise
+            )
+
+        def stacked(names: list[str]) -> np.ndarray:
+            dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
+            shape = len(names), *self.tensors[names[0]].shape
+            array = _aligned_zeros(shape, dtypes.pop() if len(dtypes) == 1 else _DTYPES["F32"])
+            for row, name in enumerate(names):
+                self._fill(array[row], name)
+                count()
+            return array.view(np.uint16) if array.dtype == _DTYPES["BF16"] else array
+
+        for path, leaf in _flat_shapes(self._architecture).items():
+            names, module = names_of(path, leaf.shape), path[:-1]
+            wide = [name for name in names if not self._in_4_bits(name, quantise)]
+            if wide == names or leaf.ndim < 3:  # a quantised output layer is widened once
+                loaded[path] = stacked(names).reshape(leaf.shape)
+                continue
+            blocks = nf4.num_blocks(leaf.shape[1:])
+            codes = _aligned_zeros((len(names), blocks * nf4.BLOCK // 2), np.dtype(np.uint8))
+            scales = _aligned_zeros((len(names), blocks), _DTYPES["F32"])
+            for layer, name in enumerate(names):
+                if name not in wide:
+                    codes[layer], scales[layer] = self._quantised(name)
+                    count()
+            loaded[*module, "codes"], loaded[*module, "scales"] = codes, scales
+            if wide:
+                rows = [wide.index(name) if name in wide else -1 for name in names]
+                loaded[*module, "row"] = np.array(rows, np.int32)
+                loaded[llama.UNQUANTISED, module[-1]] = stacked(wide)
+        return traverse_util.unflatten_dict(loaded)
+
+    def checksum(self) -> str:
+        """A digest of all bytes of the weight files. It is cached until one of them changes."""
+        name = f"weights-{hashlib.sha256(bytes(self._folder.resolve())).hexdigest()[:16]}"
+        key = paths.fingerprint(self._files)
+        return str(
+            cache.arrays(name, key, lambda: {"sha256": np.array([self._checksum()])})["sha256"][0]
+        )
+
+    def _checksum(self) -> str:
+        """Files from the Hub's cache are verified on the way."""
+        combined, report = hashlib.sha256(), progress.Reporter()
+        for file in self._files:
+            own, size = hashlib.sha256(), file.stat().st_size
+            with file.open("rb") as opened:
+                while piece := opened.read(2**20):
+                    own.update(piece)
+                    report(f"checksum of {file.name}: {opened.tell() / size:.0%}")
+            digest = own.hexdigest()
+            # The cache links each large file to a blob that is named after its SHA-256.
+            blob = file.readlink() if file.is_symlink() else file
+            is_cached = blob.parent.name == "blobs" and re.fullmatch("[0-9a-f]{64}", blob.name)
+            if is_cached and blob.name != digest:
+                raise _damaged(file, "its checksum differs from that on Hugging Face")
+            combined.update(digest.encode())
+        return combined.hexdigest()[:16]
+
+    def _fill(self, array: np.ndarray, name: str) -> np.ndarray:
+        """Reads a tensor into an array of its shape, and returns that."""
+        if name in self._packed:
+            array[...] = self.read(name)
+            return array
+        length = max(_PIECE_BYTES // array[0].nbytes, 1)
+        for start in range(0, len(array), length):
+            rows = slice(start, min(start + length, len(array)))
+            array[rows] = read(self.tensors[name].file, name, rows)
+        return array
+
+    def _in_4_bits(self, name: str, quantise: bool) -> bool:
+        return name in self._packed if self._packed else quantise and name.endswith("_proj.weight")
+
+    def _quantised(self, name: str) -> nf4.Quantised:
+        if name not in self._packed:
+            return nf4.quantise(self.read(name))
+        with self._reading(name):
+            return bnb.read(lambda suffix: self._raw(name + suffix))
+
+    def _raw(self, name: str) -> np.ndarray:
+        if name not in self._stored:
+            raise ValueError(f"{name} is missing")
+        return _unchecked(self._stored[name].file, name)
+
+    @contextlib.contextmanager
+    def _reading(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except ValueError as error:
+            raise ValueError(f"{self._stored[name].file}: {name} cannot be read: {error}") from error
+
+    def _matching(self, found: dict[str, Tensor]) -> dict[str, Tensor]:
+        problem = f"the weights in {self._folder} do not match {hub.CONFIG}"
+        if self._architecture.num_hidden_layers > len(found):
+            raise ValueError(f"{problem}: there are fewer tensors than layers")
+        used = {}
+        for path, leaf in _flat_shapes(self._architecture).items():
+            shape = leaf.shape[1:] if path[0] == "layers" else leaf.shape
+            for name in names_of(path, leaf.shape):
+                used[name] = require(found, name, shape, problem)
+        for name in sorted(found.keys() - used.keys()):
+            # Some checkpoints store a copy of a tied embedding, or the RoPE frequencies.
+            if name != HEAD and not name.endswith("rotary_emb.inv_freq"):
+                raise ValueError(f"{problem}: {name} is not part of such a model")
+        return used
+
+
+def read(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
+    """A tensor of a file, or some rows, in its stored type; raises ValueError if it is not finite."""
+    tensor = _unchecked(file, name, rows)
+    if not np.isfinite(tensor).all():
+        raise _damaged(file, f"{name} contains NaN or infinity")
+    return tensor
+
+
+def _unchecked(file: Path, name: str, rows: slice | None = None) -> np.ndarray:
+    # Opened for each tensor, because the pages of an open file count as resident memory.
+    with safetensors.safe_open(file, framework="numpy") as opened:
+        return opened.get_tensor(name) if rows is None else opened.get_slice(name)[rows]
+
+
+def require(found: Mapping[str, Tensor], name: str, shape: tuple[int, ...], problem: str) -> Tensor:
+    """Returns the float tensor of this name and shape, or raises ValueError with `problem`."""
+    if name not in found:
+        raise ValueError(f"{problem}: {name} is missing")
+    tensor = found[name]
+    if tensor.dtype not in _DTYPES:
+        raise ValueError(f"{tensor.file}: {name} has type {tensor.dtype}, not {' or '.join(_DTYPES)}")
+    if tensor.shape != shape:
+        raise ValueError(f"{problem}: {name} has shape {tensor.shape}, not {shape}")
+    return tensor
+
+
+def unstack(tree: Any) -> dict[str, np.ndarray]:
+    """The leaves of a collection of `llama.Llama` by their Hugging Face names, layer by layer."""
+    flat: Any = traverse_util.flatten_dict(tree)
+    tensors = {}
+    for path, leaf in flat.items():
+        tensors.update(zip(names_of(path, leaf.shape), _layers(path, leaf), strict=True))
+    return tensors
+
+
+def save(path: Path, tensors: Mapping[str, np.ndarray]) -> None:
+    """Writes one safetensors file that transformers accepts; raises OSError."""
+    contiguous = {name: np.ascontiguousarray(tensor) for name, tensor in tensors.items()}
+    try:
+        safetensors.numpy.save_file(contiguous, path, metadata={"format": "pt"})
+    except safetensors.SafetensorError as error:
+        raise OSError(f"{path} cannot be written: {error}") from error
+
+
+def save_sharded(
+    folder: Path,
+    sizes: Mapping[str, int],
+    tensor: Callable[[str], np.ndarray],
+    shard_bytes: int = SHARD_BYTES,
+) -> None:
+    """Writes a model's weights, holding one shard in memory at a time.
+
+    Args:
+      folder: where to write.
+      sizes: the bytes of each tensor, by name.
+      tensor: computes the tensor of a name.
+      shard_bytes: the limit of a file, which only a single larger tensor exceeds.
+    """
+    shards = list(_shards(sizes, shard_bytes))
+    files = {}
+    for number, names in enumerate(shards, 1):
+        file = SINGLE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+        save(folder / file, {name: tensor(name) for name in names})
+        files |= dict.fromkeys(names, file)
+    if len(shards) > 1:
+        index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": files}
+        (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+
+
+def _shards(sizes: Mapping[str, int], limit: int) -> Iterator[list[str]]:
+    names, total = [], 0
+    for name, size in sizes.items():
+        if names and total + size > limit:
+            yield names
+            names, total = [], 0
+        names.append(name)
+        total += size
+    yield names
+
+
+def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:
+    return traverse_util.flatten_dict(llama.weight_shapes(architecture))
+
+
+def names_of(path: tuple[str, ...], shape: tuple[int, ...]) -> list[str]:
+    """The Hugging Face names of a leaf: one for each layer if it is stacked."""
+    if path[0] == "layers":
+        return [".".join(("model.layers", str(layer), *path[1:])) for layer in range(shape[0])]
+    return [".".join(path if path[0] == "lm_head" else ("model", *path))]
+
+
+def _layers(path: tuple[str, ...], leaf: np.ndarray) -> list[np.ndarray]:
+    """Views of a leaf, one for each of its names."""
+    return list(leaf) if path[0] == "layers" else [leaf]
+
+
+def _weight_files(folder: Path) -> list[Path]:
+    if (folder / SINGLE).exists():
+        return [folder / SINGLE]
+    if not (folder / INDEX).exists():
+        raise ValueError(
+            f"the model in {folder} has neither {SINGLE} nor {INDEX}; convert other formats with "
+            f"`save_pretrained` of transformers"
+        )
+    names = hub.read_json(folder / INDEX).get("weight_map")
+    if not isinstance(names, dict) or not all(
+        isinstance(name, str) and name == Path(name).name for name in names.values()
+    ):
+        raise ValueError(f"{folder / INDEX} is damaged: weight_map must name files in its folder")
+    return [folder / name for name in sorted(set(names.values()))]
+
+
+def header(file: Path) -> dict[str, Tensor]:
+    """The tensors of a safetensors file; raises ValueError if it is missing or damaged."""
+    if not file.is_file():
+        raise ValueError(f"{file} is missing, although {INDEX} lists it")
+    with file.open("rb") as raw:
+        if raw.read(64).startswith(b"version https://git-lfs"):
+            raise ValueError(f"{file} is a Git LFS pointer; run `git lfs pull` in its folder")
+    try:
+        with safetensors.safe_open(file, framework="numpy") as opened:
+            views = {name: opened.get_slice(name) for name in opened.keys()}  # noqa: SIM118
+            return {
+                name: Tensor(file, tuple(view.get_shape()), view.get_dtype())
+                for name, view in views.items()
+            }
+    except safetensors.SafetensorError as error:
+        raise _damaged(file, str(error)) from error
+
+
+def _damaged(file: Path, reason: str) -> ValueError:
+    return ValueError(f"{file} is damaged ({reason}); delete {file.resolve()} and download it again")
+
+
+def _aligned_zeros(shape: tuple[int, ...], dtype: np.dtype) -> np.ndarray:
+    size = math.prod(shape) * dtype.itemsize
+    raw = np.zeros(size + _ALIGNMENT, np.uint8)
+    offset = -raw.ctypes.data % _ALIGNMENT
+    return raw[offset : offset + size].view(dtype).reshape(shape)

@@ -1,0 +1,90 @@
+"""What all Python calls that train have in common: the process belongs to their caller."""
+
+import contextlib
+import gc
+import sys
+import traceback
+import warnings
+from collections.abc import Iterator
+from typing import IO, Any, cast
+
+import jax
+from rich.console import Console
+
+from gossip_jax.runner.config import own
+from gossip_jax.runner.run.console import python_terms
+from gossip_jax.runner.run.console.cell import Cell
+from gossip_jax.runner.tasks import hashing, loading
+from gossip_jax.runner.tasks.sources import is_library
+from gossip_jax.runner.util import memory, progress, xla
+from gossip_jax.runner.util.cli import require_devices
+
+_CELL_WIDTH = 100  # characters
+_WARNING = "warning: "
+
+
+class _Console(Console):
+    """Prints text literally, with Python's arguments in place of flags. If quiet, it still warns."""
+
+    def __init__(self, quiet: bool, cell: Cell | None):
+        in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
+        file, literal = cast(IO[str], cell), {"markup": False, "emoji": False, "highlight": False}
+        super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
+
+    def print(self, *objects: Any, **options: Any) -> None:
+        reworded = [python_terms.reworded(one) if isinstance(one, str) else one for one in objects]
+        for one in reworded if self.quiet else ():
+            if isinstance(one, str) and one.startswith(_WARNING):
+                warnings.warn(one.removeprefix(_WARNING), stacklevel=2)
+        super().print(*reworded, **options)
+
+
+@contextlib.contextmanager
+def call(quiet: bool) -> Iterator[Console]:
+    """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
+    loading.forget_edited()
+    own.forget_graphs()
+    try:
+        with python_terms.in_errors(), contextlib.ExitStack() as held:
+            cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
+            console = _Console(quiet, cell)
+
+            def note(text: str) -> None:
+                if cell is not None:
+                    console.print(text, soft_wrap=True)
+                elif not quiet or text.startswith(_WARNING):  # as when a file is set aside
+                    print(python_terms.reworded(text), file=sys.stderr, flush=True)
+
+            held.enter_context(progress.redirected(note))
+            held.enter_context(jax.set_mesh(None))  # a run has a mesh of its own
+            yield console
+    except BaseException as error:
+        _clear_frames(error)
+        raise
+    finally:
+        hashing.release_streams()
+        loading.forget_tasks()
+        free_memory()
+
+
+def free_memory() -> None:
+    """Frees the compiled programs of finished runs, and returns their memory to the system."""
+    xla.forget_programs()
+    gc.collect()  # programs are in reference cycles, and the collector does not know their size
+    memory.trim()
+
+
+def start_devices(console: Console) -> None:
+    """Has JAX create its devices, unless it has. Raises ValueError if there are none."""
+    require_devices(lambda text: console.print(text, soft_wrap=True))
+
+
+def _clear_frames(raised: BaseException) -> None:
+    """Frees the run behind an error, which a notebook keeps. A user's frames stay for the debugger."""
+    for error in python_terms.chain(raised):
+        for frame, _ in traceback.walk_tb(error.__traceback__):
+            if is_library(frame.f_code.co_filename):
+                with contextlib.suppress(RuntimeError):  # it is still running
+                    frame.clear()
+        if error.__suppress_context__ and error.__cause__ is None:
+            error.__context__ = None  # in Python 3.11, a cleared frame keeps what its function encloses

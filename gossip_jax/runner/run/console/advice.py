@@ -1,0 +1,342 @@
+"""Warnings about settings that are valid but unlikely to do what the user wants."""
+
+from collections.abc import Iterable, Sequence
+
+import jax
+import numpy as np
+
+from gossip_jax._training import training
+from gossip_jax.exchange import _lattice
+from gossip_jax.mixing import preserves_sum
+from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
+from gossip_jax.runner.tasks.custom import OWN
+from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.options import statistics
+from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.schedules import traffic
+
+_MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
+_SAMPLED_ROUNDS = 128
+
+
+def warnings(setup: Setup) -> list[str]:
+    """Returns the warnings to print before a run."""
+    checks = (
+        _second_momentum,
+        _disconnected_by_loss,
+        _period_too_long,
+        _outer_momentum_overshoots,
+        _overlap_too_long,
+        _disconnected_by_pace,
+        _weight_drains,
+        _mixes_too_rarely,
+        _unequal_weights,
+        _wire_bits_save_little,
+        _unequal_shares,
+        _own_schedule_lags,
+        _disconnected_graph,
+        _wasted_bytes,
+        _unread_examples,
+        _statistics,
+        _three_axes,
+    )
+    return [*setup.warnings, *(warning for check in checks if (warning := check(setup)))]
+
+
+def _second_momentum(setup: Setup) -> str | None:
+    config, momentum = setup.config, setup.config.optimization.momentum
+    if config.spec.defaults.get("momentum") != 0 or not momentum or "momentum" in config.unused:
+        return None
+    return (
+        f"{config.spec.name} has a momentum of its own, and SGD has {momentum} as well: give "
+        f"--momentum 0, or in a table momentum = 0.0 in its row"
+    )
+
+
+def _disconnected_by_loss(setup: Setup) -> str | None:
+    if not setup.config.spec.needs_schedule or setup.are_all_there:
+        return None
+    left = setup.draw.graph.subgraph(setup.workers)
+    groups = groups_in_turn(left, 1, (1,) * left.num_workers)
+    if len(groups) == 1:
+        return None
+    return (
+        f"without the lost workers, the groups of workers "
+        f"{_named([setup.workers[i] for i in group] for group in groups)} never learn from each other: "
+        f"{setup.draw.graph.name} does not connect them"
+    )
+
+
+def _period_too_long(setup: Setup) -> str | None:
+    period = setup.config.sync_period
+    steps = setup.steps_after(setup.config.training.epochs)
+    is_ignored = "period" in setup.config.unused and period == setup.config["period"]
+    if is_ignored or period <= steps or not setup.are_all_there:
+        return None
+    if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).exchanges:
+        return None  # some protocols also communicate within a period
+    return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
+
+
+def _outer_momentum_overshoots(setup: Setup) -> str | None:
+    config = setup.config
+    if "outer_momentum" in config.unused or config.output.resume is not None:
+        return None
+    momentum = config["outer_momentum"]
+    synchronisations = setup.steps_after(config.training.epochs) // config.sync_period
+    # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
+    if not (0.5 < momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
+        return None
+    return (
+        f"with only {synchronisations} synchronisation(s), an outer momentum of {momentum} overshoots, "
+        f"and the run may end no better than it began: give --outer-momentum 0, a shorter --period, "
+        f"or a longer run"
+    )
+
+
+def _overlap_too_long(setup: Setup) -> str | None:
+    config, most = setup.config, setup.config.sync_period // 4
+    if (
+        "outer_momentum" in config.unused
+        or config["outer_momentum"] <= 0.5
+        or config["overlap"] <= most
+    ):
+        return None
+    return (
+        f"an outer momentum of {config['outer_momentum']} overshoots if exchanges are over a quarter "
+        f"of a period late: give --overlap {most}, a longer --period, or --outer-momentum 0"
+    )
+
+
+def _disconnected_by_pace(setup: Setup) -> str | None:
+    config, graph, pace = setup.config, setup.draw.graph, setup.config.faults.pace
+    settings = config.communication
+    is_round_robin = (
+        settings.peers == "graph" and routes_of(settings.graph, settings.routes) == "in_turn"
+    )
+    if not (config.spec.needs_schedule and is_round_robin and pace):
+        return None
+    groups = groups_in_turn(graph, config["period"], pace)
+    if len(groups) == 1:
+        return None
+    return (
+        f"with --pace {' '.join(map(str, pace))}, the groups of workers {_named(groups)} never learn "
+        f"from each other: a slow worker always takes part in the same of the {graph.num_turns} phases "
+        f"of {graph.name}. Give --pace numbers that share no factor with {graph.num_turns}"
+    )
+
+
+def _weight_drains(setup: Setup) -> str | None:
+    pace = setup.config.faults.pace
+    if not (setup.config.spec.conserved and pace):
+        return None
+    fastest = setup.draw.graph.subgraph([worker for worker, one in enumerate(pace) if one == min(pace)])
+    if without_one_way_edges(fastest) == fastest:
+        return None
+    return (
+        "between the steps of the slow workers, some of the others send and receive nothing back: they "
+        "lose their weight, and may diverge. Use an undirected graph, such as --graph ring"
+    )
+
+
+def _mixes_too_rarely(setup: Setup) -> str | None:
+    config = setup.config
+    if not config.spec.is_of_every_update:
+        return None
+    p = config["p"] if config.depends_on_p else 1
+    involved = p if config.communication.peers == "graph" else 1 - (1 - p) ** 2  # a peer may pick, too
+    frequency = involved / config["period"]
+    if not 0 < frequency < 1 / 8:
+        return None
+    return (
+        f"{config.spec.name} can diverge if workers communicate rarely: it is designed for an exchange "
+        f"at every step, and here there is one in {1 / frequency:.0f}"
+    )
+
+
+def _unequal_weights(setup: Setup) -> str | None:
+    spec = setup.config.spec
+    some_are_missing = len({*setup.config.faults.pace}) > 1 or not setup.are_all_there
+    if spec.rounds not in ("graph", "fixed graph") or spec.conserved:
+        return None
+    if preserves_sum(jax.eval_shape(setup.draw, setup.key, 1), may_miss=some_are_missing):
+        return None
+    if not some_are_missing:
+        return (
+            f"the mixing weights of --graph {setup.config['graph']} are not doubly stochastic, so the "
+            f"data of some workers counts more than that of others. With non-IID data, use an "
+            f"undirected graph or push_sum"
+        )
+    who = "with --pace, workers do not"
+    if not setup.are_all_there:
+        who = "without the lost workers, the others no longer"
+    return (
+        f"{who} count equally, since they do not give each other equal weights on "
+        f"{setup.draw.graph.name}. With non-IID data, use push_sum"
+    )
+
+
+def _wire_bits_save_little(setup: Setup) -> str | None:
+    if not (bits := setup.config.protocol_options.get("wire_bits")):
+        return None
+    leaves = jax.tree.leaves(setup.worker_state.params)
+    sent = traffic.num_bytes([_lattice.messages(leaf, bits) for leaf in leaves])
+    whole, ideal = traffic.num_bytes(leaves), sum(leaf.size for leaf in leaves) * bits / 8
+    if sent < 2 * ideal:
+        return None
+    remedy = ". --wire-dtype bfloat16 in its place sends less" if sent > ideal * 16 / bits else ""
+    return (
+        f"--wire-bits {bits} sends {sent / whole:.0%} of a replica's bytes instead of about "
+        f"{ideal / whole:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
+        f"entries, and sends smaller leaves as they are{remedy}"
+    )
+
+
+def _unequal_shares(setup: Setup) -> str | None:
+    config = setup.config
+    if config.communication.shares:
+        return unequal_data(setup, Shares.initial(config), setup.steps_after(config.training.epochs))
+    if config.communication.balance and setup.group.size == 1 and setup.are_all_there:
+        return "--balance compares the speeds of processes, and there is only one; --shares fixes them"
+    if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
+        if config.communication.worker_weights != "steps":
+            return "the machines have different data, and with --balance a slower one reads less"
+        return (
+            "the machines have different data, and with --balance each one's counts by the square of "
+            "its speed: of two machines, one of a quarter of the speed supplies 20% of the examples, "
+            "counts 6%, and leaves 75% of its batches unread"
+        )
+    return None
+
+
+def unequal_data(setup: Setup, shares: Shares, steps: int) -> str | None:
+    """Says what the data of slower workers counts in a run of so many steps, if there are any."""
+    starts, weights = map(np.array, zip(*shares.up_to(steps).history, strict=True))
+    between = np.diff(shares.own_steps(np.append(starts, steps)), axis=0)
+    taken = between.sum(axis=0)
+    if setup.config.communication.worker_weights != "steps":
+        weights = np.ones(weights.shape) * (1 if setup.examples is None else setup.examples)
+    # A slow worker takes fewer steps, and its replica weighs less in each exchange.
+    influence = (between * weights / weights.sum(axis=1, keepdims=True)).sum(axis=0)
+    settings, clauses = setup.config.training, list[str]()
+    counts = np.unique(taken[taken < steps])
+    for count in counts[:_MOST_CLAUSES]:
+        workers = np.flatnonzero(taken == count)
+        named = " ".join(map(str, workers[:_MOST_WORKERS])) + " ..." * (len(workers) > _MOST_WORKERS)
+        unread = f"{1 - count / steps:.0%} of its batches stay unread"
+        if setup.shards is not None:
+            shard = sizes_of(setup.shards)[workers].mean()
+            passes = count * (settings.batch_size // settings.workers) / shard
+            unread = (
+                f"{1 - passes:.0%} of it stays unread" if passes < 1 else f"it gets {passes:.1f} passes"
+            )
+        clauses.append(
+            f"the data of worker{'s' * (len(workers) > 1)} {named} is "
+            f"{taken[workers].sum() / taken.sum():.0%} of the examples trained on, counts "
+            f"{influence[workers].sum() / influence.sum():.1%} in the model, and {unread}"
+        )
+    if len(counts) > _MOST_CLAUSES:
+        clauses.append(f"{np.isin(taken, counts[_MOST_CLAUSES:]).sum()} more workers skip fewer steps")
+    return f"with unequal shares, {'; '.join(clauses)}" if clauses else None
+
+
+def _own_schedule_lags(setup: Setup) -> str | None:
+    config = setup.config
+    if not (config["balance"] or config.skips_steps or config["participation"] < 1):
+        return None
+    if config.optimization.schedule != OWN or config.task.schedule() is not None:
+        return None
+    return (
+        "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "
+        "that skip some: give the optimizer as a function of the learning rate, and Task(schedule=...)"
+    )
+
+
+def _disconnected_graph(setup: Setup) -> str | None:
+    if not setup.config.has_own_graph:
+        return None
+    groups = groups_in_turn(setup.draw.graph, 1, (1,) * setup.draw.num_workers)
+    if len(groups) == 1:
+        return None
+    return f"--graph {setup.config['graph']} has {len(groups)} parts that do not all reach each other"
+
+
+def _wasted_bytes(setup: Setup) -> str | None:
+    config = setup.config
+    if config["participation"] < 0.5 and setup.group.spans_hosts:
+        return (
+            "--participation saves computation, but every machine takes part in each average: to send "
+            "less, give a longer --period or --wire-dtype"
+        )
+    if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
+        return None
+    if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
+        return None
+    rounds = plan.draw(setup._replace(draw=config.replace(period=1).draw), 1, _SAMPLED_ROUNDS)
+    counted = traffic.point_to_point(rounds, np.zeros(1))
+    if (sent := counted.bytes_sent.sum()) <= 2 * (needed := counted.bytes_needed.sum()):
+        return None
+    period = max(round(config["period"] / (2 * config["p"])), 1)
+    return (
+        f"one contact makes a whole matching of workers send, so this run sends {sent / needed:.0f} "
+        f"times the bytes that its contacts need. --peers pairing --p 1 --period {period} has about as "
+        f"many exchanges and wastes none; so does --routes pairs, for up to some dozens of workers"
+    )
+
+
+def _unread_examples(setup: Setup) -> str | None:
+    config, share = setup.config, setup.config["participation"]
+    if setup.shards is None:
+        return (
+            f"with --participation, about {1 - share:.0%} of the stream's batches stay unread"
+            if share < 1
+            else None
+        )
+    if config["shards"] in EQUAL and share == 1:
+        return None
+    sizes, steps = sizes_of(setup.shards), setup.steps_after(config["epochs"])
+    read = round(share * steps * config["batch_size"] / config["workers"])
+    if not (unread := np.maximum(sizes - read, 0).sum()):
+        return None
+    return (
+        f"a worker reads {'about ' * (share < 1)}{read:,} examples in this run, and the largest shard "
+        f"has {sizes.max():,}, so {'at least ' * (share < 1)}{unread:,} of all {sizes.sum():,} stay "
+        f"unread: train for longer"
+    )
+
+
+def _statistics(setup: Setup) -> str | None:
+    is_shared, is_sampled = setup.config["share_statistics"], setup.config["participation"] < 1
+    has_state = statistics.has_any(setup.worker_state.model_state)
+    if is_shared and not (is_sampled or has_state):
+        return "--share-statistics has no effect: the model has no state"
+    if is_sampled and has_state and not is_shared:
+        return (
+            "a worker's batch statistics stay behind the parameters while it rests, so the scores may "
+            "be far too low: give a new run --share-statistics"
+        )
+    return None
+
+
+def _three_axes(setup: Setup) -> str | None:
+    config, name = setup.config, setup.config["optimizer"]
+    if name not in LAYERWISE or not config["layerwise"]:
+        return None
+    marks = config.task.stacked(params := setup.worker_state.params)
+    if name != "muon" and (marks is not None or config.data.task is None):
+        return None
+    axes = np.array([leaf.ndim for leaf in jax.tree.leaves(params)]) - (jax.tree.leaves(marks) or 0)
+    if not (count := (axes == 3).sum()):
+        return None
+    fate = "trains with Adam" if name == "muon" else "takes for one layer"
+    remedy = ". If they hold stacked layers, say so with Task(stacked=...)" * (
+        config.data.task is not None
+    )
+    return f"{name} {fate} each of the {count} array(s) with three axes{remedy}"
+
+
+def _named(groups: Iterable[Sequence[int]]) -> str:
+    return " and ".join(f"({' '.join(map(str, group))})" for group in groups)

@@ -1,0 +1,303 @@
+"""Runs on the terminal: their progress, and a table of results."""
+
+import datetime
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Any, NamedTuple
+
+import numpy as np
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, SpinnerColumn, TextColumn
+from rich.progress import Progress as Bar
+from rich.progress_bar import ProgressBar
+from rich.table import Column, Table
+from rich.text import Text
+
+from gossip_jax.runner.run.console.cell import Cell
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.trainer.results import Result
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch
+from gossip_jax.runner.util import awake
+from gossip_jax.runner.util.grids import Grid, megabytes, percent
+
+_SECONDS_BETWEEN_LINES = 2.0
+_SECONDS_BETWEEN_FRAMES = 0.2
+_LONGEST_SILENCE = 10.0  # seconds, after which a log gets a line within an epoch
+_TIME_BETWEEN_LINES = 0.01  # minimum, as a share of the elapsed time: keeps long logs short
+
+
+class Status(NamedTuple):
+    """How far a run has come."""
+
+    unit: str  # "epoch" or "step"
+    position: float
+    total: int
+    text: str
+    seconds: tuple[float, float] | None  # expected for the whole run, and for its rest
+
+
+def has_bars(console: Console) -> bool:
+    """Returns whether a console can redraw lines."""
+    return console.is_terminal and not console.is_dumb_terminal
+
+
+def cell_of(console: Console) -> Cell | None:
+    """Returns the notebook's cell to which a console prints, if it does."""
+    return console.file if isinstance(console.file, Cell) else None
+
+
+class _Bar(Bar):
+    """A bar that asks for its position and text whenever it is drawn."""
+
+    def __init__(self, *columns: ProgressColumn, now: Callable[[], tuple[float, str]], **options: Any):
+        self._now = now
+        super().__init__(*columns, **options)
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        for task in self.tasks:
+            task.completed, task.fields["status"] = self._now()
+        return super().get_renderables()
+
+
+class EpochProgress:
+    """Shows the position, the loss, steps a second, the validation score, the time left and the phase.
+
+    It draws a bar on a terminal and in a notebook, and prints occasional lines elsewhere.
+    """
+
+    def __init__(
+        self,
+        console: Console,
+        label: str,
+        setup: Setup,
+        done: int = 0,
+        on_status: Callable[[Status], object] = lambda status: None,
+    ):
+        """Starts after `done` steps. `on_status` gets each change, for a display of several runs."""
+        self._console, self._label, self._setup, self._on_status = console, label, setup, on_status
+        self._epochs, self._step = setup.config.training.epochs, done
+        steps = setup.config.training.steps
+        self._unit, self._total = ("epoch", self._epochs) if steps is None else ("step", steps)
+        self._last_line = -_SECONDS_BETWEEN_LINES
+        self._loss = self._score = self._phase = ""
+        self._scored_at = 0
+        self._began = self._entered = awake.seconds()
+        self._timed_from = self._began, done  # a time, and the steps done by then
+        self._is_settled = False  # whether an epoch has ended, after which everything is compiled
+        self._cell = cell_of(console)
+        self._has_bar = has_bars(console) or self._cell is not None
+        self._status, self._first = "", done
+        self._seconds: tuple[float, float] | None = None
+        self._has_ended, self._reminder = (
+            threading.Event(),
+            threading.Thread(target=self._remind, daemon=True),
+        )
+        self._printed = self._began
+        self._bar = _Bar(
+            SpinnerColumn(),
+            TextColumn(f"{{task.description}}, {self._unit}", markup=False),
+            MofNCompleteColumn(),
+            BarColumn(bar_width=None),
+            TextColumn("{task.fields[status]}", markup=False),
+            console=console,
+            disable=not has_bars(console),
+            transient=True,
+            now=self._now,
+        )
+        self._bar.add_task(label, total=self._total, status="")
+
+    def __enter__(self) -> "EpochProgress":
+        if self._cell is not None:
+            self._cell.run = self._in_cell
+        elif self._has_bar:
+            self._bar.start()
+        else:
+            self._reminder.start()
+        if self._step:
+            within = f", step {self._step}" if self._position % 1 else ""
+            self._print(f"resumed at {self._unit} {int(self._position)} of {self._total}{within}")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._has_ended.set()
+        if self._cell is not None:
+            self._cell.run = None
+        elif self._has_bar:
+            self._bar.stop()
+        else:
+            self._reminder.join()
+
+    def enter(self, phase: str) -> None:
+        """Shows the current phase: "compiling", "training", "scoring", "saving"."""
+        if phase == self._phase:
+            return
+        now = awake.seconds()
+        if self._phase == "compiling":
+            self._timed_from = now, self._step
+        self._phase, self._entered = phase, now
+        if not self._has_bar and not self._status and phase in ("compiling", "training"):
+            self._print(phase)
+        self._tell()
+
+    def step(self, step: int, loss: float) -> None:
+        """Notes the steps done, and their recent training loss."""
+        self._loss = f"{'local ' * (self._setup.group.size > 1)}loss {loss:.4g}, "
+        self._reach(step)
+        self._tell()
+
+    def update(self, after: Sequence[Epoch]) -> None:
+        """Shows the progress after an epoch."""
+        progress, metrics = after[0]
+        if metrics is not None:
+            metric = self._setup.config.task.metric
+            score = metric.on_terminal(metrics.scores[f"validation_{metric.name}_mean"])
+            self._score, self._scored_at = f", validation {score}", metrics.updates
+        self._reach(self._setup.steps_after(progress.epoch))
+        now = awake.seconds()
+        if not self._is_settled:
+            self._is_settled, self._timed_from = True, (now, self._step)
+        since_line, apart = now - self._last_line, _TIME_BETWEEN_LINES * (now - self._began)
+        is_due = since_line >= max(_SECONDS_BETWEEN_LINES, apart)
+        if not self._has_bar and (is_due or progress.epoch == self._epochs):
+            self._last_line = now
+            self._print(f"{self._unit} {int(self._position)}/{self._total}, {self._status}")
+        self._tell()
+
+    def _tell(self) -> None:
+        text = ", ".join(filter(None, (self._status, self._phase * (self._phase != "training"))))
+        self._on_status(
+            Status(self._unit, self._position, self._total, text or self._phase, self._seconds)
+        )
+
+    def _reach(self, step: int) -> None:
+        since, first = self._timed_from
+        self._step = step
+        if step > first and (seconds := awake.seconds() - since):
+            rate = (step - first) / seconds  # this includes evaluations and checkpoints
+            left = (self._setup.steps_after(self._epochs) - step) / rate
+            self._seconds = self._first / rate + awake.seconds() - self._began + left, left
+            age = f" at step {self._scored_at}" * (0 < self._scored_at < step)
+            self._status = (
+                f"{f'step {step}, ' * (self._unit == 'epoch')}{self._loss}{format_rate(rate)} steps/s"
+                f"{self._score}{age}, left {datetime.timedelta(seconds=round(left))}"
+            )
+
+    def _remind(self) -> None:
+        """Prints the bar's text whenever a log has been silent for long."""
+        while not self._has_ended.wait(_LONGEST_SILENCE / 10):
+            now = awake.seconds()
+            if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
+                self._print(f"{self._unit} {int(self._position)}/{self._total}, {self._now()[1]}")
+
+    def _now(self) -> tuple[float, str]:
+        """Returns the position, and the text beside the bar."""
+        seconds = datetime.timedelta(seconds=round(awake.seconds() - self._entered))
+        is_shown = self._phase and not (self._phase == "training" and self._status)
+        phase = f"{self._phase} {seconds}" if is_shown else ""
+        return self._position, ", ".join(filter(None, (self._status, phase)))
+
+    def _in_cell(self) -> tuple[float, str]:
+        position, text = self._now()
+        return (
+            position / self._total,
+            f"{self._label}, {self._unit} {int(position)}/{self._total}, {text}",
+        )
+
+    @property
+    def _position(self) -> float:
+        return self._step / self._setup.steps_after(1) if self._unit == "epoch" else self._step
+
+    def _print(self, line: str) -> None:
+        self._printed = awake.seconds()
+        self._console.print(f"{self._label}, {line}", soft_wrap=True)
+
+
+class RunsProgress:
+    """Shows a bar for each of several runs, and a summary. A log gets only the summary, occasionally.
+
+    It starts no thread and leaves `sys.stdout` alone, so that its process may fork.
+    """
+
+    def __init__(self, console: Console):
+        self._console, self._summary = console, ""
+        self._began = self._shown = time.monotonic()
+        self._live = Live(
+            console=console,
+            auto_refresh=False,
+            transient=True,
+            redirect_stdout=False,
+            redirect_stderr=False,
+        )
+
+    def __enter__(self) -> "RunsProgress":
+        if has_bars(self._console):
+            self._live.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._live.stop()
+
+    def show(self, runs: Sequence[tuple[str, Status | None]], summary: Callable[[], str]) -> None:
+        """Shows these runs, by their labels, if it is time to. One without a status is starting."""
+        now = time.monotonic()
+        apart = max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began))
+        if now - self._shown < (_SECONDS_BETWEEN_FRAMES if self._live.is_started else apart):
+            return
+        self._shown, before, self._summary = now, self._summary, summary()
+        if not self._live.is_started:
+            if self._summary != before:
+                self._console.print(self._summary, soft_wrap=True)
+            return
+        label = Column(no_wrap=True, max_width=self._console.width // 2)
+        columns = label, Column(no_wrap=True), Column(width=10), Column(ratio=1)
+        grid = Table.grid(*columns, padding=(0, 1), expand=True)
+        for name, status in runs:
+            if status is None:
+                grid.add_row(Text(name), "", "", "starting")
+            else:
+                position = f"{status.unit} {int(status.position)}/{status.total}"
+                bar = ProgressBar(status.total, status.position)
+                grid.add_row(Text(name), position, bar, Text(status.text))
+        self._live.update(Group(grid, Text(self._summary)), refresh=True)
+
+
+def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:
+    """Returns a table with a row for each run. The range of scores leaves out the `gone` workers."""
+    lines = []
+    for label, result in results.items():
+        rank0, aggregate, workers = (
+            result.scores[f"{of}_{metric.name}"] for of in ("rank0", "aggregate", "worker")
+        )
+        workers = np.delete(workers, gone)
+        worst, best = metric.worst_and_best(workers)
+        lines.append(
+            (
+                label,
+                metric.on_terminal(rank0),
+                metric.on_terminal(aggregate),
+                f"{metric.on_terminal(worst)}-{metric.on_terminal(best)}",
+                f"{result.exchanges:,}",
+                megabytes(result.bytes_sent_per_worker),
+                percent(result.share_of_all_reduce_bytes),
+            )
+        )
+    return Grid(
+        "",
+        ("run", "worker 0", "mean", "workers", "exchanges", "MB sent", "share"),
+        tuple(lines),
+        f"Test {metric.label} of worker 0, of the mean replica, and of the worst to the best worker; "
+        "exchanges; mean MB sent by a worker, and its share of All-reduce's",
+    )
+
+
+def format_rate(steps_per_second: float) -> str:
+    """Formats a rate with one decimal, or with two significant digits if it is below 1."""
+    return f"{steps_per_second:.1f}" if steps_per_second >= 1 else f"{steps_per_second:.2g}"

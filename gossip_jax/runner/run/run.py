@@ -1,0 +1,280 @@
+"""`Run`: the life of a run, for the workers of this process."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Generator, Iterator, Sequence
+
+import jax
+
+from gossip_jax.runner.asynchronous import driver
+from gossip_jax.runner.run import resume
+from gossip_jax.runner.run.console.display import EpochProgress
+from gossip_jax.runner.storage import parts
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.recovery import restore, snapshots
+from gossip_jax.runner.storage.recovery.explanations import plain_hint
+from gossip_jax.runner.storage.recovery.nonfinite import NanRecovery
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.storage.saver import Saver
+from gossip_jax.runner.trainer import evaluation, loop
+from gossip_jax.runner.trainer.loop import Hooks
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.files import require_renames
+from gossip_jax.runner.util.interrupts import Interrupts, Stopped
+from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
+
+OnPhase = Callable[[str], object]
+"""Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
+
+
+class Run:
+    """Opens, trains, saves and finishes a run, or several seeds of one together.
+
+    With several processes, each has a `Run` for its own workers, and all call the same methods.
+
+    Attributes:
+      journals: the history of each seed.
+      progress: the state of each seed.
+      directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
+    """
+
+    def __init__(
+        self,
+        journals: Sequence[Journal],
+        progress: Sequence[Progress],
+        say: Say,
+        directory: RunDirectory | None = None,
+    ):
+        """Use `open` or `of_seeds`. `say` prints a line."""
+        self.journals, self.progress = [*journals], [*progress]
+        self.directory, self._say = directory, say
+        # No method of this object: in a cycle, the states would outlive the run.
+        on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
+        self._saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
+
+    @classmethod
+    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints], say: Say) -> "Run":
+        """Starts or resumes a table's runs that differ only in their seed. Raises like `open`."""
+        journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
+        progress = restore.latest(journals, say)
+        _require_usable_disk(journals[0])
+        return cls(journals, progress, say)
+
+    @classmethod
+    def open(cls, setup: Setup, directory: RunDirectory, say: Say, flags: str = "") -> "Run":
+        """Starts, resumes or rejoins the run in a directory. `flags` end each suggested command.
+
+        Raises:
+          ValueError: see `restore.one_run`; or the checkpoint is from a longer run, or is missing.
+          OSError: a file cannot be read or written.
+        """
+        is_new, group, config = not directory.has_config, setup.group, setup.config
+        journal = Journal(setup, directory.checkpoints, has_directory=True)
+
+        def hint(marks: tuple[str, ...]) -> str:
+            return (
+                plain_hint(marks)
+                if is_new
+                else resume.hint(directory.path, config, flags, abandon=marks)
+            )
+
+        progress, left_behind, has_snapshot = restore.one_run(journal, say, directory.read_name(), hint)
+        if progress.position > Position(config.training.epochs):
+            raise ValueError(
+                f"the run in {directory.path} has reached {progress.position}: --epochs must be that "
+                f"or more; got {config.training.epochs}"
+            )
+        if not (is_new or progress.position or group.has_snapshots):
+            if not config.output.abandon:
+                directory.require_checkpoints()
+            say("there is no checkpoint to resume from: the run begins again at epoch 0")
+        _require_usable_disk(journal)
+        if left_behind and directory.writes:  # the next saves could replace or delete them
+            say(f"warning: {directory.set_aside(left_behind)}")
+            directory.rewrite(journal)
+        memory.trim()  # of what was read, to make room for the snapshot
+        # Before any file exists, which a restarted trainer would take for another run's.
+        snapshots.take_first(journal, progress, has_snapshot)
+        group.barrier("the first snapshot")
+        if is_new:
+            directory.rewrite(journal)
+            if setup.label_counts is not None and config.data.shards != "iid":
+                directory.draw_shards(setup.label_counts)
+        return cls([journal], [progress], say, directory)
+
+    @property
+    def setup(self) -> Setup:
+        """That of the first seed."""
+        return self.journals[0].setup
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs trained."""
+        return self.progress[0].epoch
+
+    @property
+    def step(self) -> int:
+        """The number of steps trained."""
+        return self.setup.steps_done(self.progress[0])
+
+    @property
+    def signal(self) -> int:
+        """The signal after which `train` saved the run and returned; 0 if there was none."""
+        return self._saver.signal
+
+    def train(
+        self,
+        shown: EpochProgress,
+        interrupts: Interrupts | None = None,
+        on_phase: OnPhase = lambda phase: None,
+        on_epoch: Callable[[Sequence[Epoch]], bool | None] = lambda after: None,
+        may_end: bool = False,
+        should_stop: Callable[[], bool] = lambda: False,
+    ) -> list[Record]:
+        """Trains, validates and saves up to the last epoch, and tests the run.
+
+        Args:
+          shown: shows the progress.
+          interrupts: after a signal to any process, the run is saved and stops within a few steps.
+          on_phase: called with each phase.
+          on_epoch: called with all seeds after each epoch. It ends the run by returning True.
+          may_end: whether `on_epoch` may do that, so that each epoch needs all states.
+          should_stop: polled from any thread. True has the effect of a signal.
+
+        Returns:
+          The record of each seed, or an empty list if the run has stopped for either.
+
+        Raises:
+          Diverged: a worker became NaN or infinite, and --on-nan is stop.
+          OSError: a file cannot be written.
+        """
+
+        def enter(phase: str) -> None:
+            on_phase(phase)
+            shown.enter(phase)
+
+        self._saver.interrupts, self._saver.should_stop = interrupts, should_stop
+        hooks = Hooks(enter, shown.step, self._saver.wish, self._say)
+        with self._saved_after_errors(), shown:
+            with (
+                contextlib.closing(self._epochs(hooks, may_end)) as epochs,
+                snapshots.saved_if_stuck(self.journals[0], interrupts, self._say) as writing,
+            ):
+                for after in epochs:
+                    enter("saving")
+                    self.progress = [epoch.progress for epoch in after]
+                    with writing:
+                        self._record(after)
+                        self._saver(self.progress)
+                    if is_epoch := not self.progress[0].offset:
+                        shown.update(after)
+                    if after[0].metrics is not None and len(self.journals[0].metrics) == 1:
+                        for warning in evaluation.batching_warnings(self.setup, self.progress[0]):
+                            self._say(f"warning: {warning}")
+                    if (is_epoch and on_epoch(after)) or self._saver.is_stopped:
+                        break
+                    if self.epoch < self.setup.config.training.epochs:  # steps need the mean's memory
+                        self.progress = [one._replace(mean=None) for one in self.progress]
+                        after.clear()
+            return [] if self._saver.is_stopped else self._finish(enter)
+
+    @contextlib.contextmanager
+    def _saved_after_errors(self) -> Iterator[None]:
+        """Waits for a save in progress however training ends, and saves after an error."""
+        try:
+            yield
+        except BaseException as error:
+            with contextlib.suppress(OSError):  # the first error counts
+                self._saver.finish()
+                if (
+                    isinstance(error, Exception)
+                    and not isinstance(error, Stopped)
+                    and self._can_rescue()
+                ):
+                    self._saver.save_now(self.progress)
+            raise
+        self._saver.finish()
+
+    def _can_rescue(self) -> bool:
+        """Returns whether to save after an error. A supervisor saves its snapshot instead."""
+        arrays = jax.tree.leaves([one.state for one in self.progress])
+        is_donated = any(isinstance(one, jax.Array) and one.is_deleted() for one in arrays)
+        is_new = self.progress[0].position > self.journals[0].confirmed
+        return bool(arrays) and is_new and not (is_donated or self.setup.group.snapshots)
+
+    def _record(self, after: Sequence[Epoch]) -> None:
+        try:
+            self._saver.confirm_first()
+        finally:  # if that save has failed, this state is saved in its place
+            for journal, epoch in zip(self.journals, after, strict=True):
+                journal.add(*epoch)
+        for journal, (progress, metrics) in zip(self.journals, after, strict=True):
+            snapshots.take(journal, progress.resumable)  # first, since the disk may be full
+            if metrics is not None and self.directory is not None:
+                self.directory.append_metrics(metrics)
+
+    def _epochs(self, hooks: Hooks, may_end: bool) -> Generator[list[Epoch], None, None]:
+        if self.setup.config.asynchrony.asynchronous:
+            assert self.directory is not None
+            journal, progress, out = self.journals[0], self.progress[0], self.directory.path
+            return driver.epochs(
+                journal,
+                progress,
+                out,
+                lambda epoch: may_end or self._saver.is_due(Position(epoch)),
+                self._say,
+                hooks.on_phase,
+            )
+        setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals, self._say)
+        return loop.epochs(setups, self.progress, recover, hooks)
+
+    def _finish(self, on_phase: OnPhase) -> list[Record]:
+        """Ends the run here, and returns the record of each seed. A directory gets the result."""
+        config = self.setup.config
+        self._saver.confirm_first()
+        # A callback has stopped the run, or it was resumed after its last step.
+        if is_open := self.progress[0].exchange is not None:
+            on_phase("scoring")
+            (journal,), ended = self.journals, loop.end(self.setup, self.progress[0])
+            self.progress = [ended.progress]
+            journal.add(*ended)
+        if self.epoch < config.training.epochs or (is_open and config.output.checkpoint_every != 0):
+            self._saver.save_now(self.progress, again=is_open)
+        if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
+            self._collect_models(on_phase)
+        on_phase("scoring")
+        records = [
+            journal.record(progress, evaluation.result(journal.setup, progress))
+            for journal, progress in zip(self.journals, self.progress, strict=True)
+        ]
+        on_phase("saving")
+        self._saver.confirm()
+        if self.directory is not None:
+            self.directory.rewrite(self.journals[0], again=is_open)
+            self.directory.write_result(records[0])
+        return records
+
+    def _collect_models(self, on_phase: OnPhase) -> None:
+        """Gives every disk the final mean replica, and process 0 the final and the best models."""
+        (journal,), (progress,) = self.journals, self.progress
+        on_phase("saving")
+        self.progress = [progress._replace(mean=evaluation.mean_replica(self.setup, progress))]
+        if self.setup.config.output.checkpoint_every == 0:
+            return
+        # It has no mean if the workers have changed since the last validation.
+        self._saver.save_now(self.progress, again=progress.mean is None)
+        if not self.setup.config.output.collect_models:
+            return
+        best = journal.ranking.best(journal.checkpoints.epochs())
+        for epoch in (self.epoch, None if best == self.epoch else best):
+            parts.collect_replicas(self.setup, journal.checkpoints, epoch)
+
+
+def _require_usable_disk(journal: Journal) -> None:
+    if journal.setup.config.output.checkpoint_every != 0:
+        require_renames(journal.checkpoints.path, f"checkpoints in {journal.checkpoints.path}")

@@ -1,0 +1,277 @@
+"""`--on-nan`: recovery from workers whose state becomes NaN or infinite.
+
+The compiled steps do no work for this; all states are checked at each pause. If one is non-finite, the
+run returns to the pause before, from its snapshot or by training again from its last checkpoint. It
+then replays the steps and checks each one. Rounds are values, so the replay repeats the same
+computation. A worker is excluded from its first non-finite step on, and keeps the state that it had
+before that step, so that it affects nobody.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple, NoReturn
+
+import jax
+import numpy as np
+
+from gossip_jax.runner.storage import parts, states
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.leaves import host_copy
+from gossip_jax.runner.storage.recovery import restore, snapshots
+from gossip_jax.runner.storage.states import donor_of
+from gossip_jax.runner.trainer import finite, layout, loop
+from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.pauses import Watch
+from gossip_jax.runner.trainer.plan import Muted
+from gossip_jax.runner.trainer.setup import Setup, infinite
+from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
+
+
+class Diverged(Stopped):
+    """A worker became NaN or infinite. The run is saved as it was at the pause before."""
+
+    exit_code = 1
+
+    def __init__(self, message: str, seed: int | None = None):
+        """`seed` identifies the run among those that train together."""
+        super().__init__(message)
+        self.seed = seed
+
+
+class Fault(NamedTuple):
+    """A worker that became NaN or infinite. The field names are keys in stored runs."""
+
+    worker: int
+    update: int  # the step
+    epoch: int
+    action: str
+
+    def __str__(self) -> str:
+        return (
+            f"worker {self.worker} became NaN or infinite at step {self.update}, in epoch "
+            f"{self.epoch}: {self.action}"
+        )
+
+
+class NanRecovery:
+    """Applies --on-nan to runs that train together, as the `recover` argument of `loop.epochs`."""
+
+    def __init__(self, journals: Sequence[Journal], say: Say):
+        """Faults are recorded in the runs' `journals`, and reported through `say`."""
+        self._journals, self._say = journals, say
+
+    def __call__(self, began: Position, after: list[Progress]) -> list[Progress]:
+        """Returns each run; if workers diverged since `began`, as it turns out without them.
+
+        Raises:
+          Diverged: --on-nan is stop, or all workers of a run diverged.
+          OSError: a checkpoint cannot be written.
+        """
+        pairs = zip(self._journals, after, strict=True)
+        return [_restart(journal, self._recover(journal, one, began)) for journal, one in pairs]
+
+    def _recover(self, journal: Journal, after: Progress, began: Position) -> Progress:
+        setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
+        diverged = _nonfinite_workers(setup, after)
+        if diverged and setup.config.faults.on_nan != "continue":
+            layout.release(after.state)  # the replay needs its memory
+            return _Replay(journal, *self._before(journal, began, after.shares), step, self._say).run(
+                diverged
+            )
+        known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
+        for worker in sorted(set(diverged) - known):
+            # There is no replay to find the step, so the last one is recorded.
+            journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
+            self._say(f"worker {worker} is NaN or infinite since epoch {epoch}")
+        return after
+
+    def _before(
+        self, journal: Journal, began: Position, shares: Shares | None
+    ) -> tuple[Progress, bool]:
+        """Returns the run as it was at its last pause, and whether that state still has to be saved.
+
+        It gets the `shares` that have been recorded since, so that a replay takes the same steps.
+
+        Raises:
+          Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
+        """
+        setup, epoch = journal.setup, began.epoch + 1
+        if setup.group.snapshots:
+            state, notes = (
+                states.to_devices(setup, snapshots.read(journal)),
+                snapshots.read_notes(journal),
+            )
+            return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
+        saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
+        missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
+        last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
+        if saved.position < last_change:
+            raise Diverged(
+                f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
+                f"needs its checkpoint of {last_change}, which is damaged or missing",
+                setup.config.training.seed,
+            )
+        if saved.position == began:
+            return saved, False
+        self._say(
+            f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
+            f"the worker and the step"
+        )
+        return loop.train_to(setup, saved, setup.steps_done(began)), True
+
+
+def watched_epoch(
+    setup: Setup, progress: Progress, step: int | None = None, muted: Muted | None = None
+) -> tuple[Progress, np.ndarray]:
+    """Like `loop.train_to`, within one epoch, and checks the states after every step.
+
+    Returns:
+      The run, and int32 [W]: the step at which each worker became NaN or infinite, or 0.
+    """
+    watch = Watch(muted)
+    (progress,) = loop.Loop([setup], is_replay=True).train([progress], step, watch)
+    assert watch.first_nonfinite is not None
+    return progress, watch.first_nonfinite
+
+
+def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
+    """Returns the workers whose state is NaN or infinite, except those that are already isolated."""
+    suspects = _unhealthy(setup, progress, finite.Infinite())
+    # Only now is it worth finding out which infinities were there from the start.
+    if suspects and (expected := infinite(setup)):
+        return _unhealthy(setup, progress, expected)
+    return suspects
+
+
+def _unhealthy(setup: Setup, progress: Progress, expected: finite.Infinite) -> list[int]:
+    local, state = setup.program.local, setup.program.to_local(progress.state)
+    every = setup.group.barrier(
+        "the check for NaN", finite.healthy_workers(local, state, expected).tolist()
+    )
+    rows = np.flatnonzero(~np.concatenate(every))
+    return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]
+
+
+class _Replay:
+    """Repeats some steps until no further worker diverges, excluding those that do."""
+
+    def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int, say: Say):
+        """Trains from `before` to the step `end`. If that `is_unsaved`, a stop saves it."""
+        self._journal, self._setup, self._is_unsaved, self._say = (
+            journal,
+            journal.setup,
+            is_unsaved,
+            say,
+        )
+        self._end = end
+        self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
+        # A run can be resumed from a non-finite state that --on-nan continue has saved.
+        self._nonfinite_before = _nonfinite_workers(self._setup, before)
+        if self._setup.group.snapshots:
+            self._states = snapshots.read(journal)
+        else:  # copied, because NumPy arrays may alias the devices' buffers
+            self._states = jax.tree.map(host_copy, states.to_host(self._setup, before.state))
+        layout.release(before.state)
+        self._before = before._replace(state=None)
+        self._excluded: dict[int, int] = {}  # the first non-finite step, by worker
+
+    def run(self, observed: Sequence[int]) -> Progress:
+        """Returns the run after recovery. `observed` are the workers that diverged the first time."""
+        first_step = self._setup.steps_done(self._before) + 1
+        if self._nonfinite_before:
+            self._exclude(dict.fromkeys(self._nonfinite_before, first_step))
+        while True:
+            after, steps = self._train()
+            if not steps:
+                break
+            layout.release(after.state)
+            self._exclude(self._origins(steps))
+        if not self._excluded:
+            self._report_transient(observed)
+        faults = self._report(after.workers)
+        self._journal.faults += [fault._asdict() for fault in faults]
+        return after
+
+    def _train(self, muted: Muted | None = None) -> tuple[Progress, dict[int, int]]:
+        """Returns the run, and the first non-finite step of each worker that newly diverged."""
+        setup, isolated = self._setup, {**self._before.isolated, **self._excluded}
+        start = self._before._replace(state=states.to_devices(setup, self._states), isolated=isolated)
+        after, steps = watched_epoch(setup, start, self._end, muted)
+        found = zip(setup.workers, steps, strict=True)
+        return after, {worker: int(step) for worker, step in found if step and worker not in isolated}
+
+    def _origins(self, steps: dict[int, int]) -> dict[int, int]:
+        """Returns the workers that diverged first and by themselves, not through a peer's values."""
+        first = min(steps.values())
+        earliest = {worker: step for worker, step in steps.items() if step == first}
+        if len(earliest) == 1 or not self._setup.config.spec.tolerates_dropout:
+            return earliest
+        # A value can be produced and sent in one step, so try that step without communication.
+        _, alone = self._train(Muted(earliest.keys(), first))
+        return {worker: first for worker in earliest if alone.get(worker) == first} or earliest
+
+    def _exclude(self, steps: dict[int, int]) -> None:
+        self._excluded |= steps
+        healthy = [worker for worker in self._before.workers if worker not in self._excluded]
+        if self._policy == "stop" or not healthy:
+            self._stop(str(self._report(healthy)[-1]))
+
+    def _report(self, healthy: Sequence[int]) -> list[Fault]:
+        """Reports the faults. This comes last, because only then are the donors known."""
+        faults = [
+            Fault(worker, step, self._epoch, _action(self._policy, worker, healthy))
+            for worker, step in self._excluded.items()
+        ]
+        for fault in faults:
+            self._say(str(fault))
+        return faults
+
+    def _report_transient(self, observed: Sequence[int]) -> None:
+        who = f"worker{'s' * (len(observed) > 1)} {', '.join(map(str, observed))}"
+        text = (
+            f"{who} became NaN or infinite in epoch {self._epoch}, but not in its replay, which points "
+            f"to non-deterministic operations or faulty hardware"
+        )
+        if self._policy == "stop":
+            self._stop(text)
+        self._say(f"warning: {text}; continuing from the replay")
+
+    def _stop(self, reason: str) -> NoReturn:
+        if self._is_unsaved:
+            journal, state = self._journal, states.to_devices(self._setup, self._states)
+            shares, step = self._before.shares, self._setup.steps_done(self._before)
+            journal.start_save(self._before._replace(state=state, shares=shares and shares.up_to(step)))
+            journal.checkpoints.finish()
+        message = f"{reason}; the run is as it was after {self._before.position}"
+        raise Diverged(message, self._setup.config.training.seed)
+
+
+def _restart(journal: Journal, progress: Progress) -> Progress:
+    """Restarts the workers that wait for it, at the epoch's end: other pauses depend on timing."""
+    setup = journal.setup
+    faults = [Fault(**one) for one in journal.faults if one["epoch"] == progress.epoch]
+    waiting = {one.worker for one in faults if one.action.startswith("restarted")} & {*setup.workers}
+    if progress.offset or not waiting:
+        return progress
+    # If one was non-finite before this epoch, what it keeps for itself may be so too.
+    nonfinite = waiting & {*_nonfinite_workers(setup, progress._replace(isolated={}))}
+    own = {
+        one: state
+        for one, state in states.to_host(setup, progress.state).items()
+        if one not in nonfinite
+    }
+    state = states.to_devices(setup, states.restarted(setup, own, waiting, progress.workers))
+    isolated = {worker: step for worker, step in progress.isolated.items() if worker not in waiting}
+    return progress._replace(state=state, isolated=isolated)
+
+
+def _action(policy: str, worker: int, healthy: Sequence[int]) -> str:
+    if not healthy:
+        return "all workers diverged"
+    return {
+        "stop": "stopped",
+        "isolate": "isolated",
+        "restart": f"restarted from worker {donor_of(worker, healthy)}",
+    }[policy]

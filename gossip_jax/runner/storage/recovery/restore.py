@@ -1,0 +1,291 @@
+"""Starts, resumes or rejoins a run: gathers what the processes hold, and loads what `history` chooses.
+
+A worker's state is read by its own process if that has it, and is sent to it otherwise. A worker whose
+state nobody has copies that of another. All processes must call these functions, which change no file.
+"""
+
+import json
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.storage import changes, leaves, states
+from gossip_jax.runner.storage.changes import Changes
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.migrations.starts import is_outdated
+from gossip_jax.runner.storage.recovery import (
+    agreement,
+    explanations,
+    history,
+    inventory,
+    models,
+    snapshots,
+)
+from gossip_jax.runner.storage.recovery.explanations import Hint
+from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
+from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.streams import Say
+
+
+class Restored(NamedTuple):
+    """A run that is ready to train, and what this process holds beside its history."""
+
+    progress: Progress
+    left_behind: list[Path]  # the checkpoints that the run has not passed
+    has_snapshot: bool  # of `progress`
+
+
+def one_run(journal: Journal, say: Say, name: str | None, hint: Hint) -> Restored:
+    """Continues a run from memory or from disk, or starts it.
+
+    Args:
+      journal: the run.
+      say: prints warnings.
+      name: of the run in this process's directory, if there is one.
+      hint: for the message of a refusal.
+
+    Raises:
+      OSError: a checkpoint cannot be read, so it is unknown whether it is intact.
+      ValueError: the processes' runs or models differ; every way to continue gives up confirmed work;
+        or the checkpoint has other settings, code or data, or a newer format.
+    """
+    survey = _Survey(journal, say, name)
+    chosen = survey.choose(hint)
+    progress = survey.resume(chosen)
+    left_behind = inventory.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
+    return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
+
+
+def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
+    """Like `one_run`, for seeds that train together: they continue at their last common checkpoint."""
+    surveys = [_Survey(journal, say) for journal in journals]
+    chosen = [survey.choose(explanations.plain_hint) for survey in surveys]
+    while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves
+        chosen = [survey.before(max(positions)) for survey in surveys]
+    return [survey.resume(state) for survey, state in zip(surveys, chosen, strict=True)]
+
+
+def before(journal: Journal, position: Position) -> Progress:
+    """Returns the run at its last complete state before a position, and leaves the journal as it is."""
+    survey = _Survey(journal, lambda text: None)
+    if not (chosen := survey.before(position)).parts:
+        return initial_progress(journal.setup)
+    return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
+
+
+class _Offer(NamedTuple):
+    """What one process brings to the decision."""
+
+    parts: list[Part]
+    run: str | None
+    abandoned: list[Mark]
+
+
+class _Survey:
+    """The states that the processes of a run hold.
+
+    Attributes:
+      parts: of all processes, without those that were found damaged.
+    """
+
+    def __init__(self, journal: Journal, say: Say, name: str | None = None):
+        setup, group = journal.setup, journal.setup.group
+        self._journal, self._setup, self._group, self._say = journal, setup, group, say
+        self._process, total = group.processes[group.rank], setup.config.training.workers
+        own = inventory.on_disk(
+            journal.checkpoints, self._process, total, setup.local_workers, self._warn
+        )
+        if group.snapshots:
+            own += inventory.in_memory(group.snapshots, self._process, total)
+        offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])
+        offers = agreement.gather(group, offer, _Offer, "the saved states")
+        self.parts = [part for offer in offers for part in offer.parts]
+        self._runs = {one: offer.run for one, offer in zip(group.processes, offers, strict=True)}
+        self._abandoned = {mark for offer in offers for mark in offer.abandoned}
+        self._opened: dict[Part, Checkpoint] = {}
+
+    def own(self, parts: Collection[Part]) -> list[Part]:
+        """Returns those of the parts that this process holds."""
+        return [part for part in parts if part.process == self._process]
+
+    def choose(self, hint: Hint) -> State:
+        """Returns the intact state from which the run continues, or raises ValueError."""
+        group = self._group
+        while isinstance(outcome := self._decide(group.processes), State):
+            if self._verify(outcome):
+                return outcome
+        settled = {*group.processes} - {*group.newcomers}
+        culprits = [
+            one for one in group.newcomers if not isinstance(self._decide({*settled, one}), State)
+        ]
+        path = self._journal.checkpoints.path
+        message = explanations.refusal(self._setup, path, outcome, self._abandoned, hint)
+        agreement.refuse(group, message, culprits or group.newcomers)
+
+    def before(self, position: Position) -> State:
+        """Returns the last intact and complete state before a position."""
+        for state in history.states_of(self.parts):
+            is_complete = not state.missing & {*self._setup.workers}
+            if state.position < position and is_complete and self._verify(state):
+                return state
+        return State()
+
+    def resume(self, chosen: State) -> Progress:
+        """Continues the journal from a state, and returns the run there."""
+        journal = self._journal
+        for warning in explanations.warnings(self._setup, chosen, self.parts):
+            self._say(f"warning: {warning}")
+        if not chosen.parts:
+            names = [*self._runs.values(), *(part.run for part in self.parts)]
+            progress = journal.start(next(filter(None, names), None))
+            self._require_same_model(progress)
+            return progress
+        self._require_same_model(None)
+        notes = self.notes(chosen)
+        progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
+        sources = self._sources(chosen).values()
+        on_disk = sum(part.name is not None for part in sources)
+        journal.is_unsaved = bool(chosen.position) and on_disk < len(self._setup.workers)
+        return self.load(chosen, progress)
+
+    def notes(self, chosen: State) -> dict[str, Any]:
+        """Returns the same notes in all processes; those of a checkpoint are checked."""
+        group, journal, part, notes = self._group, self._journal, chosen.parts[0], None
+        if part.process == self._process and part.name is None:
+            notes = snapshots.read_notes(journal)
+        elif part.process == self._process and part.name is not None:
+            notes = journal.checkpoints.notes(chosen.position, part.name)
+        source = group.processes.index(part.process)
+        notes = json.loads(group.broadcast(json.dumps(notes), "the run's history", source))
+        path = journal.checkpoints.path / folder_name(chosen.position)
+        return notes if part.name is None else journal.checked(notes, path)
+
+    def load(self, chosen: State, progress: Progress) -> Progress:
+        """Returns the progress with the stacked state of the present workers, on their devices."""
+        setup, sources, like = self._setup, self._sources(chosen), self._setup.worker_state
+        own, read = states.States(), states.States()
+        for worker, part in sources.items():
+            source, target = self._group.processes.index(part.process), setup.rank_of(worker)
+            if part.process == self._process and worker not in read:
+                read = self._read(part, like)
+            state = read[worker] if part.process == self._process else None
+            if source != target:
+                given = None if state is None else leaves.views(state)
+                arrays = states.send(setup, given, source, target)
+                state = None if arrays is None else leaves.to_tree(arrays, like)
+            if state is not None:
+                own[worker] = state
+        joined = [worker for worker in setup.workers if worker not in sources]
+        healthy = [worker for worker in progress.workers if worker in sources]
+        if not healthy:
+            raise ValueError(f"all workers that were left after {chosen.position} are isolated")
+        return progress._replace(
+            state=states.to_devices(setup, states.restarted(setup, own, joined, healthy)),
+            isolated={
+                worker: step for worker, step in progress.isolated.items() if worker not in joined
+            },
+        )
+
+    def _accepted_changes(self, chosen: State, notes: dict[str, Any]) -> str:
+        """Raises ValueError if the code or the data have changed, unless the user accepts that."""
+        setup, group, checkpoints = self._setup, self._group, self._journal.checkpoints
+        start_over = checkpoints.how_to_start_over
+        own = changes.since(notes["provenance"], setup.identity, setup.local_workers)
+        if group.has_restarted or any(part.name is None for part in chosen.parts):
+            own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
+        every = agreement.gather(
+            group, (own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
+        )
+        found = Changes.of_all(one for one, _ in every)
+        if culprits := [
+            group.processes[rank]
+            for rank, (one, is_accepted) in enumerate(every)
+            if one and not is_accepted
+        ]:
+            message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
+            agreement.refuse(group, message, culprits)
+        if found and any(one["updates"] != setup.steps_after(one["epoch"]) for one in notes["metrics"]):
+            agreement.refuse(
+                group,
+                f"{found}, and with it the length of an epoch: {start_over}",
+                (),
+            )
+        if found:
+            self._say(f"warning: {found}; the run continues, and records that")
+        elif is_outdated(setup.config.settings(), notes["provenance"]):
+            self._say(
+                f"warning: {setup.config.spec.name} was changed since this run began; {start_over}"
+            )
+        return str(found)
+
+    def _decide(self, processes: Collection[int]) -> State | OtherRuns | Undecided:
+        return history.choose(
+            [part for part in self.parts if part.process in processes],
+            {process: self._runs[process] for process in processes},
+            self._setup.workers,
+            # A single process with one machine's folder is a mistake, not a machine that is behind.
+            self._group.size > 1 and self._setup.config.spec.survives_process_loss,
+            self._abandoned,
+        )
+
+    def _sources(self, state: State) -> dict[int, Part]:
+        """Returns the part from which each present worker is read: if possible, in its own process."""
+        sources = {}
+        for worker in self._setup.workers:
+            home = self._group.processes[self._setup.rank_of(worker)]
+            if holding := [part for part in state.parts if worker in part.workers]:
+                sources[worker] = next((part for part in holding if part.process == home), holding[0])
+        return sources
+
+    def _verify(self, state: State) -> bool:
+        """Returns whether the folders that would be read are intact, and forgets those that are not."""
+        folders = {part: part.name for part in self._sources(state).values() if part.name is not None}
+        if not folders:
+            return True
+        failed = []
+        for part in self.own(folders):
+            try:
+                if part not in self._opened:
+                    self._opened[part] = self._journal.checkpoints.open(state.position, folders[part])
+            except DamagedCheckpointError as error:
+                self._warn(error)
+                failed.append(self.parts.index(part))
+        every = self._group.barrier(f"the checksums of {state.position}", failed)
+        damaged = {index for indices in every for index in indices}
+        self.parts = [part for index, part in enumerate(self.parts) if index not in damaged]
+        return not damaged
+
+    def _read(self, part: Part, like: WorkerState) -> states.States:
+        if part.name is None:
+            return snapshots.read(self._journal)
+        if part.name != WHOLE:
+            return {part.workers[0]: self._opened[part].state(like)}
+        total = len(part.workers)
+        stacked = jax.tree.map(lambda one: jax.ShapeDtypeStruct((total, *one.shape), one.dtype), like)
+        return states.split(self._opened[part].state(stacked), part.workers)
+
+    def _require_same_model(self, start: Progress | None) -> None:
+        """Initial values matter only at the `start`."""
+        setup = self._setup
+        if self._group.size > 1:
+            like = setup.worker_state
+            first = like
+            if start is not None:
+                first = states.to_host(setup, start.state._replace(opt_state=()))[
+                    setup.local_workers[0]
+                ]
+            trees = {"the frozen parameter ": setup.program.local_frozen}
+            trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
+            models.require_same(self._group, trees)
+
+    def _warn(self, error: DamagedCheckpointError) -> None:
+        is_alone = self._group.size == 1
+        then = "trying the one before it, or starting from epoch 0" if is_alone else "it is skipped"
+        self._say(f"warning: {brief(error)}; {then}")

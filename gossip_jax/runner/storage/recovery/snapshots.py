@@ -1,0 +1,116 @@
+"""A run's state in the memory of each supervisor, from which it continues after a process is lost.
+
+At every pause, each process takes a snapshot of its own workers. Checkpoints are written from it: by
+the trainer, or by the supervisor if the trainer cannot.
+"""
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+from gossip_jax.runner.storage import leaves, parts, states
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore, surviving_aborts
+from gossip_jax.runner.util.streams import Say
+
+_PATIENCE = 5.0  # seconds; a preemption notice may give only 30
+
+
+def take(journal: Journal, progress: Progress) -> None:
+    """Replaces the snapshot of a supervised process at a pause. All processes must call it."""
+    if not (snapshots := journal.setup.group.snapshots):
+        return
+    metadata = _metadata(journal, progress, snapshots.position)
+    journal.checkpoints.wait_until_read()
+    with surviving_aborts():
+        journal.setup.group.barrier(BARRIER)
+        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+
+
+def take_first(journal: Journal, progress: Progress, is_held: bool) -> None:
+    """Like `take`, before a trainer's first step. A state that `is_held` only gets new notes."""
+    if not (snapshots := journal.setup.group.snapshots):
+        return
+    metadata = _metadata(journal, progress, None)
+    if is_held:
+        snapshots.replace_metadata(metadata)
+    else:
+        snapshots.write(progress.position, metadata, states.local_leaves(journal.setup, progress.state))
+
+
+def _metadata(journal: Journal, progress: Progress, previous: Position | None) -> dict[str, Any]:
+    notes = journal.notes(progress)
+    if previous and journal.setup.config.spec.survives_process_loss:  # else a loss needs a checkpoint
+        notes["confirmed"] = max(journal.confirmed, previous)
+    return {"notes": notes, "workers": journal.setup.local_workers}
+
+
+def read(journal: Journal) -> states.States:
+    """Returns views of the states in this process's snapshot."""
+    snapshots, like = journal.setup.group.snapshots, journal.setup.worker_state
+    assert snapshots is not None
+    found = states.split(snapshots.arrays(), snapshots.metadata()["workers"])
+    return {worker: leaves.to_tree(arrays, like) for worker, arrays in found.items()}
+
+
+def read_notes(journal: Journal) -> dict[str, Any]:
+    """Returns the notes in this process's snapshot."""
+    assert journal.setup.group.snapshots is not None
+    return journal.setup.group.snapshots.metadata()["notes"]
+
+
+def save(snapshots: SnapshotStore, checkpoints: Checkpoints, say: Say) -> None:
+    """Saves the snapshot as parts of a checkpoint, unless they exist.
+
+    It needs no other process and no device, deletes nothing, and only warns if it fails.
+    """
+    if not (position := snapshots.position):
+        return
+    metadata = snapshots.metadata()
+    by_worker = states.split(snapshots.arrays(), metadata["workers"])
+    own = {parts.of_worker(worker): arrays for worker, arrays in by_worker.items()}
+    try:
+        if WHOLE not in (saved := checkpoints.parts(position)) and not {*own} <= {*saved}:
+            checkpoints.start_save_parts(position, own, metadata["notes"])
+            checkpoints.finish()
+            say(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
+    except OSError as error:
+        say(f"warning: {error}")
+
+
+@contextlib.contextmanager
+def saved_if_stuck(
+    journal: Journal, interrupts: Interrupts | None, say: Say
+) -> Iterator[contextlib.AbstractContextManager[bool]]:
+    """Saves the snapshot if training does not pause soon after a signal, as when its data stalls.
+
+    Yields:
+      A lock to hold while snapshots or checkpoints are written.
+    """
+    lock, has_ended, snapshots = threading.Lock(), threading.Event(), journal.setup.group.snapshots
+    if interrupts is None or snapshots is None:
+        yield lock
+        return
+
+    def watch() -> None:
+        while not (interrupts.received or has_ended.wait(_PATIENCE / 10)):
+            pass
+        has_ended.wait(_PATIENCE)
+        with lock:
+            while journal.checkpoints.is_writing and not has_ended.wait(_PATIENCE / 10):
+                pass
+            if not has_ended.is_set():  # with another handle, so that the run still sees a failed save
+                save(snapshots, Checkpoints(journal.checkpoints.path), say)
+
+    thread = threading.Thread(target=watch, daemon=True)
+    thread.start()
+    try:
+        yield lock
+    finally:
+        has_ended.set()
+        thread.join()

@@ -1,0 +1,127 @@
+"""The process group: how a trainer synchronises with the trainers of the other processes."""
+
+import contextlib
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from gossip_jax.runner.util.snapshots import SnapshotStore
+
+
+class DisagreementError(ValueError):
+    """The processes drew different communication rounds, and would deadlock."""
+
+
+class ProcessGroup:
+    """The processes of a run. This base class is the group of a single process, which never waits.
+
+    Methods with a `name` are barriers: all processes must call them in the same order. The name
+    completes messages such as "process 2 did not reach ...".
+
+    Attributes:
+      size: the number of present processes.
+      processes: their IDs, in ascending order.
+      rank: the position of this one among them, in the order of their IDs.
+      hosts: the address of each, by its ID; empty without a coordinator.
+      device_kinds: the model of each device, by its `id`; JAX gives remote GPUs the local one's name.
+      division: the number of workers of each process, by its ID; empty if all have equally many.
+      has_restarted: whether a process was lost, or has joined, since the command started.
+      has_trained: whether an earlier generation began an epoch, even if all its processes are lost.
+      snapshots: where to put the state at each pause; None without a supervisor.
+      has_snapshots: whether any process holds one from an earlier generation.
+      newcomers: the processes that are joining a run under way, which continues if they fail.
+      lock_timeout: seconds that a lost process has to release the run's directory; None if none is
+        lost.
+    """
+
+    size: int = 1
+    processes: Sequence[int] = (0,)
+    rank: int = 0
+    hosts: Mapping[int, str] = {}
+    device_kinds: Mapping[int, str] = {}
+    has_restarted: bool = False
+    has_trained: bool = False
+    snapshots: SnapshotStore | None = None
+    has_snapshots: bool = False
+    newcomers: Sequence[int] = ()
+    lock_timeout: float | None = None
+    division: Sequence[int] = ()
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this process has the lowest ID."""
+        return self.rank == 0
+
+    @property
+    def spans_hosts(self) -> bool:
+        """Whether the processes are on several machines."""
+        return len({*self.hosts.values()}) > 1
+
+    def all_gather(self, value: Any, name: str) -> list[Any]:
+        """Returns a small JSON value of each process, in the order of their IDs."""
+        return [value]
+
+    def barrier(self, name: str, value: Any = None) -> list[Any]:
+        """Like `all_gather`, after work of any length: it waits up to --progress-timeout."""
+        return [value]
+
+    def post(self, value: Any, name: str) -> Callable[[], list[Any]]:
+        """Like `all_gather`, within an epoch and without waiting. The result waits for the values."""
+        return lambda: [value]
+
+    def broadcast(self, text: str, name: str, source: int = 0) -> str:
+        """Returns the text of the process of rank `source`."""
+        return text
+
+    def send(
+        self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
+    ) -> tuple[dict[str, np.ndarray] | None, int]:
+        """Sends the source's arrays to the target, over JAX's transport. This is a barrier.
+
+        Returns:
+          The arrays in the target and None elsewhere, and in all processes their size in bytes.
+        """
+        raise ValueError(f"a single process cannot send from rank {source} to rank {target}")
+
+    @contextlib.contextmanager
+    def synchronised_epoch(self, program: Hashable, schedule: Any, name: str) -> Iterator[None]:
+        """Puts barriers around an epoch, or its part between two pauses. Processes join at the first.
+
+        Args:
+          program: the compiled steps. Their earlier durations set the timeouts.
+          schedule: a pytree of local arrays that determines who communicates with whom.
+          name: of the epoch.
+
+        Raises:
+          DisagreementError: the processes' schedules differ.
+        """
+        yield
+
+    def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
+        """Returns the workers of some processes; by default, of all that have not been lost."""
+        return list(range(num_workers))
+
+    def local_workers(self, num_workers: int) -> list[int]:
+        """Returns the workers of this process."""
+        return list(range(num_workers))
+
+    def worker_counts(self, num_present: int) -> list[int]:
+        """Returns how many of the present workers each process has, by rank."""
+        if self.division:
+            return [self.division[process] for process in self.hosts]
+        return [num_present // self.size] * self.size
+
+    def sort_devices(self, devices: Sequence[Any]) -> list[Any]:
+        """Sorts devices by --process-id, so that a placement gives each process its own workers.
+
+        JAX orders them by `process_index`, which is not that ID everywhere: on a TPU pod it comes from
+        the position in the slice, but not for the CPU devices of the same hosts.
+        """
+        return list(devices)
+
+    def set_interruptible(self, resume_hint: str) -> None:
+        """Declares that signals now save the run. The hint ends the message if a lost peer stops it."""
+
+
+SINGLE_PROCESS = ProcessGroup()

@@ -1,0 +1,121 @@
+"""The in-memory snapshot of a process's training state, which outlives its trainer.
+
+There is one, and it is overwritten after `BARRIER`, at which all trainers hold the new state. A
+supervisor lets its trainer finish that copy, so after a loss all survivors have the same position.
+"""
+
+import contextlib
+import ctypes
+import json
+import mmap
+import os
+import signal
+import struct
+import tempfile
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import numpy as np
+
+from gossip_jax.runner.util import packing
+from gossip_jax.runner.util.position import Position
+
+BARRIER = "the snapshot"
+
+# The description's start and length, and the position. All are 0 while there is no complete snapshot.
+_HEADER = struct.Struct("<4Q")
+
+
+class SnapshotStore:
+    """A memory file that the supervisor holds open: a header, the arrays, and their description."""
+
+    def __init__(self) -> None:
+        self._file = _memory_file()
+        self.clear()
+
+    @property
+    def position(self) -> Position | None:
+        """That of the snapshot; None if there is none, or while it is being written."""
+        _, length, *position = self._header()
+        return Position(*position) if length else None
+
+    def metadata(self) -> dict[str, Any]:
+        """Returns what was written with the snapshot."""
+        return self._description()["metadata"]
+
+    def arrays(self) -> dict[str, np.ndarray]:
+        """Returns read-only views of the snapshot, which are valid until the next `write`."""
+        mapped = mmap.mmap(self._file, 0, access=mmap.ACCESS_READ)
+        content = np.frombuffer(mapped, np.uint8, offset=_HEADER.size)
+        return packing.split(content, self._description()["layout"])
+
+    def write(
+        self, position: Position, metadata: dict[str, Any], arrays: Iterable[tuple[str, np.ndarray]]
+    ) -> None:
+        """Overwrites the snapshot.
+
+        Args:
+          position: how far the run has trained.
+          metadata: anything that JSON can hold.
+          arrays: with their names. Only one is held at a time.
+        """
+        self.clear()
+        layout, end = packing.Layout(), _HEADER.size
+        for name, array in arrays:
+            layout |= packing.layout({name: array})
+            end = self._write_at(end, packing.as_bytes(array).data)
+        self._commit(end, position, {"layout": layout, "metadata": metadata})
+
+    def replace_metadata(self, metadata: dict[str, Any]) -> None:
+        """Changes the metadata. The snapshot is complete at all times."""
+        start, length, *position = self._header()
+        self._commit(start + length, Position(*position), self._description() | {"metadata": metadata})
+
+    def clear(self) -> None:
+        """Discards the snapshot."""
+        os.pwrite(self._file, bytes(_HEADER.size), 0)
+
+    def close(self) -> None:
+        """Releases the memory, once no other process holds it."""
+        os.close(self._file)
+
+    def _commit(self, start: int, position: Position, description: dict[str, Any]) -> None:
+        end = self._write_at(start, memoryview(json.dumps(description).encode()))
+        os.pwrite(self._file, _HEADER.pack(start, end - start, *position), 0)
+
+    def _write_at(self, start: int, content: memoryview) -> int:
+        done = 0
+        while done < len(content):  # macOS refuses 2 GiB at once
+            done += os.pwrite(self._file, content[done : done + 2**30], start + done)
+        return start + done
+
+    def _header(self) -> tuple[int, ...]:
+        return _HEADER.unpack(os.pread(self._file, _HEADER.size, 0))
+
+    def _description(self) -> dict[str, Any]:
+        start, length, *_ = self._header()
+        return json.loads(os.pread(self._file, length, start))
+
+
+@contextlib.contextmanager
+def surviving_aborts() -> Iterator[None]:
+    """Makes a thread that aborts the process wait instead, until the supervisor ends the trainer.
+
+    JAX's runtime aborts all trainers as soon as the first one is lost, which would cost each of them a
+    snapshot that it is writing. A handler in Python would return, and so let the abort proceed.
+    """
+    libc = ctypes.CDLL(None)
+    libc.signal.restype = ctypes.c_void_p
+    handler = libc.signal(signal.SIGABRT, libc.pause)
+    try:
+        yield
+    finally:
+        libc.signal(signal.SIGABRT, ctypes.c_void_p(handler))
+
+
+def _memory_file() -> int:
+    """Returns an anonymous file, in RAM if the system allows. It ends with its last process."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("gossip_jax")
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())

@@ -1,0 +1,243 @@
+"""Communication volume: counted from a run's rounds without running it, or expected by formula.
+
+`gossip_jax.protocols.SPECS[name].count(rounds, params, **options)` gives the right count for any
+protocol. This module has its building blocks: point-to-point messages, as `dpsgd` sends, and
+collectives.
+
+Point-to-point: one replica is sent to each worker that receives on a route in use. In a swap that is
+one in each direction, and if a route is a whole matching, all its pairs count. Messages between two
+workers on one device are not counted.
+
+All-reduce (All-reduce SGD, EASGD) is counted as a ring all-reduce, in which every worker sends
+`2 (W - 1) / W` times the parameters. No all-reduce sends less.
+
+These are the bytes *sent* by this library's transport. The bytes *needed* leave out what it sends
+between workers that are not in contact, and for inactive ones. They compare protocols, not programs.
+"""
+
+import collections
+import dataclasses
+from typing import Any, Literal
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jaxtyping import Bool, Float64
+
+from gossip_jax._base._typing import PyTree
+from gossip_jax.graphs._graph import Graph
+from gossip_jax.schedules import CommunicationSchedule
+from gossip_jax.schedules.rounds import Round, first_routes
+
+Direction = Literal["both", "pull", "push"]
+"""Whether a worker that contacts a peer needs to swap with it, to receive, or to send."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Traffic:
+    """The exchanges and bytes of a run. The traffic of consecutive parts of a run can be added."""
+
+    exchanges: float  # between two workers (point-to-point), or among all (collective)
+    bytes_sent: Float64[np.ndarray, " W"]  # by each worker; NaN if unknown
+    bytes_unneeded: Float64[np.ndarray, " W"] | float = 0.0  # the part that no contact needs
+
+    @staticmethod
+    def zero(num_workers: int) -> "Traffic":
+        """The traffic of workers that do not communicate."""
+        return Traffic(0, np.zeros(num_workers))
+
+    @property
+    def busiest(self) -> float:
+        """The most bytes that any one worker sends."""
+        return float(self.bytes_sent.max())
+
+    @property
+    def bytes_needed(self) -> Float64[np.ndarray, " W"]:
+        """The bytes that each worker has to send for the protocol's contacts."""
+        return self.bytes_sent - self.bytes_unneeded
+
+    def __add__(self, other: "Traffic") -> "Traffic":
+        return Traffic(
+            self.exchanges + other.exchanges,
+            self.bytes_sent + other.bytes_sent,
+            self.bytes_unneeded + other.bytes_unneeded,
+        )
+
+
+def point_to_point(
+    rounds: Round,
+    params: Any,
+    wire_dtype: Any = None,
+    num_devices: int | None = None,
+    *,
+    direction: Direction = "both",
+) -> Traffic:
+    """Counts the traffic of sending replicas over the routes in use.
+
+    A route in use counts in full even if a worker on it is inactive, because its permutation still
+    runs.
+
+    Args:
+      rounds: a round, or stacked rounds.
+      params: one worker's parameters, or their shapes and dtypes.
+      wire_dtype: the dtype that they are sent in. Default: their own.
+      num_devices: the number of devices, each with W / num_devices workers. Default: W.
+      direction: what a contact needs in a peer round.
+    """
+    graph, count = rounds.graph, rounds.num_workers
+    device = np.arange(count) * (num_devices or count) // count
+    if rounds.peer is None:
+        times, contacts, needed = _count_routes(rounds, device)
+    else:
+        times, contacts, needed = _count_peers(rounds, device, direction)
+    sent = _over_routes(graph, times, float(contacts), params, wire_dtype, num_devices)
+    unneeded = sent.bytes_sent - needed * float(num_bytes(params, wire_dtype))
+    return dataclasses.replace(sent, bytes_unneeded=unneeded)
+
+
+def unknown(rounds: Round, params: PyTree) -> Traffic:
+    """The contacts of a protocol that does not say what it sends, with NaN for the bytes."""
+    return Traffic(point_to_point(rounds, params).exchanges, np.full(rounds.num_workers, np.nan))
+
+
+def _count_peers(
+    rounds: Round, device: np.ndarray, direction: Direction
+) -> tuple[np.ndarray, int, np.ndarray]:
+    """Returns the uses of each route, the pairs in contact, and each worker's needed messages."""
+    graph, peers = rounds.graph, np.asarray(rounds.peer).reshape(-1, rounds.num_workers)
+    step, worker = np.nonzero((peers >= 0) & (peers != np.arange(rounds.num_workers)))
+    peer = peers[step, worker]
+    is_first = (peers[step, peer] != worker) | (worker < peer)  # two may have picked each other
+    in_use, route = np.zeros((len(peers), graph.num_routes + 1), bool), first_routes(graph)
+    in_use[step, route[worker, peer]] = in_use[step, route[peer, worker]] = True
+    is_needed = (device[worker] != device[peer]) & (is_first | (direction != "both"))
+    senders = {"both": [worker, peer], "pull": [peer], "push": [worker]}[direction]
+    needed = np.bincount(np.stack(senders)[:, is_needed].ravel(), minlength=rounds.num_workers)
+    return in_use[:, :-1].sum(axis=0), int(is_first.sum()), needed
+
+
+def _count_routes(rounds: Round, device: np.ndarray) -> tuple[np.ndarray, int, np.ndarray]:
+    """Like `_count_peers`, for route rounds. Equal rounds are counted together."""
+    graph, count = rounds.graph, rounds.num_workers
+    in_use = np.asarray(rounds.routes).reshape(np.size(rounds.step), graph.num_routes)
+    kinds = collections.Counter(row.tobytes() for row in np.hstack([in_use, _active(rounds)]))
+    contacts, needed = 0, np.zeros(count)
+    for kind, times in kinds.items():
+        routes, active = np.split(np.frombuffer(kind, bool), [graph.num_routes])
+        sources = graph.sources[routes]
+        route, receiver = np.nonzero(graph.receives[routes] & active & active[sources])
+        sender, receiver = np.divmod(np.unique(sources[route, receiver] * count + receiver), count)
+        pairs = np.minimum(sender, receiver) * count + np.maximum(sender, receiver)
+        contacts += times * len(np.unique(pairs))
+        needed += times * np.bincount(sender[device[sender] != device[receiver]], minlength=count)
+    return in_use.sum(axis=0), contacts, needed
+
+
+def _active(rounds: Round) -> Bool[np.ndarray, "T W"]:
+    shape = np.size(rounds.step), rounds.num_workers
+    return (
+        np.ones(shape, bool)
+        if rounds.inactive is None
+        else ~np.reshape(np.asarray(rounds.inactive), shape)
+    )
+
+
+def _needed_by_active(sent: Traffic, rounds: Round, period: int) -> Traffic:
+    """Marks what inactive workers send in a collective as unneeded."""
+    if rounds.inactive is None or not sent.exchanges:
+        return sent
+    inactive = ~_active(rounds)[is_sync_step(rounds, period).ravel()]
+    return dataclasses.replace(sent, bytes_unneeded=sent.bytes_sent * inactive.mean(axis=0))
+
+
+def expected_point_to_point(
+    draw: CommunicationSchedule,
+    params: Any,
+    num_updates: int,
+    wire_dtype: Any = None,
+    num_devices: int | None = None,
+) -> Traffic:
+    """The expectation of `point_to_point` for the schedule `draw` over steps 1 to `num_updates`.
+
+    In a round-robin schedule all routes count equally often, which is exact after whole cycles.
+    The needed bytes are left unknown.
+    """
+    times = draw.route_probability() * (num_updates // draw.period)
+    exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)
+    return _over_routes(draw.graph, times, exchanges, params, wire_dtype, num_devices)
+
+
+def all_reduce(rounds: Round, params: Any, period: int = 1) -> Traffic:
+    """Counts the traffic of an all-reduce at every τ-th step.
+
+    Args:
+      rounds: stacked rounds, of which only the steps are used.
+      params: one worker's parameters, or their shapes and dtypes.
+      period: τ.
+    """
+    sent = _ring_all_reduce(rounds.num_workers, is_sync_step(rounds, period).sum().item(), params)
+    return _needed_by_active(sent, rounds, period)
+
+
+def expected_all_reduce(num_workers: int, params: Any, num_updates: int, period: int = 1) -> Traffic:
+    """The traffic of `all_reduce` over steps 1 to `num_updates`. It is deterministic."""
+    return _ring_all_reduce(num_workers, num_updates // period, params)
+
+
+def all_gather(rounds: Round, message: Any, period: int = 1) -> Traffic:
+    """Counts the traffic of sending each worker's message to all others at every τ-th step.
+
+    Args:
+      rounds: stacked rounds, of which only the steps are used.
+      message: one worker's message, or its shapes and dtypes.
+      period: τ.
+    """
+    times, others = is_sync_step(rounds, period).sum().item(), rounds.num_workers - 1
+    each = float(times * others * num_bytes(message))
+    sent = Traffic(float(times) if others else 0.0, np.full(rounds.num_workers, each))
+    return _needed_by_active(sent, rounds, period)
+
+
+def is_sync_step(rounds: Round, period: int) -> Bool[np.ndarray, "..."]:
+    """Whether the step of each round is a multiple of the period."""
+    return np.asarray(rounds.step) % period == 0
+
+
+def select_rounds(rounds: Round, which: Bool[np.ndarray, "..."]) -> Round:
+    """Selects from stacked rounds by a boolean mask. The result has one leading axis."""
+    return jax.tree.map(lambda leaf: np.asarray(leaf)[which], rounds)
+
+
+def as_sent(params: Any, wire_dtype: Any = None) -> Any:
+    """The shapes of a replica, with the dtype that it is sent in. Default: its own dtypes."""
+    return jax.tree.map(
+        lambda leaf: jax.ShapeDtypeStruct(leaf.shape, jnp.dtype(wire_dtype or leaf.dtype)), params
+    )
+
+
+def num_bytes(params: Any, wire_dtype: Any = None) -> int:
+    """The size in bytes of one replica on the wire."""
+    return sum(leaf.size * leaf.dtype.itemsize for leaf in jax.tree.leaves(as_sent(params, wire_dtype)))
+
+
+def _over_routes(
+    graph: Graph,
+    times: np.ndarray,
+    exchanges: float,
+    params: Any,
+    wire_dtype: Any,
+    num_devices: int | None,
+) -> Traffic:
+    """The traffic if route e is used `times[e]` times."""
+    device = np.arange(graph.num_workers) * (num_devices or graph.num_workers) // graph.num_workers
+    sources, times = graph.sources[times > 0], times[times > 0]
+    messages = times[:, None] * (device[sources] != device)  # by route and receiver
+    replicas = np.bincount(sources.ravel(), messages.ravel(), graph.num_workers)
+    return Traffic(exchanges, replicas * float(num_bytes(params, wire_dtype)), np.nan)
+
+
+def _ring_all_reduce(num_workers: int, exchanges: int, params: Any) -> Traffic:
+    if num_workers == 1:
+        return Traffic.zero(1)
+    each = exchanges * 2 * (num_workers - 1) / num_workers * num_bytes(params)
+    return Traffic(exchanges, np.full(num_workers, each))

@@ -1,0 +1,141 @@
+"""`Protocol`, the type that the protocol factories return."""
+
+import functools
+from collections.abc import Callable
+from typing import Any, Literal, NamedTuple
+
+import optax
+from jax import Array
+
+from gossip_jax._base._typing import PyTree
+from gossip_jax._base.axis import AxisName
+from gossip_jax.schedules.rounds import Round, for_all_workers
+from gossip_jax.spec import _accumulation, _arguments, _in_place, _order
+from gossip_jax.spec._optimizer import Apply, Optimizer
+
+Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]
+"""Combines a local optimizer with a protocol."""
+
+
+class SendReceive(NamedTuple):
+    """A protocol split in two halves, so that `delayed` can keep its messages in flight in between."""
+
+    send: Callable[[Any, Any, Round], tuple[Any, Array]]
+    """(params, state, round) -> (weighted sum of the received replicas, sum of the weights)"""
+    take: Callable[[Any, Any, Any, Round, Any, Array], tuple[Any, Any]]
+    """(updates, state, params, round, weighted sum, sum of the weights) -> (updates, state)"""
+
+
+class Turns(NamedTuple):
+    """When a periodic protocol acts, so that a loop can compile its other steps without it."""
+
+    is_due: Callable[[Round], Any]
+    """stacked rounds on the host -> bool [T]"""
+    idle: Join = lambda local: optax.chain(local, optax.identity())
+    """Returns the optimizer of a step that is not due, which has the same state."""
+    period: int | None = None
+    """τ, if it is due only at multiples of τ."""
+
+
+class Protocol(optax.GradientTransformationExtraArgs):
+    """An optax transformation that communicates, and knows its position relative to the optimizer.
+
+    It is optax's pair `(init, update)`, and can be used wherever one can.
+
+    Args:
+      init: maps the parameters to the state.
+      update: as in optax; it takes `round=`.
+      place: "before" the local optimizer, for a protocol that averages gradients, or "after" it. For a
+        protocol that wraps the local optimizer, the function that does so.
+      axis_name: the worker axis.
+      late: the protocol's two halves, if it supports `delayed`.
+      goes_by_step: whether it reads only the step of a round, and so needs no communication schedule.
+      make_apply: maps the local optimizer to the `apply` of the combination, for `apply_gradients`. By
+        default, silent rounds are compiled separately from the others.
+      turns: its steps, if they are not just those whose round has a route in use.
+    """
+
+    place: Literal["before", "after"] | Join
+    axis_name: Any
+    late: SendReceive | None
+    goes_by_step: bool
+    make_apply: Callable[[Any], Apply] | None
+    turns: Turns | None
+    allows_weights: bool = False
+    """Whether it supports the extra argument `worker_weights`, which `overlap.exchange` passes."""
+    allows_sampling: bool = False
+    """Whether it is a periodic mean to which any subset of the workers may contribute, as in FedAvg."""
+
+    def __new__(
+        cls,
+        init: Callable[..., Any],
+        update: Callable[..., Any],
+        place: Literal["before", "after"] | Join = "after",
+        axis_name: Any = "workers",
+        late: SendReceive | None = None,
+        goes_by_step: bool = False,
+        make_apply: Callable[[Any], Apply] | None = None,
+        turns: Turns | None = None,
+    ):
+        update = _checking_result(_accumulation.tolerating_optimizer_step(update))
+        update = _sharing_round(update, axis_name)
+        protocol = super().__new__(cls, init, _checking_updates(update) if place == "after" else update)
+        protocol.place, protocol.axis_name, protocol.late = place, axis_name, late
+        protocol.goes_by_step, protocol.make_apply, protocol.turns = goes_by_step, make_apply, turns
+        return protocol
+
+    def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
+        """Combines a local optimizer with this protocol, in the right order."""
+        if self.place == "before":
+            return optax.chain(self, local)
+        joined = self.place(local) if callable(self.place) else optax.chain(local, self)
+        joined = optax.with_extra_args_support(joined)
+        if self.make_apply is not None:
+            apply = self.make_apply(optax.with_extra_args_support(local))
+        else:
+            apply = functools.partial(_in_place.apply_by_round, joined, self.axis_name)
+        update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
+        return Optimizer(joined.init, *(_sharing_round(one, self.axis_name) for one in (update, apply)))
+
+
+def allowing_weights(protocol: Protocol) -> Protocol:
+    """Declares that a new protocol is correct with `worker_weights`, and returns it."""
+    protocol.allows_weights = True
+    return protocol
+
+
+def allowing_sampling(protocol: Protocol) -> Protocol:
+    """Declares that a new protocol is correct with sampled workers, and returns it."""
+    protocol.allows_sampling = True
+    return protocol
+
+
+def _sharing_round(step: Callable[..., PyTree], axis_name: AxisName) -> Callable[..., PyTree]:
+    @functools.wraps(step)
+    def with_one_round(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
+        if "round" in extra_args:
+            extra_args["round"] = for_all_workers(extra_args["round"], axis_name)
+        return step(*arguments, **extra_args)
+
+    return with_one_round
+
+
+def _checking_updates(update: Callable[..., Any]) -> Callable[..., Any]:
+    def checked(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> Any:
+        _arguments.check_all_trained(updates, params)
+        _order.note_exchange(params)
+        _order.check_not_scaled()
+        return update(updates, state, params, **extra_args)
+
+    return checked
+
+
+def _checking_result(update: Callable[..., PyTree]) -> Callable[..., PyTree]:
+    @functools.wraps(update)
+    def checked(*arguments: PyTree, **extra_args: PyTree) -> PyTree:
+        result = update(*arguments, **extra_args)
+        if not isinstance(result, tuple | list) or len(result) != 2:
+            raise TypeError("Protocol: update must return a pair, (updates, state)")
+        return result
+
+    return checked
