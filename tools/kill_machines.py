@@ -25,7 +25,7 @@ import psutil
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 from tests.support import pairs
 
 ROOT = Path(__file__).parents[1]

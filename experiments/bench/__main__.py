@@ -37,7 +37,6 @@ from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.cli import (
-    flag,
     make_console,
     make_cpu_devices,
     new_path,
@@ -46,6 +45,7 @@ from gossip_jax.runner.util.cli import (
 )
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
 Section = Literal[

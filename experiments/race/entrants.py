@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from experiments.links import hosts
 from experiments.race.data import BATCH, MODEL, RUN, WORKERS
 from gossip_jax.cluster import launcher
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 Settings = dict[str, Any]
 

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, NamedTuple, Union, get_args, get_origin, 
 
 import tyro
 
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 _STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
 

@@ -29,7 +29,8 @@ from gossip_jax.runner.run import resume
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import hub as datasets
 from gossip_jax.runner.util import cache, extras, memory
-from gossip_jax.runner.util.cli import IntOrAuto, announce, flag, make_console, reported
+from gossip_jax.runner.util.cli import IntOrAuto, announce, make_console, reported
+from gossip_jax.runner.util.spelling import flag
 
 if TYPE_CHECKING:
     from gossip_jax.finetune.task import Finetuning

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.util.address import Address
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 
 def flags(options: ProcessOptions, hosts: Mapping[int, str], has_coordinator: bool = True) -> str:

@@ -6,7 +6,8 @@ from typing import Literal
 
 from gossip_jax._base import checks
 from gossip_jax.runner.util.address import Address, own_address, require_private
-from gossip_jax.runner.util.cli import announce, flag
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.spelling import flag
 
 AUTO = "auto"
 _MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024

@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 from gossip_jax.finetune import hub, weights
 from gossip_jax.finetune.settings import LORA_TARGETS
 from gossip_jax.runner.util import files
+from gossip_jax.runner.util.spelling import flag
 
 WEIGHTS = "adapter_model.safetensors"
 
@@ -53,7 +54,7 @@ class Adapter:
         path, self._file = folder / hub.ADAPTER_CONFIG, folder / WEIGHTS
         for needed in (path, self._file):
             if not needed.is_file():
-                raise ValueError(f"--adapter {name} has no {needed.name}")
+                raise ValueError(f"{flag('adapter', name)} has no {needed.name}")
         config = hub.read_json(path)
         unsupported = [field for field in _VARIANTS if config.get(field)]
         if config.get("init_lora_weights", True) not in _INITIALISATIONS:

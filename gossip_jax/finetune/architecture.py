@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.finetune import bnb, hub, rope
+from gossip_jax.runner.util.spelling import flag
 
 MAX_LAYERS = 4096
 
@@ -112,7 +113,8 @@ def read(folder: Path) -> Architecture:
     path = folder / hub.CONFIG
     if not path.exists() and (folder / hub.ADAPTER_CONFIG).exists():
         raise ValueError(
-            f"{folder} holds an adapter, not a model; give its base model, and this folder as --adapter"
+            f"{folder} holds an adapter, not a model; give its base model, and this folder as "
+            f"{flag('adapter')}"
         )
     config = hub.read_json(path)
     try:

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from gossip_jax.finetune import nf4
+from gossip_jax.runner.util.spelling import flag
 
 STATE = ".quant_state.bitsandbytes__nf4"
 SUFFIXES = (STATE, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
@@ -36,7 +37,7 @@ def require_nf4(config: object) -> None:
     if kind != "bitsandbytes nf4":
         raise ValueError(
             f"quantization_config: {str(kind)[:80]} is not supported (supported: bitsandbytes nf4); "
-            f"give the unquantised model, with --base-bits 4"
+            f"give the unquantised model, with {flag('base_bits', 4)}"
         )
 
 

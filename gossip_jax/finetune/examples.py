@@ -13,6 +13,7 @@ from gossip_jax.finetune import rendering
 from gossip_jax.finetune.template import ChatTemplate
 from gossip_jax.finetune.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.records.formats import Chat, Completion
+from gossip_jax.runner.util.spelling import flag
 
 _BATCH = 32  # examples encoded in parallel
 _MARKER = "7190248366150873"  # stands in for an answer; no filter of a template changes digits
@@ -161,7 +162,8 @@ class Encoder:
             if not text.endswith(rest) or end < start:
                 raise ValueError(
                     f"{chat.place}: the answer in turn {index + 1} cannot be found in the chat "
-                    f"template's text; give another --chat-template, or --loss-on all"
+                    f"template's text; give another {flag('chat_template')}, or "
+                    f"{flag('loss_on', 'all')}"
                 )
             yield start, end
 

@@ -17,6 +17,7 @@ from gossip_jax.finetune.examples import Encoder
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.spelling import flag
 
 # The default is float32, because a short run changes many weights by less than bfloat16 can represent.
 DTYPES = ("float32", "bfloat16", "float16", "auto")
@@ -162,7 +163,7 @@ def _write_model(
     if sum(kept) < _LEAST_KEPT * sum(trained):
         progress.warn(
             f"rounding to {stored.name} kept only {sum(kept) / sum(trained):.0%} of what training "
-            f"changed; --dtype float32 keeps all"
+            f"changed; {flag('dtype', 'float32')} keeps all"
         )
     config = hub.read_json(base.folder / hub.CONFIG)
     config.pop("quantization_config", None)
@@ -180,13 +181,15 @@ def _shapes(checkpoint: weights.Checkpoint) -> dict[str, tuple[int, ...]]:
 
 def _stored_type(base: Pretrained, dtype: str) -> np.dtype:
     if dtype not in DTYPES:
-        raise ValueError(f"--dtype must be one of {', '.join(DTYPES)}; got {dtype}")
+        raise ValueError(f"{flag('dtype')} must be one of {', '.join(DTYPES)}; got {dtype}")
     return base.checkpoint.dtype if dtype == "auto" else jnp.dtype(dtype)
 
 
 def _narrowed(name: str, tensor: np.ndarray, dtype: np.dtype) -> np.ndarray:
     if np.abs(tensor).max() > float(jnp.finfo(dtype).max):
-        raise ValueError(f"{name} has values beyond the range of {dtype.name}; use --dtype float32")
+        raise ValueError(
+            f"{name} has values beyond the range of {dtype.name}; use {flag('dtype', 'float32')}"
+        )
     return tensor.astype(dtype, copy=False)
 
 

@@ -18,6 +18,7 @@ from gossip_jax.finetune import hub, llama
 from gossip_jax.finetune.adapter import Adapter
 from gossip_jax.finetune.architecture import Architecture
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
+from gossip_jax.runner.util.spelling import flag
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,11 +39,11 @@ class Lora:
 
     def __post_init__(self) -> None:
         if not 0 < self.alpha < math.inf:
-            raise ValueError(f"--lora-alpha must be positive; got {self.alpha}")
+            raise ValueError(f"{flag('lora_alpha')} must be positive; got {self.alpha}")
         if not self.targets or not set(self.targets) <= set(LORA_TARGETS):
             raise ValueError(
-                f"--lora-targets must be all-linear, or one or more of {','.join(LORA_TARGETS)}; got "
-                f"{','.join(self.targets)!r}"
+                f"{flag('lora_targets')} must be all-linear, or one or more of "
+                f"{','.join(LORA_TARGETS)}; got {','.join(self.targets)!r}"
             )
 
     @property
@@ -79,8 +80,8 @@ def configured(config: FinetuneConfig, architecture: Architecture) -> Lora | Non
         return None
     if config.lora_rank > architecture.hidden_size:
         raise ValueError(
-            f"--lora-rank {config.lora_rank} exceeds the model's hidden_size, "
-            f"{architecture.hidden_size}; --lora-rank 0 trains all weights"
+            f"{flag('lora_rank', config.lora_rank)} exceeds the model's hidden_size, "
+            f"{architecture.hidden_size}; {flag('lora_rank', 0)} trains all weights"
         )
     alpha = 2.0 * config.lora_rank if config.lora_alpha is None else config.lora_alpha
     lora = Lora(config.lora_rank, alpha, _targets(config))
@@ -98,16 +99,18 @@ def pinned(config: FinetuneConfig) -> FinetuneConfig:
 def _with_settings_of(adapter: Adapter, config: FinetuneConfig) -> FinetuneConfig:
     """Raises ValueError if a setting is neither the default nor the adapter's."""
     default, targets = FinetuneConfig(), ",".join(adapter.targets)
-    for flag, own, is_compatible in (
-        ("--lora-rank", adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
-        ("--lora-alpha", adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
-        ("--lora-targets", targets, {*_targets(config)} in ({*LORA_TARGETS}, {*adapter.targets})),
+    for setting, own, is_compatible in (
+        (flag("lora_rank"), adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
+        (flag("lora_alpha"), adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
+        (flag("lora_targets"), targets, {*_targets(config)} in ({*LORA_TARGETS}, {*adapter.targets})),
     ):
         if not is_compatible:
-            raise ValueError(f"--adapter {config.adapter} has {flag} {own}: leave that flag out")
+            raise ValueError(
+                f"{flag('adapter', config.adapter)} has {setting} {own}: leave that flag out"
+            )
     if config.adapter_checksum not in ("", checksum := adapter.checksum):
         raise ValueError(
-            f"the weights of --adapter {config.adapter} are not those that the run started from"
+            f"the weights of {flag('adapter', config.adapter)} are not those that the run started from"
         )
     return dataclasses.replace(
         config,

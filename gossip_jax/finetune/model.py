@@ -9,6 +9,7 @@ from pathlib import Path
 from gossip_jax.finetune import architecture, hub, weights
 from gossip_jax.finetune.tokenizer import Tokenizer
 from gossip_jax.runner.util import files
+from gossip_jax.runner.util.spelling import flag
 
 
 class Pretrained:
@@ -37,7 +38,8 @@ class Pretrained:
         self.architecture = architecture.read(self.folder)
         if self.is_local and (self.folder / hub.ADAPTER_CONFIG).exists():
             warnings.warn(
-                f"{self.folder} also holds an adapter, which only --adapter {self.folder} applies",
+                f"{self.folder} also holds an adapter, which only {flag('adapter', self.folder)} "
+                "applies",
                 stacklevel=2,
             )
         self._expected = revision if self.is_local else None

@@ -9,6 +9,7 @@ from tyro.conf import DisallowNone, Suppress
 
 from gossip_jax.runner.tasks.spec import Arguments
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.spelling import flag
 
 TASK = "gossip_jax.finetune.task:finetune"
 """The value of `--task` in a fine-tuning run. Stored runs depend on this name."""
@@ -150,18 +151,20 @@ class FinetuneConfig:
             is_word = value in {"context": ["auto"], "eval_sequences": ["auto", "all"]}.get(name, [])
             if not is_word and (type(value) is not int or value < least):
                 raise ValueError(f"--{name.replace('_', '-')} must be {least} or more; got {value}")
-        for flag, value, allowed in (
-            ("--dtype", self.dtype, ComputeType),
-            ("--loss-on", self.loss_on, LossOn),
+        for setting, value, allowed in (
+            (flag("dtype"), self.dtype, ComputeType),
+            (flag("loss_on"), self.loss_on, LossOn),
         ):
             if value not in get_args(allowed):
-                raise ValueError(f"{flag} must be one of {', '.join(get_args(allowed))}; got {value}")
+                raise ValueError(
+                    f"{setting} must be one of {', '.join(get_args(allowed))}; got {value}"
+                )
         if self.base_bits not in (None, 4):
-            raise ValueError(f"--base-bits must be 4; got {self.base_bits}")
+            raise ValueError(f"{flag('base_bits')} must be 4; got {self.base_bits}")
         try:
             datetime.date.fromisoformat(self.chat_date or "2000-01-01")
         except ValueError:
-            raise ValueError(f"--chat-date must be YYYY-MM-DD; got {self.chat_date}") from None
+            raise ValueError(f"{flag('chat_date')} must be YYYY-MM-DD; got {self.chat_date}") from None
 
 
 def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:

@@ -18,6 +18,7 @@ from gossip_jax.runner.tasks.records import hub
 from gossip_jax.runner.tasks.records.layout import ANY, TEST, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Source, errors_named
 from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.spelling import flag
 
 ALL = 2**40
 """The `eval_sequences` that scores all held-out data."""
@@ -118,7 +119,7 @@ def require_fit(texts: Texts, context: int, whose: str) -> None:
             raise ValueError(
                 f"{tally.too_long:,} record(s) of {text.name} exceed {whose}, {context:,} tokens; the "
                 f"longest, {tally.longest_place}, has at least {tally.longest:,}. Shorten them, or "
-                f"give --context {context} to leave them out"
+                f"give {flag('context', context)} to leave them out"
             )
 
 
@@ -221,8 +222,8 @@ def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
     with errors_named():
         if held_out.path.samefile(train.path):
             raise ValueError(
-                f"--eval-file {held_out.path} is the training data itself; leave it out to have a part "
-                f"of the data held out"
+                f"{flag('eval_file', held_out.path)} is the training data itself; leave it out to have "
+                "a part of the data held out"
             )
     if train.path.resolve().is_relative_to(held_out.path.resolve()):
         return train, dataclasses.replace(held_out, without=train.path)
@@ -257,19 +258,19 @@ def _count(text: Text, context: int, least: int, needed: str) -> int:
     if count < least and tally.too_long > tally.kept:
         raise ValueError(
             f"{tally.longest_place} has at least {tally.longest:,} tokens, and {tally.too_long:,} "
-            f"record(s) in all exceed --context {context}, which leaves too few; give a larger one, "
-            f"or none"
+            f"record(s) in all exceed {flag('context', context)}, which leaves too few; give a larger "
+            "one, or none"
         )
     if count < least and tally.unanswered > tally.kept:
         raise ValueError(
             f"{tally.unanswered:,} record(s) of {text.name} have no answer, which leaves too few; "
-            f"--loss-on all trains on every token"
+            f"{flag('loss_on', 'all')} trains on every token"
         )
     if text.tokens.is_packed and tally.kept < least:
         raise ValueError(f"{text.name} has {tally.kept} usable record(s), too few for {needed}")
     if count < least:
         raise ValueError(
             f"{text.name} is shorter than {needed}: it has {text.tokens.total:,} tokens, and a "
-            f"sequence takes {context + 1:,}; use more text or a smaller --context"
+            f"sequence takes {context + 1:,}; use more text or a smaller {flag('context')}"
         )
     return count

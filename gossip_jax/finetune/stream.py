@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 
 from gossip_jax.finetune import readers
+from gossip_jax.runner.util.spelling import flag
 
 _FEISTEL_ROUNDS = 6
 
@@ -58,8 +59,8 @@ class TokenStream:
         if self.num_sequences < batch_size and not self.may_repeat:
             raise ValueError(
                 f"the text is shorter than one batch: it has {self.num_sequences} training sequences, "
-                f"and a worker needs {batch_size}; use more text, or a smaller --batch-size or "
-                f"--context"
+                f"and a worker needs {batch_size}; use more text, or a smaller {flag('batch_size')} or "
+                f"{flag('context')}"
             )
 
 

@@ -10,6 +10,7 @@ from gossip_jax.finetune import packing, rendering, stopping
 from gossip_jax.finetune.examples import Encoder, Example
 from gossip_jax.finetune.splits import Text, Texts
 from gossip_jax.runner.tasks.data import Dataset, number_of
+from gossip_jax.runner.util.spelling import flag
 
 _OPEN, _CLOSE = "⟦", "⟧"
 _MAX_NAMES = 3
@@ -51,12 +52,13 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     warnings = [one for text in (texts.train, *texts.held_out) for one in _warnings(text, context)]
     if available > scored + 1:
         warnings.append(
-            f"only {scored:,} of {available:,} held-out sequences are scored; give --eval-sequences all"
+            f"only {scored:,} of {available:,} held-out sequences are scored; give "
+            f"{flag('eval_sequences', 'all')}"
         )
     if tokens.tally.chats and not stopping.tokens(encoder):
         warnings.append(
             "the chat template ends answers with no special token of this model, which will not learn "
-            "to stop; give a --chat-template that writes {{ eos_token }} after each answer"
+            f"to stop; give a {flag('chat_template')} that writes {{{{ eos_token }}}} after each answer"
         )
     shown = [f"{name}: {value}".replace(": \n", ":\n", 1) for name, value in lines.items() if value]
     return _printable("\n".join(shown + [f"warning: {one}" for one in warnings]))
@@ -67,9 +69,9 @@ def _warnings(text: Text, context: int) -> Iterator[str]:
     of_all = f"of the {text.tokens.reading.records:,} records of {text.name}"
     if tally.too_long:
         yield (
-            f"{tally.too_long:,} {of_all} are longer than --context {context} and are left out; the "
-            f"longest, {tally.longest_place}, has at least {tally.longest:,} tokens. "
-            f"--context auto fits them, if the model does"
+            f"{tally.too_long:,} {of_all} are longer than {flag('context', context)} and are left out; "
+            f"the longest, {tally.longest_place}, has at least {tally.longest:,} tokens. "
+            f"{flag('context', 'auto')} fits them, if the model does"
         )
     if tally.unanswered:
         yield f"{tally.unanswered:,} {of_all} have no answer and are left out"
@@ -78,12 +80,12 @@ def _warnings(text: Text, context: int) -> Iterator[str]:
     for kind, count in tally.lost.items():
         yield (
             f"{count:,} {of_all} have {kind}, which the chat template leaves out; give a "
-            f"--chat-template that keeps it{_REMEDIES.get(kind, '')}"
+            f"{flag('chat_template')} that keeps it{_REMEDIES.get(kind, '')}"
         )
     for key, count in text.tokens.reading.ignored.items():
         yield (
             f"{count:,} {of_all} have text in the field {key!r:.40}, which is not trained on; "
-            f"--text-field names the fields to use"
+            f"{flag('text_field')} names the fields to use"
         )
 
 

@@ -44,6 +44,7 @@ from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import memory, progress
 from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.spelling import flag
 
 LOSS = Metric(
     name="loss", label="loss (nats per token)", format=".4f", report_format=".4f", has_perplexity=True
@@ -117,16 +118,23 @@ class Finetuning:
     def __init__(self, base: Pretrained, config: FinetuneConfig):
         config.check()
         limit = base.architecture.max_position_embeddings
-        for flag, length in (("--context", config.context), ("--sample-tokens", config.sample_tokens)):
+        for setting, length in (
+            (flag("context"), config.context),
+            (flag("sample_tokens"), config.sample_tokens),
+        ):
             if isinstance(length, int) and length > limit:
                 raise ValueError(
-                    f"{flag} {length} exceeds the model's max_position_embeddings, {limit}"
+                    f"{setting} {length} exceeds the model's max_position_embeddings, {limit}"
                 )
         self.base, self.config = base, with_template_text(config)
         self.lora = lora.configured(config, base.architecture)
         if self.lora is None and (config.base_bits or base.is_quantised):
-            remedy = "leave out --base-bits" if self._quantises else "give the unquantised model"
-            raise ValueError(f"--lora-rank 0 cannot train weights in 4 bits: use LoRA, or {remedy}")
+            remedy = (
+                (f"leave out {flag('base_bits')}") if self._quantises else "give the unquantised model"
+            )
+            raise ValueError(
+                f"{flag('lora_rank', 0)} cannot train weights in 4 bits: use LoRA, or {remedy}"
+            )
         self._held_out: np.ndarray | Packed | None = None  # a sequence, for the sample
         self.has_chats = False
 
@@ -198,7 +206,7 @@ class Finetuning:
     def read(self, text_file: Path | None, encoding: str | None, field: str | None) -> splits.Texts:
         """Returns the tokens of the training data and of the held-out data, and settles the context."""
         if text_file is None:
-            raise ValueError("fine-tuning needs --text-file, the data to train on")
+            raise ValueError(f"fine-tuning needs {flag('text_file')}, the data to train on")
         config = self.config
         source = Source(
             Path(text_file),
@@ -215,7 +223,7 @@ class Finetuning:
             return splits.read(source, eval_file, self.encoder, hold_out)
         limit = self.base.architecture.max_position_embeddings
         if source.path.is_fifo() or (eval_file and eval_file.is_fifo()):
-            context, whose = _PIPED_CONTEXT, "the default --context of a pipe"
+            context, whose = _PIPED_CONTEXT, f"the default {flag('context')} of a pipe"
         else:
             context = splits.suitable_context(source, eval_file, self.encoder, hold_out)
             whose = "the model's context"
@@ -250,7 +258,9 @@ class Finetuning:
                 + f", or {IN_4_BITS}, which needs {decimal(least)}" * (least < limit)
             )
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
-            progress.warn("--base-bits has had no effect in this run, which continues as it began")
+            progress.warn(
+                f"{flag('base_bits')} has had no effect in this run, which continues as it began"
+            )
         return checkpoint.load(self._quantises)
 
     def init(self, key: Array, frozen: Any) -> Any:

@@ -18,6 +18,7 @@ from gossip_jax.finetune import hub
 from gossip_jax.runner.tasks.records.json_lines import MAX_RECORD_CHARACTERS
 from gossip_jax.runner.tasks.records.turns import Message
 from gossip_jax.runner.util.files import brief, reason
+from gossip_jax.runner.util.spelling import flag
 
 FILE = "chat_template.jinja"
 NAMED_FOLDER = "additional_chat_templates"
@@ -71,7 +72,9 @@ class ChatTemplate:
         """
         name = "tool_use" if variables.get("tools") and "tool_use" in self.sources else "default"
         if name not in self.sources:
-            raise ValueError("the model has no chat template; give one with --chat-template FILE")
+            raise ValueError(
+                f"the model has no chat template; give one with {flag('chat_template')} FILE"
+            )
         source, pieces, length = self.sources[name], list[str](), 0
         given = {"tools": None, "documents": None, **self._tokens, **variables}
         self._sandbox.steps = 0

@@ -23,7 +23,7 @@ from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets, prepared
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 from tests.support.mutations import TIMES, mutated, mutated_bytes
 
 RUN = ["--width", "8", "--epochs", "2", "--backend", "vmap"]

@@ -21,6 +21,7 @@ from gossip_jax.runner.asynchronous.worker import Worker
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.streams import flush_output
 
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
@@ -55,7 +56,7 @@ def connect(config: Config, trust_network: bool = False) -> None:
     """
     global _trust_network
     resources.parse(config.asynchrony.worker_resources)
-    extras.require("ray", "ray", "--ray")
+    extras.require("ray", "ray", flag("ray"))
     _trust_network, head = trust_network, config.asynchrony.ray
     if head == "auto":
         head = os.environ.get("RAY_ADDRESS")
@@ -116,7 +117,7 @@ class RayPool:
         stated = resources.parse(setup.config.asynchrony.worker_resources)
         needed = self._needed = resources.with_defaults(stated, ray.cluster_resources())
         self._say, self._pending = say, set(setup.workers)
-        say(f"each worker takes {resources.describe(needed, needed)} (--worker-resources)")
+        say(f"each worker takes {resources.describe(needed, needed)} ({flag('worker_resources')})")
         if (room := self._room()) < len(setup.workers):
             say(
                 f"warning: only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}"

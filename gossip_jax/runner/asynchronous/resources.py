@@ -3,6 +3,8 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from gossip_jax.runner.util.spelling import flag
+
 Resources = Mapping[str, float]
 
 ACCELERATORS = ("GPU", "TPU")
@@ -31,7 +33,7 @@ def parse(entries: Sequence[str]) -> dict[str, float]:
         else:
             stated[name] = amount
             continue
-        raise ValueError(f"--worker-resources must be {rule}; got {entry!r}")
+        raise ValueError(f"{flag('worker_resources')} must be {rule}; got {entry!r}")
     return stated
 
 

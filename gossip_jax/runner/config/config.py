@@ -30,7 +30,7 @@ from gossip_jax.runner.config.schedules import communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import TaskSpec
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import CommunicationSchedule
 from gossip_jax.spec import Option, Spec
 
@@ -146,7 +146,7 @@ class Config:
         passed |= {*info.options, "learning_rate"}
         return [
             f"{flag(name)} does not set the argument {name} of {self['protocol']}: for that, give "
-            f"--protocol-args {name}=VALUE"
+            f"{flag('protocol_args', name)}=VALUE"
             for name in sorted(given)
             if name in (info.arguments or ()) and name not in passed
         ]

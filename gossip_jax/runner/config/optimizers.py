@@ -13,6 +13,7 @@ import optax.contrib
 from jaxtyping import PyTree
 
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.spelling import flag
 
 # lbfgs needs the loss for its line search; noisy_sgd's noise would be the same on every worker.
 _UNSUPPORTED = ("lbfgs", "noisy_sgd")
@@ -152,7 +153,7 @@ def check(name: str, arguments: tuple[str, ...]) -> None:
     except Exception as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ValueError(
-            f"train: --optimizer-args {' '.join(arguments)}: {name} rejects them: {reason}"
+            f"train: {flag('optimizer_args')} {' '.join(arguments)}: {name} rejects them: {reason}"
         ) from error
 
 
@@ -203,9 +204,11 @@ def _sgd(
 
 def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
     if name not in OPTIMIZERS:
-        raise ValueError(f"train: --optimizer must be one of {', '.join(OPTIMIZERS)}; got {name}")
-    settings = {"learning_rate": "--learning-rate"}
-    settings |= {"momentum": "--momentum"} if name == "sgd" else {}
+        raise ValueError(
+            f"train: {flag('optimizer')} must be one of {', '.join(OPTIMIZERS)}; got {name}"
+        )
+    settings = {"learning_rate": flag("learning_rate")}
+    settings |= {"momentum": flag("momentum")} if name == "sgd" else {}
     allowed = [
         argument
         for argument in inspect.signature(_function(name)).parameters
@@ -215,14 +218,16 @@ def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
     for argument in arguments:
         key, equals, text = argument.partition("=")
         if key in settings:
-            raise ValueError(f"train: --optimizer-args: {key} is set by {settings[key]}")
+            raise ValueError(f"train: {flag('optimizer_args')}: {key} is set by {settings[key]}")
         if not equals or key not in allowed:
             raise ValueError(
-                f"train: --optimizer-args must be NAME=VALUE; the names of {name} are "
+                f"train: {flag('optimizer_args')} must be NAME=VALUE; the names of {name} are "
                 f"{', '.join(allowed)}; got {argument}"
             )
         given[key] = keywords.parse_value(text)
         default = inspect.signature(_function(name)).parameters[key].default
         if type(default) is bool and isinstance(given[key], str):  # any text would count as true
-            raise ValueError(f"train: --optimizer-args: {key} must be true or false; got {text}")
+            raise ValueError(
+                f"train: {flag('optimizer_args')}: {key} must be true or false; got {text}"
+            )
     return given

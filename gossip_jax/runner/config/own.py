@@ -10,6 +10,7 @@ from typing import Self
 import gossip_jax as gj
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.tasks import loading
+from gossip_jax.runner.util.spelling import flag
 
 SETTINGS = ("protocol", "compressor", "graph")
 SIZES = ("fraction", "bits")
@@ -83,12 +84,12 @@ def compressor(
 ) -> Compressor:
     """Returns the compressor of `compressor_call`, or raises ValueError."""
     function, arguments = compressor_call(reference, directory, given, ours)
-    with loading.user_code(f"--compressor {reference}"):
+    with loading.user_code(flag("compressor", reference)):
         found = function(**arguments)
     if not isinstance(found, Compressor):
         raise ValueError(
-            f"--compressor {reference} must be a gossip_jax.compression.Compressor, or a function that "
-            f"returns one; got {type(found).__name__}"
+            f"{flag('compressor', reference)} must be a gossip_jax.compression.Compressor, or a "
+            f"function that returns one; got {type(found).__name__}"
         )
     return found
 
@@ -96,7 +97,7 @@ def compressor(
 def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
     """Returns the graph of a run, or raises ValueError."""
     found = find("graph", reference, directory, gj.Graph)
-    with loading.user_code(what := f"--graph {reference}"):
+    with loading.user_code(what := flag("graph", reference)):
         found = _called(found, num_workers) if callable(found) and not isinstance(found, Set) else found
     if isinstance(found, list | tuple | Set) or hasattr(found, "edges") or getattr(found, "ndim", 0):
         try:
@@ -109,7 +110,7 @@ def graph(reference: str, directory: Path | None, num_workers: int) -> gj.Graph:
             f"or a function of the number of workers that returns one; got {type(found).__name__}"
         )
     if found.num_workers != num_workers:
-        raise ValueError(f"{what} has {found.num_workers} workers; got --workers {num_workers}")
+        raise ValueError(f"{what} has {found.num_workers} workers; got {flag('workers', num_workers)}")
     return found
 
 

@@ -17,6 +17,7 @@ from gossip_jax.protocols._outer_mean import compression_options, compressor_fro
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic, unknown
 from gossip_jax.spec import DELAYED, Option, Protocol, Spec
@@ -39,13 +40,13 @@ class Source(NamedTuple):
         if not isinstance(spec, Spec):
             if not (callable(found) or isinstance(found, Protocol)):
                 raise ValueError(
-                    f"--protocol {self.reference} must be a function that returns a "
+                    f"{flag('protocol', self.reference)} must be a function that returns a "
                     f"gossip_jax.Protocol, or a gossip_jax.spec.Spec; got {type(found).__name__}"
                 )
             factory = cast(Callable[..., Protocol], found if callable(found) else lambda: found)
             spec = Spec(factory=factory, needs_all=True)
         return spec, parse_arguments(
-            "--protocol-args", parameters(spec), self.arguments, self.reference
+            flag("protocol_args"), parameters(spec), self.arguments, self.reference
         )
 
     def argument_names(self) -> tuple[str, ...]:
@@ -127,7 +128,7 @@ class ProtocolInfo:
         try:
             return cls.from_json(found | {"color": to_hex(spec.color)})
         except ValueError as error:
-            raise ValueError(f"--protocol {source.reference}: {error}") from error
+            raise ValueError(f"{flag('protocol', source.reference)}: {error}") from error
 
     def to_json(self) -> dict[str, Any]:
         """Returns it as JSON values, without the fields that have their defaults."""
@@ -207,7 +208,7 @@ class OwnSpec(Spec):
 
     def build(self, **options: Any) -> Protocol:
         """See `Spec`. A caller that only inspects the protocol may leave out the key and the rate."""
-        what = f"--protocol {self.source.reference}"
+        what = flag("protocol", self.source.reference)
         if self.needs_learning_rate:
             options.setdefault("learning_rate", optax.constant_schedule(1.0))
         if options.get("key") is None and self.source.load()[0].needs_key:
@@ -217,7 +218,7 @@ class OwnSpec(Spec):
         try:
             inspect.signature(factory).bind(**arguments)
         except TypeError as error:
-            raise ValueError(f"{what}: {error}; give --protocol-args NAME=VALUE") from error
+            raise ValueError(f"{what}: {error}; give {flag('protocol_args')} NAME=VALUE") from error
         with user_code(what):
             protocol = factory(**arguments)
         if not isinstance(protocol, Protocol):
@@ -229,7 +230,7 @@ class OwnSpec(Spec):
     def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
         """See `Spec`."""
         spec, _ = self.source.load()
-        with user_code(what := f"the traffic of --protocol {self.source.reference}"):
+        with user_code(what := f"the traffic of {flag('protocol', self.source.reference)}"):
             found = self._call(spec.traffic, (rounds, params), options)
         if not isinstance(found, Traffic) or np.shape(found.bytes_sent) != (rounds.num_workers,):
             raise ValueError(f"{what} must be a gossip_jax.traffic.Traffic with each worker's bytes")
@@ -241,7 +242,7 @@ class OwnSpec(Spec):
 
     def _check(self, round: Round, **options: Any) -> None:
         check = self.source.load()[0].check
-        with user_code(f"--protocol {self.source.reference}"):
+        with user_code(flag("protocol", self.source.reference)):
             self._call(check, (round,), options)
 
     def _call(

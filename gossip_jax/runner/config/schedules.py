@@ -9,6 +9,7 @@ import numpy as np
 
 import gossip_jax as gj
 from gossip_jax.graphs.complete import Routes
+from gossip_jax.runner.util.spelling import flag
 
 GraphName = Literal["complete", "ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
 RoutesName = Literal["every", "in_turn", "at_random", "matcha", "pairs", "matchings"]
@@ -36,7 +37,10 @@ def communication_schedule(
         return draw(num_workers, p, period, routes=routes if routes in OF_PEERS else "auto")
     if isinstance(graph, gj.Graph):
         if routes == "matcha" and graph.inverse is None:
-            raise ValueError(f"--routes matcha needs an undirected --graph; {graph.name} is directed")
+            raise ValueError(
+                f"{flag('routes', 'matcha')} needs an undirected {flag('graph')}; {graph.name} is "
+                "directed"
+            )
         made = graph
     elif graph == "complete":
         made = gj.graphs.complete(num_workers, "matchings")  # by default, small ones have pairs

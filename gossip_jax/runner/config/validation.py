@@ -14,8 +14,8 @@ from gossip_jax.runner.config.defaults import DEPENDS_ON, FALLBACKS
 from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
 from gossip_jax.runner.config.schedules import GraphName
 from gossip_jax.runner.tasks.custom import OWN
-from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import require_local
+from gossip_jax.runner.util.spelling import flag
 
 if TYPE_CHECKING:
     from gossip_jax.runner.config.config import Config
@@ -86,9 +86,9 @@ def check_ranges(config: "Config") -> None:
         if config[name] not in choices:  # the command line has checked these, but Python has not
             _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
     if config.communication.p is not None:
-        checks.in_range("train", "--p", config.communication.p, "[0, 1]")
+        checks.in_range("train", flag("p"), config.communication.p, "[0, 1]")
     if config.options.alpha is not None:
-        checks.in_range("train", "--alpha", config.options.alpha, "(0, 1]")
+        checks.in_range("train", flag("alpha"), config.options.alpha, "(0, 1]")
     drop_rate, alpha = config.faults.drop_rate, config.data.dirichlet_alpha
     _require(0 <= drop_rate < 1, "drop_rate", "in [0, 1)", drop_rate)
     _require(0 < alpha < math.inf, "dirichlet_alpha", "positive and finite", alpha)
@@ -100,7 +100,7 @@ def check_steps_per_launch(command: str, value: object) -> None:
     """Raises ValueError if the setting of that name is out of range."""
     if not (value == "auto" or (type(value) is int and 1 <= value <= _MAX_STEPS_PER_LAUNCH)):
         raise ValueError(
-            f"{command}: --steps-per-launch must be auto, or a whole number from 1 to "
+            f"{command}: {flag('steps_per_launch')} must be auto, or a whole number from 1 to "
             f"{_MAX_STEPS_PER_LAUNCH}; got {value!r}"
         )
 
@@ -119,8 +119,8 @@ def check_compatible(config: "Config") -> None:
     )
     if training.batch_size % training.workers:
         raise ValueError(
-            f"train: --batch-size counts the examples of all workers, so it must be a multiple of "
-            f"--workers; got {training.batch_size} for {training.workers} workers"
+            f"train: {flag('batch_size')} counts the examples of all workers, so it must be a multiple "
+            f"of {flag('workers')}; got {training.batch_size} for {training.workers} workers"
         )
     local_batch = training.batch_size // training.workers
     divisor = f"a divisor of a worker's batch size, {local_batch}"
@@ -129,9 +129,19 @@ def check_compatible(config: "Config") -> None:
     divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
     _require(micro_batch % devices == 0, "devices_per_worker", divisor, devices)
     is_allowed = devices == 1 or training.backend in ("auto", "shard_map")
-    _require(is_allowed, "backend", "auto or shard_map with --devices-per-worker", training.backend)
+    _require(
+        is_allowed,
+        "backend",
+        (f"auto or shard_map with {flag('devices_per_worker')}"),
+        training.backend,
+    )
     if training.steps is None:
-        _require(not training.eval_every, "eval_every", "left out without --steps", training.eval_every)
+        _require(
+            not training.eval_every,
+            "eval_every",
+            (f"left out without {flag('steps')}"),
+            training.eval_every,
+        )
     if not spec.tolerates_dropout:
         _require(not faults.drop_rate, "drop_rate", f"0 with {spec.name}", faults.drop_rate)
         _require(not faults.pace, "pace", f"left out with {spec.name}", _listed(faults.pace))
@@ -145,12 +155,17 @@ def check_dependencies(config: "Config", without_effect: Collection[str]) -> Non
     bits, spec = config.options.wire_bits, config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
     _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
-    _require(bits is None or not config["delayed"], "wire_bits", "left out with --delayed", bits)
+    _require(
+        bits is None or not config["delayed"],
+        "wire_bits",
+        (f"left out with {flag('delayed', True)}"),
+        bits,
+    )
     if own.is_own(protocol := config.communication.protocol):
         for name in sorted({*without_effect} & vars(config.options).keys() & config.unused):
             allowed = f"left out with {protocol}, which has no argument {name}"
             if any(one.startswith(f"{name}=") for one in config.communication.protocol_args):
-                allowed = f"left out with --protocol-args {name}=VALUE"
+                allowed = f"left out with {flag('protocol_args', name)}=VALUE"
             _require(config[name] == FALLBACKS.get(name), name, allowed, config[name])
     elif arguments := config.communication.protocol_args:
         _require(
@@ -182,9 +197,18 @@ def _choices(config_type: type) -> dict[str, tuple[Any, ...]]:
 
 def _check_task(config: "Config") -> None:
     data, task, model = config.data, config.task, config.architecture.model
-    named = f"with --dataset {data.dataset}" if data.task is None else f"with --task {data.task}"
+    named = (
+        (f"with {flag('dataset', data.dataset)}")
+        if data.task is None
+        else f"with {flag('task', data.task)}"
+    )
     if data.task is None:
-        _require(not data.task_args, "task_args", "left out without --task", _listed(data.task_args))
+        _require(
+            not data.task_args,
+            "task_args",
+            (f"left out without {flag('task')}"),
+            _listed(data.task_args),
+        )
     if data.task_object is not None:
         _require(
             not data.task_args, "task_args", "left out with a Task object", _listed(data.task_args)
@@ -209,14 +233,23 @@ def _check_asynchronous(config: "Config") -> None:
     _require(0 < timeout <= 1e6, "exchange_timeout", "positive, and at most 1e6", timeout)
     if settings.ray is None:
         resources = settings.worker_resources
-        _require(not resources, "worker_resources", "left out without --ray", _listed(resources))
+        _require(
+            not resources, "worker_resources", (f"left out without {flag('ray')}"), _listed(resources)
+        )
     if not settings.asynchronous:
         for name, default in dataclasses.asdict(AsynchronousConfig()).items():
-            _require(config[name] == default, name, "left out without --asynchronous", config[name])
+            _require(
+                config[name] == default,
+                name,
+                (f"left out without {flag('asynchronous', True)}"),
+                config[name],
+            )
         return
     for name, allowed in _WITH_ASYNCHRONOUS.items():
         named = " or ".join(map(str, allowed)) if all(allowed) else "left out"
-        _require(config[name] in allowed, name, f"{named} with --asynchronous", config[name])
+        _require(
+            config[name] in allowed, name, (f"{named} with {flag('asynchronous', True)}"), config[name]
+        )
 
 
 def _check_exchanges_apart(config: "Config") -> None:
@@ -233,15 +266,17 @@ def _check_exchanges_apart(config: "Config") -> None:
     if not config.exchanges_apart:
         return
     flags = (flag(name) for name in ("overlap", "shares", "balance") if config[name])
-    given = next(flags, "--worker-weights examples")
+    given = next(flags, flag("worker_weights", "examples"))
     if settings.participation < 1:
-        given, on_nan = "--participation", config.faults.on_nan
+        given, on_nan = flag("participation"), config.faults.on_nan
         _require(on_nan in ("stop", "continue"), "on_nan", f"stop or continue with {given}", on_nan)
         _require(not config["wire_bits"], "wire_bits", f"left out with {given}", config["wire_bits"])
         allowed = f"local_sgd, diloco, or a function that returns one of them, with {given}"
         _require(config.spec.can_sample, "protocol", allowed, settings.protocol)
         is_measured = settings.balance and not settings.shares  # speeds would follow the sample
-        _require(not is_measured, "balance", f"replaced by --shares with {given}", settings.balance)
+        _require(
+            not is_measured, "balance", (f"replaced by {flag('shares')} with {given}"), settings.balance
+        )
     protocols = ", ".join(name for name, spec in SPECS.items() if spec.can_overlap)
     _require(config.spec.can_overlap, "protocol", f"one of {protocols} with {given}", settings.protocol)
     for name in ("asynchronous", "delayed", "drop_rate", "pace", "profile"):
@@ -267,15 +302,15 @@ def _check_optimizer(settings: OptimizerConfig) -> None:
     milestones = [name for name in _MILESTONES if getattr(settings, name)]
     if settings.schedule == "cosine" and milestones:
         raise ValueError(
-            f"train: {flag(milestones[0])} needs --schedule constant, and it is cosine; got "
+            f"train: {flag(milestones[0])} needs {flag('schedule', 'constant')}, and it is cosine; got "
             f"{_listed(getattr(settings, milestones[0]))}"
         )
     if settings.optimizer == "rprop" and (
         milestones or settings.warmup or settings.schedule != "constant"
     ):
         raise ValueError(
-            "train: rprop ignores a learning rate that changes: give --schedule constant "
-            "--warmup 0, and leave out --halve-after and --tenth-after"
+            f"train: rprop ignores a learning rate that changes: give {flag('schedule', 'constant')} "
+            f"{flag('warmup', 0)}, and leave out {flag('halve_after')} and {flag('tenth_after')}"
         )
 
 
@@ -285,12 +320,17 @@ def _check_output(output: OutputConfig) -> None:
             require_local(path, flag(name))
     every, seconds = output.checkpoint_every, output.checkpoint_seconds
     _require(every is None or every >= 0, "checkpoint_every", "0 or more", every)
-    _require(every != 0 or output.export is None, "checkpoint_every", "above 0 with --export", every)
+    _require(
+        every != 0 or output.export is None,
+        "checkpoint_every",
+        (f"above 0 with {flag('export')}"),
+        every,
+    )
     _require(seconds is None or 0 <= seconds < math.inf, "checkpoint_seconds", "0 or more", seconds)
     if every is not None and seconds is not None:
         raise ValueError(
-            f"train: give a checkpoint interval in epochs or seconds, not both; got "
-            f"--checkpoint-every {every} and --checkpoint-seconds {seconds}"
+            "train: give a checkpoint interval in epochs or seconds, not both; got "
+            f"{flag('checkpoint_every', every)} and {flag('checkpoint_seconds', seconds)}"
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 import numpy as np
 
 from gossip_jax.runner.config import own
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 _Types = tuple[type, ...]
 _TYPES: dict[object, tuple[_Types, str]] = {

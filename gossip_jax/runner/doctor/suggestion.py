@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from gossip_jax.runner.doctor.timing import Timing
+from gossip_jax.runner.util.spelling import flag
 
 _LOAD = 0.7  # the part of the overlapping steps that an exchange may take
 _WAIT = 0.05  # the part of a period that an exchange may take without --overlap
@@ -47,21 +48,21 @@ def flags(
     def line(protocol: str, plain: _Cost, coded: _Cost | None = None, factor: int = 1) -> str:
         overlap, code = steps(*plain), ""
         if coded and overlap > max(_SLOW_PERIOD, 2 * steps(*coded)):
-            overlap, code = steps(*coded), " --wire-bits 4"
+            overlap, code = steps(*coded), f" {flag('wire_bits', 4)}"
         period = max(factor * overlap, shortest)
-        text = f"--workers auto --protocol {protocol}"
+        text = f"{flag('workers', 'auto')} {flag('protocol', protocol)}"
         if direct and (unhidden := max(steps(*plain, direct, _WAIT), shortest)) <= period:
-            text += f" --period {unhidden}"
+            text += f" {flag('period', unhidden)}"
         else:
-            text += f"{code} --period {period} --overlap {overlap}"
-        text += " --balance" * (ratio >= _UNEQUAL)
+            text += f"{code} {flag('period', period)} {flag('overlap', overlap)}"
+        text += f" {flag('balance', True)}" * (ratio >= _UNEQUAL)
         return text + " --no-collect-models" * (steps(1, 4, direct or link) > _SLOW_PERIOD)
 
     pairs = max(min(count, workers - count) for count in devices)  # on the busiest link
     coded = 2 * pairs, _CODED_BYTES * pairs  # two messages, one after the other
     mean = workers - 1, 4 * 2 * (workers - 1) / workers  # a ring all-reduce
     return [
-        line("elastic_gossip --peers pairing --p 1", (1, 4 * pairs), coded),
+        line(f"elastic_gossip {flag('peers', 'pairing')} {flag('p', 1)}", (1, 4 * pairs), coded),
         line("local_sgd", mean),
         line("diloco", mean, factor=4),  # its outer momentum tolerates a quarter of a period's delay
     ]

@@ -12,6 +12,7 @@ from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Documen
 from gossip_jax.runner.report.lines import lines
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping, ownership
+from gossip_jax.runner.util.spelling import flag
 
 
 def write_report(
@@ -40,7 +41,7 @@ def write_report(
         )
     path = html if results.has_single_runs else write_markdown(document, results.directory)
     if path is None:
-        raise ValueError("single runs are compared on an HTML page: give --html too")
+        raise ValueError(f"single runs are compared on an HTML page: give {flag('html')} too")
     if exported is not None:
         export(document, results, exported)
     if html is not None:

@@ -10,8 +10,8 @@ from gossip_jax.runner.report import comparison, plots, provenance
 from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.spelling import flag
 
 _BASIC = ("dataset", "task", "task_info", "model", "protocol", "protocol_info", "workers", "batch_size")
 """The defaults of the other settings depend on these."""

@@ -38,10 +38,11 @@ from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util import cache, strict_json
-from gossip_jax.runner.util.cli import DoesNotFitError, flag, make_cpu_devices, new_path
+from gossip_jax.runner.util.cli import DoesNotFitError, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory
 from gossip_jax.runner.util.grids import UNKNOWN, percent
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.streams import Say
 
 Callback = Callable[[EpochMetrics], object]
@@ -85,7 +86,10 @@ def make_devices(config: Config) -> None:
 def require_countable(asynchrony: AsynchronousConfig) -> None:
     """Raises ValueError if `--workers auto` has no meaning."""
     if asynchrony.ray:
-        raise ValueError("--workers auto cannot count the devices of a --ray cluster: give a number")
+        raise ValueError(
+            f"{flag('workers', 'auto')} cannot count the devices of a {flag('ray')} cluster: give a "
+            "number"
+        )
 
 
 def workers_for(platform: str | None, num_devices: int, devices_per_worker: int) -> int:
@@ -100,7 +104,7 @@ def with_workers(config: Config, workers: int, rounds_batch: bool, say: Say) -> 
     size = config.training.batch_size
     if rounds_batch and size % workers:
         size += -size % workers
-        say(f"with {workers} workers, --batch-size is rounded up to {size}")
+        say(f"with {workers} workers, {flag('batch_size')} is rounded up to {size}")
     return config.replace(workers=workers, batch_size=size)
 
 
@@ -135,7 +139,7 @@ def prepare(
     elif config.output.resume is not None:
         resume.require_writable(out)
     if config.output.profile is not None:  # before the run has files
-        make_directory(config.output.profile, "--profile")
+        make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
     console.print(f"reading {config.task.name}", soft_wrap=True)
@@ -168,7 +172,7 @@ def write_profile(setup: Setup, console: Console) -> None:
     if setup.are_all_there:
         profile(setup, setup.config.output.profile)
     else:
-        console.print("there is no --profile, since processes are missing")
+        console.print(f"there is no {flag('profile')}, since processes are missing")
 
 
 def require_same_data(setup: Setup) -> None:
@@ -292,7 +296,7 @@ def _compare_finished(config: Config, directory: RunDirectory) -> Changes:
     except (ValueError, OSError) as error:
         now, found = None, changes.unreadable(error)
     if found and not config.output.accept_changes:
-        raise ValueError(found.refusal(f"the run in {directory.path}", "name another --out"))
+        raise ValueError(found.refusal(f"the run in {directory.path}", f"name another {flag('out')}"))
     if found and now:
         directory.write_result(changes.accepted_later(record, found, now))
     return found

@@ -18,7 +18,7 @@ from gossip_jax.runner.config import (
 )
 from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 _KEPT_UNLESS_GIVEN = ("legacy_reader", "workers_per_process")
 """Their defaults depend on the release or on the devices with which a run began."""
@@ -50,7 +50,10 @@ def located(config: Config, given: Config) -> Config:
     """
     out, source, may_exist = config.output.out, config.output.resume, config["if_exists"] == "resume"
     if out is None and source is None and may_exist:
-        raise ValueError("--if-exists resume needs --out, the directory in which to look for the run")
+        raise ValueError(
+            f"{flag('if_exists', 'resume')} needs {flag('out')}, the directory in which to look for "
+            "the run"
+        )
     if out is None or not stored_run(config.output):
         return config
     if source is not None and not (out.exists() and out.samefile(source)):
@@ -68,11 +71,11 @@ def _copy(source: Path, out: Path, may_exist: bool) -> None:
     if not RunDirectory(out).has_config:
         directory.copy_to(out)
     if directory.read_name() != RunDirectory(out).read_name():
-        raise ValueError(f"--out {out} holds another run than {source}; name a new directory")
+        raise ValueError(f"{flag('out', out)} holds another run than {source}; name a new directory")
     if not (may_exist or filecmp.cmp(source / "config.json", out / "config.json", shallow=False)):
         raise ValueError(
-            f"the run in {source} has already been continued in {out}: give --if-exists resume to "
-            f"continue it there, or name another --out"
+            f"the run in {source} has already been continued in {out}: give "
+            f"{flag('if_exists', 'resume')} to continue it there, or name another {flag('out')}"
         )
 
 
@@ -88,8 +91,8 @@ def require_writable(path: Path) -> None:
     """Raises ValueError if a run cannot continue in its own directory."""
     if not os.access(path, os.W_OK):
         raise ValueError(
-            f"the run in {path} cannot be written to: give it to --resume together with --out, a "
-            f"directory to which it is copied and in which it continues"
+            f"the run in {path} cannot be written to: give it to {flag('resume')} together with "
+            f"{flag('out')}, a directory to which it is copied and in which it continues"
         )
 
 
@@ -125,9 +128,9 @@ def checked(stored: Config, config: Config) -> Config:
         if name == "task_info":
             differs = f"the task has other metrics or defaults than that of the run in {path}"
         if config["if_exists"] == "resume":
-            raise ValueError(f"{differs}: give that run's settings, or name another --out")
+            raise ValueError(f"{differs}: give that run's settings, or name another {flag('out')}")
         raise ValueError(
-            f"{differs}, and --resume cannot change it: leave it out. It can change "
+            f"{differs}, and {flag('resume')} cannot change it: leave it out. It can change "
             f"{', '.join(map(flag, sorted(may_change)))}"
         )
     _check_length(stored, config, path)
@@ -141,9 +144,9 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
     before, now = stored[unit], config[unit] or 0
     why_fixed = ""
     if config.optimization.schedule == "cosine":  # the learning rate decays over the whole length
-        why_fixed = "with --schedule cosine"
+        why_fixed = f"with {flag('schedule', 'cosine')}"
     elif unit == "steps" and before % stored["eval_every"]:  # its last interval is shorter
-        why_fixed = f"since it is no multiple of --eval-every {stored['eval_every']},"
+        why_fixed = f"since it is no multiple of {flag('eval_every', stored['eval_every'])},"
     differs = f"{flag(unit)} is {now}, but {before} in the run in {path}"
     if why_fixed and now != before:
         raise ValueError(f"{differs}: {why_fixed} it cannot be changed; leave it out")
@@ -173,5 +176,5 @@ def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
         if name in shown and now != stored[name]:
             command += [flag(name), shlex.quote(str(now))]
     if "abandon" in changed:
-        command += ["--abandon", *changed["abandon"]]
+        command += [flag("abandon"), *changed["abandon"]]
     return f"resume with: {' '.join(filter(None, [*command, flags]))}"

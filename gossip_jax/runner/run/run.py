@@ -26,6 +26,7 @@ from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import require_renames
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.streams import Say
 
 OnPhase = Callable[[str], object]
@@ -86,8 +87,8 @@ class Run:
         progress, left_behind, has_snapshot = restore.one_run(journal, say, directory.read_name(), hint)
         if progress.position > Position(config.training.epochs):
             raise ValueError(
-                f"the run in {directory.path} has reached {progress.position}: --epochs must be that "
-                f"or more; got {config.training.epochs}"
+                f"the run in {directory.path} has reached {progress.position}: {flag('epochs')} must "
+                f"be that or more; got {config.training.epochs}"
             )
         if not (is_new or progress.position or group.has_snapshots):
             if not config.output.abandon:

@@ -14,6 +14,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.identity import EXACT, Identity, Parts
+from gossip_jax.runner.util.spelling import flag
 
 Start = Mapping[str, Any]
 """An entry of a run's provenance."""
@@ -52,7 +53,10 @@ class Changes(NamedTuple):
 
     def refusal(self, subject: str, otherwise: str) -> str:
         """Returns the message by which a command declines to go on."""
-        return f"{subject}: {self}. Give --accept-changes to go on regardless; or {otherwise}"
+        return (
+            f"{subject}: {self}. Give {flag('accept_changes', True)} to go on regardless; or "
+            f"{otherwise}"
+        )
 
 
 def described(identity: Identity) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from gossip_jax.runner.storage.migrations.states import from_format_1, from_form
 from gossip_jax.runner.util import progress, strict_json
 from gossip_jax.runner.util.files import brief, copy_contents, past_stale_handles, reason, sync
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import flag
 
 _KEEP_LATEST = 2  # seeds that train together can be one checkpoint apart when they are stopped
 BEFORE_END = ".before_end"  # before the name of a leaf: its value for further training
@@ -120,7 +121,10 @@ class Checkpoints:
     @property
     def how_to_start_over(self) -> str:
         """The end of an error message: how to train without these checkpoints."""
-        return f"to start over, name another --out or, for a run of a table, move {self.path} elsewhere"
+        return (
+            f"to start over, name another {flag('out')} or, for a run of a table, move {self.path} "
+            "elsewhere"
+        )
 
     def finish(self) -> None:
         """Waits for a save in progress. Raises OSError if it failed; earlier checkpoints are intact."""

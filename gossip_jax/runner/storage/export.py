@@ -23,8 +23,8 @@ from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
-from gossip_jax.runner.util.cli import flag
 from gossip_jax.runner.util.files import brief, exists, require_renames, utf8_path
+from gossip_jax.runner.util.spelling import flag
 
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
@@ -44,18 +44,20 @@ def require_free(config: Config) -> None:
     assert path is not None
     source = data.task and Source(data.task, data.task_args, data.task_dir, data.task_object)
     is_folder = not is_file(source.load() if source else None, path)
-    _require_free(path, not is_folder, "--export")
+    _require_free(path, not is_folder, flag("export"))
     if (run := config.output.resume or config.output.out) and run.resolve().is_relative_to(
         path.resolve()
     ):
         raise ValueError(
-            f"--export {path} would replace the run's directory; name a path in or beside it"
+            f"{flag('export', path)} would replace the run's directory; name a path in or beside it"
         )
     nearest = next(place for place in path.absolute().parents if exists(place))
     if not (nearest.is_dir() and os.access(nearest, os.W_OK)):
-        raise ValueError(f"--export {path} cannot be used: {nearest} is not a writable directory")
+        raise ValueError(
+            f"{flag('export', path)} cannot be used: {nearest} is not a writable directory"
+        )
     if is_folder:
-        require_renames(path.resolve().parent, f"--export {path}")
+        require_renames(path.resolve().parent, flag("export", path))
 
 
 def is_missing(config: Config) -> bool:
@@ -75,9 +77,9 @@ def is_writer(path: Path | None, group: ProcessGroup) -> bool:
         with contextlib.suppress(OSError):  # the export will report it
             target.parent.mkdir(parents=True, exist_ok=True)
             Path(f"{prefix}{token}").touch()
-    earlier = group.barrier("the paths of --export", token)[: group.rank]
+    earlier = group.barrier(f"the paths of {flag('export')}", token)[: group.rank]
     is_first = target is not None and not any(os.path.exists(f"{prefix}{one}") for one in earlier)
-    group.barrier("the writers of --export")
+    group.barrier(f"the writers of {flag('export')}")
     if target:
         with contextlib.suppress(OSError):
             os.unlink(f"{prefix}{token}")
@@ -97,8 +99,10 @@ def write(
     model.require_same_model()
     if path.suffix == SUFFIX or is_file(model.task, path):  # a file may not need the task
         if merge or dtype or merge_into:
-            given = "--merge" if merge else "--dtype" if dtype else "--merge-into"
-            raise ValueError(f"{given} needs a task that exports a folder, and a folder as --out")
+            given = flag("merge") if merge else flag("dtype") if dtype else "--merge-into"
+            raise ValueError(
+                f"{given} needs a task that exports a folder, and a folder as {flag('out')}"
+            )
         values = sum(tensor.size for tensor in write_file(model, path, frozen).values())
         content = f" ({values:,} values, {filesize.decimal(path.stat().st_size)})"
     else:

@@ -15,6 +15,7 @@ from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.runner.util.spelling import flag
 
 Write = Callable[[int, dict[str, float]], object]
 """Logs scalars, by name, at a step."""
@@ -116,7 +117,7 @@ def result_scalars(result: Result) -> dict[str, float]:
 def require_installed(name: LogName | None) -> None:
     """Raises ValueError, with the install command, if the logger's package is missing."""
     if name is not None:
-        extras.require(_PACKAGES[name], name, f"--log {name}")
+        extras.require(_PACKAGES[name], name, flag("log", name))
 
 
 def make_log(

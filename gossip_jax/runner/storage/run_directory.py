@@ -32,6 +32,7 @@ from gossip_jax.runner.util.files import (
     sync,
     write_atomically,
 )
+from gossip_jax.runner.util.spelling import flag
 
 if TYPE_CHECKING:
     from gossip_jax.runner.storage.journal import Journal
@@ -55,17 +56,20 @@ _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform
 
 def require_free(path: Path) -> None:
     """Raises ValueError unless `path` is an empty directory, or one can be created there."""
-    require_local(path, "--out")
+    require_local(path, flag("out"))
     nearest = next(place for place in (path, *path.parents) if exists(place))
     if not nearest.is_dir():
-        raise ValueError(f"--out {path} cannot be used: {nearest} is not a directory")
+        raise ValueError(f"{flag('out', path)} cannot be used: {nearest} is not a directory")
     if not os.access(nearest, os.W_OK):
-        raise ValueError(f"--out {path} cannot be used: {nearest} cannot be written to")
+        raise ValueError(f"{flag('out', path)} cannot be used: {nearest} cannot be written to")
     if path.is_dir() and any(map(_is_in_the_way, path.iterdir())):
         if exists(path / "config.json"):
-            resume = f"or resume it with --if-exists resume or --resume {shlex.quote(str(path))}"
-            raise ValueError(f"--out {path} holds another run; name a new directory, {resume}")
-        raise ValueError(f"--out {path} holds other files; name a new or an empty directory")
+            resume = (
+                f"or resume it with {flag('if_exists', 'resume')} or "
+                f"{flag('resume', shlex.quote(str(path)))}"
+            )
+            raise ValueError(f"{flag('out', path)} holds another run; name a new directory, {resume}")
+        raise ValueError(f"{flag('out', path)} holds other files; name a new or an empty directory")
 
 
 def _is_in_the_way(entry: Path) -> bool:
@@ -82,12 +86,12 @@ def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
     """
     if group.size == 1:
         return True
-    make_directory(path, "--out")
+    make_directory(path, flag("out"))
     marker = path / f"{LOCK}-{secrets.token_hex(8)}"
     try:
         marker.touch()
     except OSError as error:
-        raise OSError(f"--out {path} cannot be used: {error.strerror}") from error
+        raise OSError(f"{flag('out', path)} cannot be used: {error.strerror}") from error
     names = group.barrier("the run's directory", marker.name)
     is_first = not any((path / name).exists() for name in names[: group.rank])
     group.barrier("the owners of the run's directories")
@@ -221,7 +225,7 @@ class RunDirectory:
             raise ValueError(
                 f"there is no checkpoint in {self.checkpoints.path}, though "
                 f"{self.path / 'metrics.jsonl'} records {max(epochs)} epochs: is a disk not mounted? "
-                f"Nothing was changed; to start over, name another directory with --out"
+                f"Nothing was changed; to start over, name another directory with {flag('out')}"
             )
 
     def make(self) -> None:
@@ -233,7 +237,7 @@ class RunDirectory:
         """
         if self.writes:
             require_free(self.path)
-            make_directory(self.path, "--out")
+            make_directory(self.path, flag("out"))
 
     def copy_to(self, path: Path) -> None:
         """Copies the run into a directory that is free, unless another process has just done so.

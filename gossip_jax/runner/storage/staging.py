@@ -14,6 +14,7 @@ from types import FrameType
 from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import lock_directory, make_directory, reason, sync, utf8_path
 from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.spelling import flag
 
 _PREFIX, _SUFFIX = ".export-", ".partial"
 
@@ -21,7 +22,7 @@ _PREFIX, _SUFFIX = ".export-", ".partial"
 @contextlib.contextmanager
 def beside(path: Path) -> Iterator[Path]:
     """Yields a new path beside `path`, and moves what was written there to `path` on success."""
-    make_directory(path.parent, "--out")
+    make_directory(path.parent, flag("out"))
     target = path.resolve()
     prefix = f"{_PREFIX}{zlib.crc32(os.fsencode(target.name)):08x}-"  # the name itself may be too long
     _clear_leftovers(target.parent, prefix)
@@ -35,7 +36,7 @@ def beside(path: Path) -> Iterator[Path]:
         finally:
             shutil.rmtree(staging, ignore_errors=True)
     except OSError as error:
-        raise OSError(f"--out {path} cannot be written: {reason(error)}") from error
+        raise OSError(f"{flag('out', path)} cannot be written: {reason(error)}") from error
 
 
 def _clear_leftovers(directory: Path, prefix: str) -> None:

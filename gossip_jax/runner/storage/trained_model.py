@@ -27,6 +27,7 @@ from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import flag
 
 
 class TrainedModel:
@@ -148,8 +149,8 @@ class TrainedModel:
 
     def _not_imported(self, consequence: str) -> str:
         return (
-            f"you are not known to have trained this run, so its task is not imported, and "
-            f"{consequence}. If you trust its code, name it: --task {self.config.data.task}"
+            "you are not known to have trained this run, so its task is not imported, and "
+            f"{consequence}. If you trust its code, name it: {flag('task', self.config.data.task)}"
         )
 
     def _select_checkpoint(self, best: bool) -> Saved:
@@ -177,7 +178,7 @@ class TrainedModel:
             return f"there is no intact checkpoint in {checkpoints.path}: {'; '.join(self.warnings)}"
         why = "the run has not saved one yet, or they were removed"
         if self.config.output.checkpoint_every == 0:
-            why = "the run had --checkpoint-every 0"
+            why = f"the run had {flag('checkpoint_every', 0)}"
         return f"there is no checkpoint in {checkpoints.path}: {why}"
 
     def _warn_if_not_final(self, position: Position) -> None:
@@ -219,7 +220,7 @@ class TrainedModel:
         if len(held_out) > 1 and (count := sum(not ranking.has_mean(one) for one in ranking.metrics)):
             self.warnings.append(
                 f"{count} of {len(ranking.metrics)} validations did not score the mean replica, which "
-                f"may have been better then; --evaluate-mean always scores it each time"
+                f"may have been better then; {flag('evaluate_mean', 'always')} scores it each time"
             )
         return best
 
@@ -295,8 +296,8 @@ class TrainedModel:
         if self._source is None:
             raise ValueError(
                 f"the frozen parameters of {self._directory.path} are not in its checkpoints, and its "
-                f"task was passed from Python: pass it again with --task, or leave them out with "
-                f"--no-frozen"
+                f"task was passed from Python: pass it again with {flag('task')}, or leave them out "
+                "with --no-frozen"
             )
         with jax.enable_x64(self._has_x64):
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())

@@ -23,6 +23,7 @@ from gossip_jax.runner.sweep.pool import Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.interrupts import CallersInterrupts, Interrupted, Interrupts
+from gossip_jax.runner.util.spelling import flag
 
 Options = TypeVar("Options", bound=SweepOptions)
 
@@ -62,7 +63,10 @@ def train(
         plan, devices = start(), Devices.of_jax()
         may_idle = options.num_jobs == 1 and devices.platform != "cpu" and not is_call
         if may_idle and (best := devices.best_jobs(division.needs_of(options, plan, devices))) > 1:
-            hint = f"hint: runs leave some of the {devices} idle; --jobs auto trains {best} at a time"
+            hint = (
+                f"hint: runs leave some of the {devices} idle; {flag('jobs', 'auto')} trains {best} at "
+                "a time"
+            )
             console.print(hint, soft_wrap=True)
         with (CallersInterrupts if is_call else Interrupts)(console, RESUME_HINT) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
@@ -160,7 +164,7 @@ def _train_in_jobs(
         if is_spent or all(failure.is_final for failure in outlook.failures):
             break
         names = " and ".join(job.share.name for job in jobs)
-        console.print(f"--jobs auto: after these failures, trying {names}", soft_wrap=True)
+        console.print(f"{flag('jobs')} auto: after these failures, trying {names}", soft_wrap=True)
         pool.run(jobs, has_alternative=number < len(divisions))
     outlook.look_for_records(asks_server=True)
     if stopped := [one for one in outlook.failures if not one.runs and one.is_final]:

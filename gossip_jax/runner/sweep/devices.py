@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 import jax
 
 from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util.spelling import flag
 
 _MEMORY_OF_A_JOB = 2**32  # bytes on the host, which `auto` allows for at least
 _TPU_BOUNDS = {1: "1,1,1", 2: "1,2,1", 4: "2,2,1"}  # by the number of chips of a process
@@ -62,7 +63,8 @@ class Devices(NamedTuple):
         unit = "TPU chip" if self.platform == "tpu" else "GPU"
         if jobs != "auto" and self.platform != "cpu" and jobs > self.chips:
             raise ValueError(
-                f"--jobs must be {self.chips} or less, since jobs cannot share a {unit}; got {jobs}"
+                f"{flag('jobs')} must be {self.chips} or less, since jobs cannot share a {unit}; got "
+                f"{jobs}"
             )
         jobs = self.best_jobs(needs) if jobs == "auto" else min(jobs, needs.runs)
         if jobs <= 1:

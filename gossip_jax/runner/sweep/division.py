@@ -14,6 +14,7 @@ from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.sweep.planned_run import distinct
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.spelling import flag
 
 
 def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -> list[list[Job]]:
@@ -43,7 +44,7 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
     except Failed as failed:
         if not is_auto or failed.failures[0].is_final:
             raise
-        console.print(f"warning: --jobs auto takes one job: {failed}", soft_wrap=True)
+        console.print(f"warning: {flag('jobs', 'auto')} takes one job: {failed}", soft_wrap=True)
         return []
     shares = devices.divide(options.num_jobs, needs)
     jobs, whole = _jobs(shares), _jobs(devices.divide(1, needs))

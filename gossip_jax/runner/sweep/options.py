@@ -16,7 +16,8 @@ from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import cache, escaping
-from gossip_jax.runner.util.cli import flag, make_cpu_devices, require_devices
+from gossip_jax.runner.util.cli import make_cpu_devices, require_devices
+from gossip_jax.runner.util.spelling import flag
 
 MAX_SEEDS = 1_000
 MAX_JOBS = 256
@@ -87,15 +88,16 @@ class SweepOptions:
                 raise ValueError(f"table: {flag(name)} must be {MAX_SEEDS} or less; got {value}")
         if self.num_jobs != "auto" and not 1 <= self.num_jobs <= MAX_JOBS:
             raise ValueError(
-                f"table: --jobs must be auto, or from 1 to {MAX_JOBS}; got {self.num_jobs}"
+                f"table: {flag('jobs')} must be auto, or from 1 to {MAX_JOBS}; got {self.num_jobs}"
             )
         check_steps_per_launch("table", self.steps_per_launch)
         if self.on_nan not in (None, *get_args(OnNan)):  # a row would ignore it
             raise ValueError(
-                f"table: --on-nan must be one of {', '.join(get_args(OnNan))}; got {self.on_nan}"
+                f"table: {flag('on_nan')} must be one of {', '.join(get_args(OnNan))}; got "
+                f"{self.on_nan}"
             )
         if self.epochs is not None and self.steps is not None:
-            raise ValueError("table: give --epochs or --steps, not both")
+            raise ValueError(f"table: give {flag('epochs')} or {flag('steps')}, not both")
 
     def runs(
         self, table: Table, rows: Sequence[Row], seeds: Sequence[int], guess: bool = False
@@ -112,7 +114,7 @@ class SweepOptions:
         if len(rows) * len(seeds) > MAX_RUNS:
             raise ValueError(
                 f"table: {len(rows):,} rows with {len(seeds):,} seeds are more than the limit of "
-                f"{MAX_RUNS:,} runs; use --rows, or fewer --seeds"
+                f"{MAX_RUNS:,} runs; use {flag('rows')}, or fewer {flag('seeds')}"
             )
         found: list[PlannedRun] = []
         for row in rows:
@@ -133,8 +135,8 @@ class SweepOptions:
         workers = row.config.training.workers
         if self.train_examples is not None and self.train_examples % workers:
             raise ValueError(
-                f"table: --train-examples are divided among the {workers} workers of {row.label}, so "
-                f"they must be a multiple of that; got {self.train_examples}"
+                f"table: {flag('train_examples')} are divided among the {workers} workers of "
+                f"{row.label}, so they must be a multiple of that; got {self.train_examples}"
             )
         config = self.config_of(row, seed)
         name, *old_names = row.names(config)
@@ -169,9 +171,9 @@ class SweepOptions:
         """Describes the flags and the table's settings that do not take effect in these rows."""
         found, tasks = [one for row in rows for one in row.warnings], [row.config.task for row in rows]
         if self.data_dir and not any(task.uses_data_dir for task in tasks):
-            found.append("without an effect on these rows: --data-dir")
+            found.append(f"without an effect on these rows: {flag('data_dir')}")
         if self.download and not any("download" in task.reads for task in tasks):
-            found.append("without an effect on these rows: --download")
+            found.append(f"without an effect on these rows: {flag('download', True)}")
         return found
 
     def prepare(self, max_workers: int) -> None:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from gossip_jax.runner.config import Config, OnNan, own
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.spelling import flag
 
 _IN_EVERY_NAME = {"protocol", "workers", "p", "period", "alpha", "epochs", "steps", "train_examples"}
 _MAX_FOLDER_BYTES = 255
@@ -98,7 +99,7 @@ class Row:
         """
         config = self.config
         if epochs is not None and config.training.steps is not None:
-            raise ValueError(f"row {self.label} is trained for a number of steps: use --steps")
+            raise ValueError(f"row {self.label} is trained for a number of steps: use {flag('steps')}")
         epochs = config.training.epochs if epochs is None else epochs
         steps = config.training.steps if steps is None else steps
         validation_examples = config.data.validation_examples

@@ -30,6 +30,7 @@ from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.cli import BrokenPipeSafeStream
+from gossip_jax.runner.util.spelling import flag
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
 
@@ -107,7 +108,7 @@ class Matcher:
             return self._new_version(row, stored.keys()), aside
         if is_selected and not self._options.accept_changes:
             raise ValueError(
-                found.refusal(f"row {row.label}", "train anew with another --out or group")
+                found.refusal(f"row {row.label}", f"train anew with another {flag('out')} or group")
             )
         for run in stored[latest] if is_selected else ():
             if (

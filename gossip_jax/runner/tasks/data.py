@@ -12,6 +12,7 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
+from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")  # a pytree of arrays whose first axis indexes the examples
 
@@ -117,8 +118,8 @@ def hold_out(train: T, num_validation: int, key: Array) -> tuple[T, T]:
     if not 0 < num_validation < num_examples:
         raise ValueError(
             f"validation examples are held out from the {num_examples} training examples, so there "
-            f"must be 1 to {num_examples - 1} of them; got {num_validation}: set --validation-examples "
-            f"(in a table, validation_examples)"
+            f"must be 1 to {num_examples - 1} of them; got {num_validation}: set "
+            f"{flag('validation_examples')} (in a table, validation_examples)"
         )
     order = _split_order(num_examples, key)
     return take(train, order[num_validation:]), take(train, order[:num_validation])
@@ -142,7 +143,8 @@ def first(train: T, num_examples: int | None) -> T:
     """
     if num_examples is not None and num_examples > number_of(train):
         raise ValueError(
-            f"there are {number_of(train)} examples to train on; got --train-examples {num_examples}"
+            f"there are {number_of(train)} examples to train on; got "
+            f"{flag('train_examples', num_examples)}"
         )
     return take(train, slice(num_examples))
 
@@ -158,7 +160,7 @@ def shard(train: T, num_workers: int) -> T:
         most = num_examples - num_examples % num_workers
         raise ValueError(
             f"{num_examples} training examples cannot be divided equally among {num_workers} workers; "
-            f"change --workers, or use --train-examples {most}"
+            f"change {flag('workers')}, or use {flag('train_examples', most)}"
         )
     return jax.tree.map(
         lambda leaf: leaf.reshape(num_workers, num_examples // num_workers, *leaf.shape[1:]), train

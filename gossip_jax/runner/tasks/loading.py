@@ -22,6 +22,7 @@ import jax
 from gossip_jax.runner.tasks.sources import Sources, is_library
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
 
@@ -55,7 +56,7 @@ class Source:
             path = (directory / Path(location).expanduser()).resolve()
             return path.is_file() and Sources.of(path, path.parent).digest != digest
         with contextlib.suppress(ValueError):
-            find("--task", self.reference, directory, Task)
+            find(flag("task"), self.reference, directory, Task)
             return digest_of(self.reference, directory) != digest
         return False
 
@@ -90,22 +91,22 @@ def user_code(what: str) -> Iterator[None]:
         raise UserCodeError(f"{what} raised {type(error).__name__}: {first_line}{where}") from error
 
 
-def find(flag: str, reference: str, directory: Path | None, kind: type) -> object:
+def find(setting: str, reference: str, directory: Path | None, kind: type) -> object:
     """Returns the object that a flag's value names. Raises like `Source.load`.
 
     If the name is unknown, the message suggests the module's instances of `kind`.
     """
     location, _, name = reference.rpartition(":")
     if not location or not name.isidentifier():
-        raise ValueError(f"{flag} must be FILE.py:NAME or MODULE:NAME; got {reference}")
+        raise ValueError(f"{setting} must be FILE.py:NAME or MODULE:NAME; got {reference}")
     if (key := (location, directory or Path.cwd())) not in _imported:
         with _beside(*key):
-            _imported[key] = _import(flag, *key)
+            _imported[key] = _import(setting, *key)
     module, _ = _imported[key]
     if not hasattr(module, name):
         others = [key for key, value in vars(module).items() if isinstance(value, kind)]
         hint = f"; it has {', '.join(others)}" if others else ""
-        raise ValueError(f"{flag} {reference}: {location} defines no {name}{hint}")
+        raise ValueError(f"{setting} {reference}: {location} defines no {name}{hint}")
     return getattr(module, name)
 
 
@@ -175,19 +176,21 @@ def in_child(function: Callable[[], T], what: str) -> T:
 
 @functools.cache
 def _load(reference: str, arguments: tuple[str, ...], directory: Path) -> Task:
-    found = find("--task", reference, directory, Task)
+    found = find(flag("task"), reference, directory, Task)
     if callable(found):
         settings = parse_arguments(
-            "--task-args", inspect.signature(found).parameters, arguments, reference
+            flag("task_args"), inspect.signature(found).parameters, arguments, reference
         )
-        with _beside(reference.rpartition(":")[0], directory), user_code(f"--task {reference}"):
+        with _beside(reference.rpartition(":")[0], directory), user_code(flag("task", reference)):
             found = found(**settings)
     elif arguments:
-        raise ValueError(f"--task {reference} is not a function, so it takes no --task-args")
+        raise ValueError(
+            f"{flag('task', reference)} is not a function, so it takes no {flag('task_args')}"
+        )
     if not isinstance(found, Task):
         raise ValueError(
-            f"--task {reference} must be a gossip_jax.runner.Task, or a function that returns one; got "
-            f"{type(found).__name__}"
+            f"{flag('task', reference)} must be a gossip_jax.runner.Task, or a function that returns "
+            f"one; got {type(found).__name__}"
         )
     return found
 
@@ -200,9 +203,9 @@ def _beside(location: str, directory: Path) -> contextlib.AbstractContextManager
     return contextlib.nullcontext() if location.startswith("gossip_jax.") else _modules_of(directory)
 
 
-def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sources | None]:
+def _import(setting: str, location: str, directory: Path) -> tuple[ModuleType, Sources | None]:
     if not location.endswith(".py"):
-        with _importing(flag, location):
+        with _importing(setting, location):
             module = importlib.import_module(location)
         if location.startswith("gossip_jax.") or not (file := getattr(module, "__file__", None)):
             return module, None
@@ -210,7 +213,9 @@ def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sour
         return module, Sources.of(Path(file), Path(file).parents[depth])
     path = (directory / Path(location).expanduser()).resolve()
     if not path.is_file():
-        raise ValueError(f"{flag}: there is no file {path}; if it has moved, give --task-dir")
+        raise ValueError(
+            f"{setting}: there is no file {path}; if it has moved, give {flag('task_dir')}"
+        )
     sources = Sources.of(path, path.parent)
     name = f"_gossip_jax_task_{hashlib.sha256(bytes(path)).hexdigest()[:16]}"
     if name not in sys.modules:
@@ -218,7 +223,7 @@ def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sour
         assert spec is not None
         sys.modules[name] = importlib.util.module_from_spec(spec)  # dataclasses look their module up
         try:
-            with _importing(flag, location):  # from its source, since bytecode can be stale
+            with _importing(setting, location):  # from its source, since bytecode can be stale
                 exec(compile(path.read_bytes(), path, "exec"), vars(sys.modules[name]))
         except ValueError:
             _forget(sources)
@@ -227,13 +232,13 @@ def _import(flag: str, location: str, directory: Path) -> tuple[ModuleType, Sour
 
 
 @contextlib.contextmanager
-def _importing(flag: str, location: str) -> Iterator[None]:
+def _importing(setting: str, location: str) -> Iterator[None]:
     try:
-        with user_code(f"{flag}: importing {location}"):
+        with user_code(f"{setting}: importing {location}"):
             yield
     except SystemExit as error:
         raise UserCodeError(
-            f"{flag}: importing {location} called sys.exit({error.code!r}); put a script's own code "
+            f"{setting}: importing {location} called sys.exit({error.code!r}); put a script's own code "
             f'under if __name__ == "__main__"'
         ) from error
 
@@ -276,7 +281,7 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
 
 
 def parse_arguments(
-    flag: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
+    setting: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
     """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
     takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
@@ -285,7 +290,7 @@ def parse_arguments(
         name, equals, text = argument.partition("=")
         if not equals or not (takes_any or name in parameters):
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
-            raise ValueError(f"{flag} must be NAME=VALUE, and {reference} {names}; got {argument}")
+            raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
         one = parameters.get(name)
         if one and (one.annotation in (str, "str") or isinstance(one.default, str)):
             settings[name] = text
@@ -293,7 +298,7 @@ def parse_arguments(
         settings[name] = keywords.parse_value(text)
         if one and isinstance(one.default, int | float) and isinstance(settings[name], str):
             kind = "true or false" if isinstance(one.default, bool) else "a number"
-            raise ValueError(f"{flag}: {name} must be {kind}; got {text}")
+            raise ValueError(f"{setting}: {name} must be {kind}; got {text}")
         if one and isinstance(one.default, float) and type(settings[name]) is int:
             settings[name] = float(settings[name])
     return settings

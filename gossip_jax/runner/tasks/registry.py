@@ -9,6 +9,7 @@ from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
 from gossip_jax.runner.tasks.spec import Arguments, TaskSpec
 from gossip_jax.runner.tasks.text import language
+from gossip_jax.runner.util.spelling import flag
 
 TASKS: dict[str, TaskSpec] = {
     task.name: task for task in (*classification.TASKS, quadratic.TASK, *language.TASKS)
@@ -54,5 +55,7 @@ def find(dataset: str) -> TaskSpec:
     It touches no file, since reports call it on machines that do not have the data.
     """
     if not dataset.strip() or "\0" in dataset:
-        raise ValueError(f"--dataset must be {', '.join(TASKS)}, a path or a name; got {dataset!r}")
+        raise ValueError(
+            f"{flag('dataset')} must be {', '.join(TASKS)}, a path or a name; got {dataset!r}"
+        )
     return TASKS.get(dataset) or classification.own_task(dataset, tuple(TASKS))

@@ -10,6 +10,7 @@ from jaxtyping import PyTree
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.tasks import data
+from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")  # a pytree of arrays, whose first axis indexes the examples
 
@@ -83,8 +84,8 @@ def divide_unequally(
     )
     if available < num_workers:
         raise ValueError(
-            f"with --shards {shards}, --workers must be at most the {available} {unit} in the "
-            f"training set; got {num_workers}"
+            f"with {flag('shards', shards)}, {flag('workers')} must be at most the {available} {unit} "
+            f"in the training set; got {num_workers}"
         )
     owner, by_class = index % num_workers, np.argsort(index, kind="stable")
     if shards == "two_pieces":
@@ -117,8 +118,9 @@ def _dirichlet_counts(
         if (counts := np.diff(ends, prepend=0)).any(axis=0).all():
             return counts
     raise ValueError(
-        f"--shards dirichlet_unequal left a worker without examples in each of {_MOST_DRAWS:,} draws: "
-        f"give fewer --workers than {num_workers}, or a higher --dirichlet-alpha than {alpha}"
+        f"{flag('shards', 'dirichlet_unequal')} left a worker without examples in each of "
+        f"{_MOST_DRAWS:,} draws: give fewer {flag('workers')} than {num_workers}, or a higher "
+        f"{flag('dirichlet_alpha')} than {alpha}"
     )
 
 

@@ -15,6 +15,7 @@ from typing import Any
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import brief, checksum, exists, files_below, reason
+from gossip_jax.runner.util.spelling import flag
 
 NAME = re.compile(r"[a-zA-Z]\w*(/\w[\w.+-]*)?(:\d+\.\d+\.\d+)?")
 """The form of a dataset's name: NAME[/CONFIG][:VERSION]."""
@@ -110,8 +111,8 @@ def opened(name: str, data_dir: Path, folder: Path) -> Iterator[Any]:
         if builder is not None and isinstance(error, NotImplementedError):
             problem = f"is prepared as {builder.info.file_format.value}, which needs TensorFlow"
         raise ValueError(
-            f"the dataset {name} in {data_dir} {problem}. Point --data-dir at another copy, or prepare "
-            f"it in another directory: {how_to_prepare(name, 'DIRECTORY')}"
+            f"the dataset {name} in {data_dir} {problem}. Point {flag('data_dir')} at another copy, or "
+            f"prepare it in another directory: {how_to_prepare(name, 'DIRECTORY')}"
         ) from error
 
 

@@ -8,7 +8,7 @@ from gossip_jax.compression import Compressor
 from gossip_jax.runner.config import Config, own, typed
 from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
 from gossip_jax.runner.trainer.optimizer import learning_rate, offered
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 
 class _Named(str):
@@ -61,8 +61,9 @@ def warnings(config: Config) -> Iterator[str]:
         theirs
     ):
         yield (
-            f"workers may drop out in this run (--drop-rate, --pace, --on-nan), and the Spec of {name} "
-            f"does not say that it is correct then: give it allows_dropout=True, or needs_all=True"
+            f"workers may drop out in this run ({flag('drop_rate')}, {flag('pace')}, "
+            f"{flag('on_nan')}), and the Spec of {name} does not say that it is correct then: give it "
+            "allows_dropout=True, or needs_all=True"
         )
 
 

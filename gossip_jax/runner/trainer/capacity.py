@@ -18,6 +18,7 @@ from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.spelling import flag
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
 _DEFAULT_FRACTION, _LARGEST_FRACTION = 0.75, 0.95  # of a GPU's memory, that JAX may use
@@ -146,7 +147,7 @@ def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
         raise DoesNotFitError(
             f"out of memory: copies of the workers' state need {decimal(host.needed)} on the host, and "
             f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
-            f"fewer workers on this machine, such as with --devices-per-worker"
+            f"fewer workers on this machine, such as with {flag('devices_per_worker')}"
         )
     return sharing, 0, available
 
@@ -194,7 +195,7 @@ def require_steps_fit(
     counts = (count for count in range(settings.accumulate + 1, examples + 1) if examples % count == 0)
     count = next((one for one in counts if held + fixed + activations / one <= available), None)
     if count:
-        remedy = f"use --accumulate {count}, which keeps the batch size"
+        remedy = f"use {flag('accumulate', count)}, which keeps the batch size"
     elif (
         is_gpu
         and not os.environ.keys() & _FRACTION_VARIABLES
@@ -204,12 +205,12 @@ def require_steps_fit(
     else:
         remedy = _smaller_state(placement)
         if config.communication.overlap:
-            remedy = f"--overlap 0, {remedy}"
+            remedy = f"{flag('overlap', 0)}, {remedy}"
         if _has_context(config) and held + fixed < available:
-            remedy = f"a shorter --context, {remedy}"
+            remedy = f"a shorter {flag('context')}, {remedy}"
         remedy = f"use {remedy}"
         if examples > settings.accumulate and activations:
-            remedy = f"--accumulate {examples} is not enough: also {remedy}"
+            remedy = f"{flag('accumulate', examples)} is not enough: also {remedy}"
     raise DoesNotFitError(
         f"out of memory: training needs {decimal(held + temporary)}, of which {decimal(temporary)} for "
         f"activations and gradients, and {decimal(int(available))} are available"
@@ -229,7 +230,7 @@ def require_evaluation_fit(
     if examples > 0 and config.data.task is not None:
         remedy = f"Task(eval_batch_size={examples})"
     elif fixed < available and _has_context(config):
-        remedy = f"a shorter --context, {_smaller_state(placement)}"
+        remedy = f"a shorter {flag('context')}, {_smaller_state(placement)}"
     else:
         remedy = _smaller_state(placement)
     raise DoesNotFitError(
@@ -287,10 +288,15 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
 def _smaller_state(placement: gj.Placement) -> str:
     """Names what would leave less state in one memory."""
     if placement.devices[0].platform == "cpu" and jax.process_count() > 1:
-        return "fewer workers on this machine, a smaller model, or an --optimizer with less state"
+        return (
+            f"fewer workers on this machine, a smaller model, or an {flag('optimizer')} with less state"
+        )
     if placement.devices[0].platform == "cpu" or placement.workers_per_device > 1:
-        return "a smaller model or fewer --workers"
+        return f"a smaller model or fewer {flag('workers')}"
     sharded_over = _num_devices(placement) // len(placement.devices)
     if 2 * sharded_over <= jax.local_device_count():
-        return f"a smaller model or --devices-per-worker {2 * sharded_over}, with --workers auto"
+        return (
+            f"a smaller model or {flag('devices_per_worker')} {2 * sharded_over}, with "
+            f"{flag('workers', 'auto')}"
+        )
     return "a smaller model"

@@ -17,6 +17,7 @@ from gossip_jax._training.training import Loss
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.util.spelling import flag
 
 AXIS = "fsdp"
 
@@ -100,7 +101,7 @@ def place(
         if len(local) < (needed := count * devices_per_worker):
             remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" * (local[0].platform == "cpu")
             raise ValueError(
-                f"--devices-per-worker {devices_per_worker} needs {needed} devices in process "
+                f"{flag('devices_per_worker', devices_per_worker)} needs {needed} devices in process "
                 f"{process}, which has {len(local)}{remedy}"
             )
         devices += local[:needed]

@@ -14,6 +14,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
+from gossip_jax.runner.util.spelling import flag
 
 
 def devices_by_rank(group: ProcessGroup, platform: str | None = None) -> list[list[Any]]:
@@ -33,9 +34,9 @@ def choose_devices(by_rank: Sequence[Sequence[Any]], counts: Sequence[int]) -> l
         if common % each == 0 and all(count <= each * len(own) for own, count in pairs):
             return [device for own, count in pairs for device in own[: count // each]]
     raise ValueError(
-        f"all devices must hold equally many workers, but the processes have "
+        "all devices must hold equally many workers, but the processes have "
         f"{', '.join(map(str, counts))} workers on {', '.join(str(len(own)) for own in by_rank)} "
-        f"devices: give other --workers-per-process"
+        f"devices: give other {flag('workers_per_process')}"
     )
 
 
@@ -54,7 +55,7 @@ def describe(placement: gj.Placement, group: ProcessGroup = SINGLE_PROCESS) -> s
     if len({*(counts := group.worker_counts(placement.num_workers))}) > 1:
         line += f" ({' + '.join(map(str, counts))} by process)"
     if used < len(devices) and devices[0].platform != "cpu":  # CPU devices share the same cores
-        line += f"; {len(devices) - used} idle (see --workers auto)"
+        line += f"; {len(devices) - used} idle (see {flag('workers', 'auto')})"
     return line
 
 

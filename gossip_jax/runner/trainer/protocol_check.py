@@ -10,6 +10,7 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 
 
@@ -52,7 +53,7 @@ def check_own(config: Config, key: Array, params: PyTree) -> None:
         if protocol.place != "after" or (is_weighted and not protocol.allows_weights):
             raise ValueError(
                 f"{what}: can_overlap needs a protocol that goes after the optimizer, and "
-                f"--worker-weights equal, unless it is one of the library's"
+                f"{flag('worker_weights', 'equal')}, unless it is one of the library's"
             )
 
 

@@ -41,6 +41,7 @@ from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
 _LARGE_STATE = 2**29  # bytes
@@ -269,8 +270,8 @@ def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> 
         return sizes_of(parts.shards).astype(np.float32)
     if (count := getattr(parts.stream, "num_examples", None)) is None:
         raise ValueError(
-            "the task streams its training data, so --worker-weights examples needs its method "
-            "num_examples(worker, num_workers)"
+            f"the task streams its training data, so {flag('worker_weights', 'examples')} needs its "
+            "method num_examples(worker, num_workers)"
         )
     with user_code("the num_examples of the task's stream"):
         own = [(one, float(count(one, num_workers))) for one in group.local_workers(num_workers)]

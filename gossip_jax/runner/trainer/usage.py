@@ -19,7 +19,7 @@ from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
 _OFFERED = frozenset({"value", "grad", "value_fn", "grad_fn", "obj_fn"})
@@ -185,10 +185,12 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
 
 def _require_supported(config: Config, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
     """Raises ValueError if the protocol or an option would change what the optimizer does."""
-    protocol = f"--protocol {config['protocol']}"
+    protocol = flag("protocol", config["protocol"])
     if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
         options = [flag(name) for name in ("asynchronous", "overlap", "balance") if config[name]]
-        options += ["--participation or --worker-weights examples"] * config.exchanges_apart
+        options += [
+            (f"{flag('participation')} or {flag('worker_weights', 'examples')}")
+        ] * config.exchanges_apart
         if options:
             raise ValueError(
                 f"{options[0]} exchanges the parameters outside the optimizer's step, so it does not "
@@ -261,7 +263,7 @@ def _require_wrapper_fits(config: Config, state: PyTree, inner: PyTree, is_perio
         found = nodes_of(state, lambda node: is_inner(node) or is_wanted(node))
         return not all(map(is_inner, found))
 
-    what = f"the task's wrapper does not work around --protocol {config['protocol']}"
+    what = f"the task's wrapper does not work around {flag('protocol', config['protocol'])}"
     for name, reason in _NOT_AROUND.items():
         if has(lambda node, name=name: type(node).__name__ == name):
             raise ValueError(f"{what}: {reason}")
@@ -274,6 +276,6 @@ def _require_wrapper_fits(config: Config, state: PyTree, inner: PyTree, is_perio
     if (is_periodic or config["period"] > 1 or takes_turns) and has(discards_steps):
         raise ValueError(
             f"{what} with a period or with routes in turn: it discards the result of some steps, and "
-            f"with it always the same exchanges. Give sam opaque_mode=True, and replace MultiSteps by "
-            f"--accumulate"
+            "with it always the same exchanges. Give sam opaque_mode=True, and replace MultiSteps by "
+            f"{flag('accumulate')}"
         )

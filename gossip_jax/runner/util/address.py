@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 import psutil
 
+from gossip_jax.runner.util.spelling import flag
+
 ALL_INTERFACES = ""
 
 # Not `is_private` of ipaddress, which includes reserved ranges, and lacks that of Tailscale.
@@ -24,8 +26,8 @@ class UntrustedNetworkError(ValueError):
     def __init__(self, owner: str, host: str, command: str = "every process"):
         super().__init__(
             f"{owner} has the address {host}, which is not in a private network, and traffic is not "
-            f"encrypted: use the addresses of a private network or a VPN such as WireGuard, or give "
-            f"--trust-network to {command} if nobody else can read or reach this one"
+            "encrypted: use the addresses of a private network or a VPN such as WireGuard, or give "
+            f"{flag('trust_network', True)} to {command} if nobody else can read or reach this one"
         )
 
 

@@ -92,11 +92,6 @@ def or_own(names: Iterable[str]) -> str:
     return "{" + ",".join([*names, "FILE.py:NAME"]) + "}"
 
 
-def flag(name: str) -> str:
-    """Returns the flag of a setting."""
-    return "--" + name.replace("_", "-")
-
-
 def new_path(name: str) -> Path:
     """Returns a new path below `runs/`, the default place for results."""
     stem = f"{name}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"

@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
+from gossip_jax.runner.util.spelling import flag
+
 LOCK = ".lock"
 """The name of the file that a process locks while it writes to a directory."""
 
@@ -61,13 +63,13 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
       ValueError: another process holds the lock and `patience` is None, or `directory` is a URL.
       OSError: the directory cannot be created or written to.
     """
-    require_local(directory, "--out")
+    require_local(directory, flag("out"))
     try:
         directory.mkdir(parents=True, exist_ok=True)
         flags = os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW  # a link must not lead to another file
         lock = os.fdopen(os.open(directory / LOCK, flags, 0o666), "w")
     except OSError as error:
-        raise OSError(f"--out {directory} cannot be used: {error.strerror}") from error
+        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
     with lock:
         deadline = time.monotonic() + (patience or 0.0)
         while not (is_acquired := _try_lock(lock, directory)) and time.monotonic() < deadline:
@@ -142,12 +144,12 @@ def is_partial(name: str, of: str) -> bool:
 
 def require_writable(directory: Path) -> None:
     """Creates the directory of --out. Raises OSError if it is read-only, and ValueError for a URL."""
-    require_local(directory, "--out")
+    require_local(directory, flag("out"))
     try:
         directory.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=directory).close()
     except OSError as error:
-        raise OSError(f"--out {directory} cannot be used: {error.strerror}") from error
+        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
 
 
 def make_directory(path: Path, flag: str) -> None:

@@ -24,7 +24,7 @@ from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import arguments, protocol_check
 from gossip_jax.runner.trainer.optimizer import make_optimizer
-from gossip_jax.runner.util.cli import flag
+from gossip_jax.runner.util.spelling import flag
 
 W, KEY = 4, keys.run_key(0)
 PARAMS = {name: jax.ShapeDtypeStruct((256, 256), jnp.float32) for name in "abcd"}

@@ -16,6 +16,7 @@ from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.options import statistics
 from gossip_jax.runner.trainer.options.shares import Shares
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 
 _MOST_CLAUSES, _MOST_WORKERS = 3, 8  # that one warning names
@@ -52,7 +53,7 @@ def _second_momentum(setup: Setup) -> str | None:
         return None
     return (
         f"{config.spec.name} has a momentum of its own, and SGD has {momentum} as well: give "
-        f"--momentum 0, or in a table momentum = 0.0 in its row"
+        f"{flag('momentum', 0)}, or in a table momentum = 0.0 in its row"
     )
 
 
@@ -78,7 +79,9 @@ def _period_too_long(setup: Setup) -> str | None:
         return None
     if count_traffic(setup, training.draw_rounds(setup.draw, setup.key, 1, steps)).exchanges:
         return None  # some protocols also communicate within a period
-    return f"--period {period} exceeds the run's {steps} steps: the workers will never communicate"
+    return (
+        f"{flag('period', period)} exceeds the run's {steps} steps: the workers will never communicate"
+    )
 
 
 def _outer_momentum_overshoots(setup: Setup) -> str | None:
@@ -92,8 +95,8 @@ def _outer_momentum_overshoots(setup: Setup) -> str | None:
         return None
     return (
         f"with only {synchronisations} synchronisation(s), an outer momentum of {momentum} overshoots, "
-        f"and the run may end no better than it began: give --outer-momentum 0, a shorter --period, "
-        f"or a longer run"
+        f"and the run may end no better than it began: give {flag('outer_momentum', 0)}, a shorter "
+        f"{flag('period')}, or a longer run"
     )
 
 
@@ -107,7 +110,8 @@ def _overlap_too_long(setup: Setup) -> str | None:
         return None
     return (
         f"an outer momentum of {config['outer_momentum']} overshoots if exchanges are over a quarter "
-        f"of a period late: give --overlap {most}, a longer --period, or --outer-momentum 0"
+        f"of a period late: give {flag('overlap', most)}, a longer {flag('period')}, or "
+        f"{flag('outer_momentum', 0)}"
     )
 
 
@@ -123,9 +127,10 @@ def _disconnected_by_pace(setup: Setup) -> str | None:
     if len(groups) == 1:
         return None
     return (
-        f"with --pace {' '.join(map(str, pace))}, the groups of workers {_named(groups)} never learn "
-        f"from each other: a slow worker always takes part in the same of the {graph.num_turns} phases "
-        f"of {graph.name}. Give --pace numbers that share no factor with {graph.num_turns}"
+        f"with {flag('pace')} {' '.join(map(str, pace))}, the groups of workers {_named(groups)} never "
+        f"learn from each other: a slow worker always takes part in the same of the {graph.num_turns} "
+        f"phases of {graph.name}. Give {flag('pace')} numbers that share no factor with "
+        f"{graph.num_turns}"
     )
 
 
@@ -138,7 +143,7 @@ def _weight_drains(setup: Setup) -> str | None:
         return None
     return (
         "between the steps of the slow workers, some of the others send and receive nothing back: they "
-        "lose their weight, and may diverge. Use an undirected graph, such as --graph ring"
+        f"lose their weight, and may diverge. Use an undirected graph, such as {flag('graph', 'ring')}"
     )
 
 
@@ -166,11 +171,11 @@ def _unequal_weights(setup: Setup) -> str | None:
         return None
     if not some_are_missing:
         return (
-            f"the mixing weights of --graph {setup.config['graph']} are not doubly stochastic, so the "
-            f"data of some workers counts more than that of others. With non-IID data, use an "
-            f"undirected graph or push_sum"
+            f"the mixing weights of {flag('graph', setup.config['graph'])} are not doubly stochastic, "
+            "so the data of some workers counts more than that of others. With non-IID data, use an "
+            "undirected graph or push_sum"
         )
-    who = "with --pace, workers do not"
+    who = f"with {flag('pace')}, workers do not"
     if not setup.are_all_there:
         who = "without the lost workers, the others no longer"
     return (
@@ -187,9 +192,13 @@ def _wire_bits_save_little(setup: Setup) -> str | None:
     whole, ideal = traffic.num_bytes(leaves), sum(leaf.size for leaf in leaves) * bits / 8
     if sent < 2 * ideal:
         return None
-    remedy = ". --wire-dtype bfloat16 in its place sends less" if sent > ideal * 16 / bits else ""
+    remedy = (
+        (f". {flag('wire_dtype', 'bfloat16')} in its place sends less")
+        if sent > ideal * 16 / bits
+        else ""
+    )
     return (
-        f"--wire-bits {bits} sends {sent / whole:.0%} of a replica's bytes instead of about "
+        f"{flag('wire_bits', bits)} sends {sent / whole:.0%} of a replica's bytes instead of about "
         f"{ideal / whole:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
         f"entries, and sends smaller leaves as they are{remedy}"
     )
@@ -200,14 +209,20 @@ def _unequal_shares(setup: Setup) -> str | None:
     if config.communication.shares:
         return unequal_data(setup, Shares.initial(config), setup.steps_after(config.training.epochs))
     if config.communication.balance and setup.group.size == 1 and setup.are_all_there:
-        return "--balance compares the speeds of processes, and there is only one; --shares fixes them"
+        return (
+            f"{flag('balance', True)} compares the speeds of processes, and there is only one; "
+            f"{flag('shares')} fixes them"
+        )
     if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
         if config.communication.worker_weights != "steps":
-            return "the machines have different data, and with --balance a slower one reads less"
+            return (
+                f"the machines have different data, and with {flag('balance', True)} a slower one "
+                "reads less"
+            )
         return (
-            "the machines have different data, and with --balance each one's counts by the square of "
-            "its speed: of two machines, one of a quarter of the speed supplies 20% of the examples, "
-            "counts 6%, and leaves 75% of its batches unread"
+            f"the machines have different data, and with {flag('balance', True)} each one's counts by "
+            "the square of its speed: of two machines, one of a quarter of the speed supplies 20% of "
+            "the examples, counts 6%, and leaves 75% of its batches unread"
         )
     return None
 
@@ -261,15 +276,18 @@ def _disconnected_graph(setup: Setup) -> str | None:
     groups = groups_in_turn(setup.draw.graph, 1, (1,) * setup.draw.num_workers)
     if len(groups) == 1:
         return None
-    return f"--graph {setup.config['graph']} has {len(groups)} parts that do not all reach each other"
+    return (
+        f"{flag('graph', setup.config['graph'])} has {len(groups)} parts that do not all reach each "
+        "other"
+    )
 
 
 def _wasted_bytes(setup: Setup) -> str | None:
     config = setup.config
     if config["participation"] < 0.5 and setup.group.spans_hosts:
         return (
-            "--participation saves computation, but every machine takes part in each average: to send "
-            "less, give a longer --period or --wire-dtype"
+            f"{flag('participation')} saves computation, but every machine takes part in each average: "
+            f"to send less, give a longer {flag('period')} or {flag('wire_dtype')}"
         )
     if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
         return None
@@ -282,8 +300,9 @@ def _wasted_bytes(setup: Setup) -> str | None:
     period = max(round(config["period"] / (2 * config["p"])), 1)
     return (
         f"one contact makes a whole matching of workers send, so this run sends {sent / needed:.0f} "
-        f"times the bytes that its contacts need. --peers pairing --p 1 --period {period} has about as "
-        f"many exchanges and wastes none; so does --routes pairs, for up to some dozens of workers"
+        f"times the bytes that its contacts need. {flag('peers', 'pairing')} {flag('p', 1)} "
+        f"{flag('period', period)} has about as many exchanges and wastes none; so does "
+        f"{flag('routes', 'pairs')}, for up to some dozens of workers"
     )
 
 
@@ -291,7 +310,7 @@ def _unread_examples(setup: Setup) -> str | None:
     config, share = setup.config, setup.config["participation"]
     if setup.shards is None:
         return (
-            f"with --participation, about {1 - share:.0%} of the stream's batches stay unread"
+            f"with {flag('participation')}, about {1 - share:.0%} of the stream's batches stay unread"
             if share < 1
             else None
         )
@@ -312,11 +331,11 @@ def _statistics(setup: Setup) -> str | None:
     is_shared, is_sampled = setup.config["share_statistics"], setup.config["participation"] < 1
     has_state = statistics.has_any(setup.worker_state.model_state)
     if is_shared and not (is_sampled or has_state):
-        return "--share-statistics has no effect: the model has no state"
+        return f"{flag('share_statistics', True)} has no effect: the model has no state"
     if is_sampled and has_state and not is_shared:
         return (
             "a worker's batch statistics stay behind the parameters while it rests, so the scores may "
-            "be far too low: give a new run --share-statistics"
+            f"be far too low: give a new run {flag('share_statistics', True)}"
         )
     return None
 

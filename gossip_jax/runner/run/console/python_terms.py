@@ -16,7 +16,7 @@ from typing import Literal, get_args, get_origin, get_type_hints
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.config.validation import BUILT_IN
-from gossip_jax.runner.util import keywords
+from gossip_jax.runner.util import keywords, spelling
 
 _PACKAGE = f"{Path(__file__).parents[2]}/"
 _OTHER_ARGUMENTS = {"seeds", "seeds_at_once", "jobs", "rows", "html"}  # of `table` and `report`
@@ -56,7 +56,8 @@ def reworded(text: str) -> str:
 def in_errors() -> Iterator[None]:
     """Rewords the errors that this package raises, and their causes. A user's own stay as they are."""
     try:
-        yield
+        with spelling.in_python():
+            yield
     except BaseException as raised:
         for error in chain(raised):
             files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]

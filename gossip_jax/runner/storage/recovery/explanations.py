@@ -12,6 +12,7 @@ from gossip_jax.runner.storage.recovery.history import (
     states_of,
 )
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.util.spelling import flag
 
 Hint = Callable[[tuple[str, ...]], str]
 """Returns how to resume the run with these values of `--abandon`."""
@@ -19,7 +20,7 @@ Hint = Callable[[tuple[str, ...]], str]
 
 def plain_hint(marks: tuple[str, ...]) -> str:
     """The `Hint` for a process that has no run to resume yet."""
-    return f"repeat the command with: --abandon {' '.join(marks)}"
+    return f"repeat the command with: {flag('abandon')} {' '.join(marks)}"
 
 
 def refusal(
@@ -34,7 +35,7 @@ def refusal(
         return (
             f"the directory of {_listed('process', other)} holds another run than that of "
             f"{_listed('process', first)}. Resume this run's directory, or join with the run's first "
-            f"command and a new --out. Nothing was changed"
+            f"command and a new {flag('out')}. Nothing was changed"
         )
     if outcome.incomplete is None:
         problem = "the run was continued separately, and only one of its histories can continue"
@@ -51,7 +52,9 @@ def refusal(
     for state, marks in outcome.options:
         lines.append(f"To continue from {_describe(setup, state)},")
         lines.append(f"  {hint(tuple(mark.text for mark in sorted({*abandoned, *marks})))}")
-    lines.append("What you abandon is set aside, not deleted. One process with --abandon is enough.")
+    lines.append(
+        f"What you abandon is set aside, not deleted. One process with {flag('abandon')} is enough."
+    )
     return "\n".join(lines)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import flag
 
 
 class Mark(NamedTuple):
@@ -28,7 +29,9 @@ class Mark(NamedTuple):
     def parse(cls, text: str) -> "Mark":
         """Inverts `text`, or raises ValueError."""
         if not (match := re.fullmatch(r"([\w-]+)@([0-9]{1,18})(?:\+([0-9]{1,18}))?", text)):
-            raise ValueError(f"--abandon takes START@EPOCH, as a refused run prints it; got {text!r}")
+            raise ValueError(
+                f"{flag('abandon')} takes START@EPOCH, as a refused run prints it; got {text!r}"
+            )
         return cls(match[1], Position(int(match[2]), int(match[3] or 0)))
 
 

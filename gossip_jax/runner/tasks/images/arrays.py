@@ -12,6 +12,7 @@ import numpy as np
 from gossip_jax.runner.tasks import data, paths
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.util import memory, progress
+from gossip_jax.runner.util.spelling import flag
 
 MAX_BYTES = 2**35
 """The size of a dataset in memory. It is also limited to a quarter of the machine's memory."""
@@ -128,7 +129,9 @@ def _label_column(split: str, labels: np.ndarray) -> np.ndarray:
         column.dtype.kind == "f"
         and (bad := column[(column % 1 != 0) | (abs(column) > np.float64(2**53))]).size
     ):
-        raise ValueError(f"{what} must be classes; got {bad[0]:g}. For regression, write a --task")
+        raise ValueError(
+            f"{what} must be classes; got {bad[0]:g}. For regression, write a {flag('task')}"
+        )
     return column.astype(np.int64)
 
 

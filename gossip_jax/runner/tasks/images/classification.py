@@ -19,6 +19,7 @@ from gossip_jax.runner.tasks.images.augmentation import random_crop_and_flip
 from gossip_jax.runner.tasks.images.models import MLP, MODELS, make_model
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
+from gossip_jax.runner.util.spelling import flag
 
 _EVAL_BATCH_SIZE = 500
 
@@ -105,7 +106,7 @@ def _make(
     dataset: Images, model: str, width: int, augment: bool, dropout: float = MLP.dropout
 ) -> Learner:
     if 1 in dataset.train.image.shape[1:3] and (augment or model != "mlp"):
-        setting = "--augment" if augment else f"--model {model}"
+        setting = flag("augment", True) if augment else flag("model", model)
         raise ValueError(f"{setting} needs images, but the inputs of this dataset are flat features")
     return classification(make_model(model, dataset.num_classes, width, dropout), dataset, augment)
 

@@ -18,6 +18,7 @@ from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, npz, prepared
 from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import exists, reason
+from gossip_jax.runner.util.spelling import flag
 
 
 class _Constants(NamedTuple):
@@ -66,7 +67,8 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
     if about.get("is_standard") is False:
         progress.warn(
             f"this copy of {name} does not hold the standard images and labels, so results differ from "
-            f"published ones. To get those, use --download with an empty --data-dir"
+            f"published ones. To get those, use {flag('download', True)} with an empty "
+            f"{flag('data_dir')}"
         )
     return Images(train, test, num_classes=10, white=255, about=about, **_STANDARD[name]._asdict())
 
@@ -99,16 +101,19 @@ def _read(name: str, data_dir: Path | None) -> tuple[Examples, Examples, dict[st
         splits = prepared.read(name, where, version)
     else:
         raise ValueError(
-            f"the dataset {name} is not in {where}. Add --download to fetch it, or point --data-dir at "
-            f"a directory that holds {reader.FORMS}, or a copy prepared by `tfds build`"
+            f"the dataset {name} is not in {where}. Add {flag('download', True)} to fetch it, or point "
+            f"{flag('data_dir')} at a directory that holds {reader.FORMS}, or a copy prepared by `tfds "
+            "build`"
         )
     if "test" not in splits:
-        raise ValueError(f"the dataset {name} in {where} has no test set; give another --data-dir")
+        raise ValueError(
+            f"the dataset {name} in {where} has no test set; give another {flag('data_dir')}"
+        )
     about = _describe(name, splits["train"], splits["test"])
     if name != "mnist" and about["unordered_sha256"] == _UNORDERED_SHA256["mnist"]:
         raise ValueError(  # the files of both have the same names
-            f"the files in {found or version} hold mnist, not {name}. Add --download to fetch it, or "
-            f"give another --data-dir"
+            f"the files in {found or version} hold mnist, not {name}. Add {flag('download', True)} to "
+            f"fetch it, or give another {flag('data_dir')}"
         )
     return splits["train"], splits["test"], about
 
@@ -182,7 +187,7 @@ def load_own(
         if not is_there:
             raise ValueError(_not_found(dataset, data_dir, built_in))
         if is_name and data_dir:
-            progress.warn(f"--data-dir has no effect: the dataset is read from {path}")
+            progress.warn(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
     splits = version and prepared.read(dataset, where, version, image_size, partial_reader)
     with _errors_named(dataset):
         if not splits and path.is_dir():
@@ -191,7 +196,7 @@ def load_own(
 
 
 def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> str:
-    message = f"--dataset {dataset}: there is no such file or folder"
+    message = f"{flag('dataset', dataset)}: there is no such file or folder"
     if not may_be_prepared(dataset):
         return message
     where = data_dir or tfds.default_dir(dataset)
@@ -200,7 +205,7 @@ def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> 
         message += f". Did you mean {close[0]}? Otherwise"
     else:
         message += ". To use one of tensorflow-datasets"
-    return f"{message}, give --data-dir, or prepare it: {tfds.how_to_prepare(dataset, where)}"
+    return f"{message}, give {flag('data_dir')}, or prepare it: {tfds.how_to_prepare(dataset, where)}"
 
 
 @contextlib.contextmanager

@@ -22,6 +22,7 @@ from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
 from gossip_jax.runner.util import cache, progress
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.spelling import flag
 
 MAX_PIXELS = 2**27
 """The largest image file, in pixels."""
@@ -89,7 +90,9 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         surveyed = list(itertools.compress(files, to_survey))
         tones = Shades.of(_each(lambda one: shades.survey(upright(one)), surveyed, threads), is_partial)
         shape = len(files), size[1], size[0], channels
-        arrays.check_size(math.prod(shape) * tones.dtype.itemsize, "use a smaller --image-size")
+        arrays.check_size(
+            math.prod(shape) * tones.dtype.itemsize, (f"use a smaller {flag('image_size')}")
+        )
 
         def decode(image: Image.Image) -> np.ndarray:
             image.draft(None, (2 * max(size), 2 * max(size)))  # a JPEG decodes faster if smaller

@@ -9,6 +9,7 @@ from PIL import Image, ImageOps
 
 from gossip_jax.runner.tasks.images import deep
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.spelling import flag
 
 MAX_KEPT_SIDE = 128
 """Larger images are scaled down by default, because the built-in models are made for small ones."""
@@ -33,7 +34,9 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
         side = min(statistics.median_low(map(min, sizes)), DEFAULT_SIDE)
         size = side, side
     if any(other != size for other in sizes):
-        progress.note(f"images are scaled and cropped to {size[0]} × {size[1]}; see --image-size")
+        progress.note(
+            f"images are scaled and cropped to {size[0]} × {size[1]}; see {flag('image_size')}"
+        )
     return size
 
 

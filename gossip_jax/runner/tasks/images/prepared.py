@@ -16,6 +16,7 @@ from gossip_jax.runner.tasks.images import arrays, layout, pixels, shades
 from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
 from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util.spelling import flag
 
 _SPLITS = ("train", "validation", "test")
 _SIZES_SAMPLED = 200  # images that decide the size, if sizes vary
@@ -68,7 +69,9 @@ def _decode(
         try:
             tones = Shades.of(_surveys(builder, splits.values(), inputs, shape), is_partial)
             dtype = tones.dtype if dtype == np.uint8 else dtype
-            arrays.check_size(total * math.prod(shape) * dtype.itemsize, "use a smaller --image-size")
+            arrays.check_size(
+                total * math.prod(shape) * dtype.itemsize, (f"use a smaller {flag('image_size')}")
+            )
         except ValueError as error:
             raise _unsuitable(name, data_dir, str(error)) from error
         for split, stored in splits.items():
@@ -83,7 +86,7 @@ def _decode(
         raise _unsuitable(
             name,
             data_dir,
-            f"none of its splits {', '.join(others)} is named as a test set; write a --task",
+            f"none of its splits {', '.join(others)} is named as a test set; write a {flag('task')}",
         )
     if others:
         progress.note(f"{name}: left out the split(s) {', '.join(others)}")
@@ -170,5 +173,6 @@ def _read_split(
 
 def _unsuitable(name: str, data_dir: Path, why: str) -> ValueError:
     return tfds.UnsuitableError(
-        f"the dataset {name} in {data_dir} (--data-dir) cannot be used for classification: {why}"
+        f"the dataset {name} in {data_dir} ({flag('data_dir')}) cannot be used for classification: "
+        f"{why}"
     )

@@ -9,6 +9,7 @@ from gossip_jax.runner.tasks.images import idx
 from gossip_jax.runner.tasks.transfer import Control, File
 from gossip_jax.runner.util import ownership
 from gossip_jax.runner.util.files import make_directory, reason, write_atomically
+from gossip_jax.runner.util.spelling import flag
 
 MIRROR = "GOSSIP_JAX_DATA_MIRROR"
 """The variable that names a mirror. It serves each file as MIRROR/DATASET/FILE."""
@@ -84,7 +85,7 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
       ValueError: `data_dir` is a URL.
       OSError: a file cannot be fetched or stored, or is not the published one.
     """
-    make_directory(folder := (data_dir or tfds.default_dir(dataset)) / dataset, "--data-dir")
+    make_directory(folder := (data_dir or tfds.default_dir(dataset)) / dataset, flag("data_dir"))
     mirror, contents = os.environ.get(MIRROR), dict[File, bytes | None]()
     address = f"{mirror.rstrip('/')}/{dataset}" if mirror else ADDRESSES[dataset]
     for file in FILES[dataset]:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.spelling import flag
 
 _BOMS = {  # UTF-32-LE first: its mark starts with that of UTF-16-LE
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -68,7 +69,8 @@ def check_encoding(encoding: str) -> None:
         "a".encode(encoding)
     except (LookupError, ValueError):
         raise ValueError(
-            f"--text-encoding must name an encoding, such as utf-8, cp1252 or shift_jis; got {encoding}"
+            f"{flag('text_encoding')} must name an encoding, such as utf-8, cp1252 or shift_jis; got "
+            f"{encoding}"
         ) from None
 
 
@@ -95,7 +97,9 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
         except UnicodeDecodeError as error:
             problem = f"{name} is not valid {encoding} at byte {offset - len(state[0]) + error.start:,}"
             if codecs.lookup(encoding).name != "utf-8":
-                raise ValueError(f"{problem}; name its encoding with --text-encoding") from error
+                raise ValueError(
+                    f"{problem}; name its encoding with {flag('text_encoding')}"
+                ) from error
             # Large corpora often have a few broken characters, or were cut within one.
             progress.warn(f"{problem}; invalid bytes are replaced by U+FFFD")
             decoder.setstate(state)
@@ -155,11 +159,12 @@ def _legacy_encoding(chunk: bytes, name: str) -> str:
         if match.chaos <= matches[0].chaos + 0.02 and match.coherence >= matches[0].coherence - 0.1
     ]
     if len(close) == 1 and matches[0].chaos < 0.05 and len(sample) >= 200:
-        progress.warn(f"{name} is read as {close[0]}; if that is wrong, give --text-encoding")
+        progress.warn(f"{name} is read as {close[0]}; if that is wrong, give {flag('text_encoding')}")
         return close[0]
     guesses = f" (it may be {' or '.join(close[:4])})" if close else ""
     raise ValueError(
-        f"{name} is not UTF-8, and its encoding is ambiguous{guesses}; name it with --text-encoding"
+        f"{name} is not UTF-8, and its encoding is ambiguous{guesses}; name it with "
+        f"{flag('text_encoding')}"
     )
 
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from gossip_jax.runner.tasks.records import json_lines, turns
 from gossip_jax.runner.tasks.records.turns import Message
+from gossip_jax.runner.util.spelling import flag
 
 TEXT, CHAT, INSTRUCTION, COMPLETION = "text", "chat", "instruction", "prompt and completion"
 
@@ -141,8 +142,8 @@ def detect(rows: Sequence[tuple[str, object]], field: str | None, only_text: boo
         return Format(TEXT, {prose[0]: prose[0]})
     pair = "" if only_text else ", or a question and its answer as user=FIELD,assistant=FIELD"
     raise ValueError(
-        f"{place} has the fields {listed}, and it is not clear which to train on; with --text-field, "
-        f"name one, or several separated by commas{pair}"
+        f"{place} has the fields {listed}, and it is not clear which to train on; with "
+        f"{flag('text_field')}, name one, or several separated by commas{pair}"
     )
 
 
@@ -256,11 +257,13 @@ def _named(field: str, columns: Mapping[str, object], chats: Sequence[str]) -> F
     }
     if not {"user", "assistant"} <= fields.keys() <= {*_NAMED_PARTS}:
         raise ValueError(
-            f"--text-field must be user=FIELD,assistant=FIELD, and may add system=FIELD and "
+            f"{flag('text_field')} must be user=FIELD,assistant=FIELD, and may add system=FIELD and "
             f"input=FIELD; got {field}"
         )
     if missing := [key for key in fields.values() if key not in columns]:
-        raise ValueError(f"--text-field names {missing[0]!r}, but the fields are {_listed(columns)}")
+        raise ValueError(
+            f"{flag('text_field')} names {missing[0]!r}, but the fields are {_listed(columns)}"
+        )
     return Format(CHAT if {*chats} & {*fields.values()} else INSTRUCTION, fields)
 
 

@@ -5,6 +5,8 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import PurePosixPath
 
+from gossip_jax.runner.util.spelling import flag
+
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
 ANY = "*"
 """In place of the split to train on, for data that only evaluates: it may have none, or several."""
@@ -54,7 +56,9 @@ def splits(names: Sequence[str], chosen: str = "") -> dict[str, str]:
     if chosen not in ("", TRAIN, ANY):
         word = re.compile(rf"(?<![a-z0-9]){re.escape(chosen)}(?![a-z0-9])", re.IGNORECASE)
         if not (own := [name for name in names if word.search(name) and _may_be_data(name)]):
-            raise ValueError(f"--split {chosen} is not in the name of any of {', '.join(names[:10])}")
+            raise ValueError(
+                f"{flag('split', chosen)} is not in the name of any of {', '.join(names[:10])}"
+            )
         held_out = {name: split for name, split in splits(names).items() if split != TRAIN}
         return dict.fromkeys(own, TRAIN) | {
             name: held_out[name] for name in held_out if name not in own
@@ -86,7 +90,9 @@ def roles(declared: Sequence[str], chosen: str = "") -> dict[str, str]:
     for kind in (TRAIN, None) if chosen in ("", ANY) else ():
         train = train or [name for name in kinds if kinds[name] == kind]
     if len(train) != 1 and chosen != ANY:
-        raise ValueError(f"name the split to train on with --split; the dataset has {', '.join(kinds)}")
+        raise ValueError(
+            f"name the split to train on with {flag('split')}; the dataset has {', '.join(kinds)}"
+        )
     found, ending = dict.fromkeys(train[:1], TRAIN), "".join(train[:1]).removeprefix(TRAIN)
     for role in (VALIDATION, TEST):  # test_sft goes with train_sft
         others = [name for name in kinds if kinds[name] == role and name not in found]

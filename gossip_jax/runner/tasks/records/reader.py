@@ -21,6 +21,7 @@ from gossip_jax.runner.tasks.records.containers import Member
 from gossip_jax.runner.tasks.records.formats import Document, Record
 from gossip_jax.runner.util import extras, progress
 from gossip_jax.runner.util.files import reason
+from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
 
@@ -92,7 +93,9 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
     binary, first = list[str](), dict[bool, str]()
     for member in _with_errors_named(_members(source, reading)):
         if member.is_alone and source.train_split not in ("", layout.TRAIN, layout.ANY):
-            raise ValueError(f"--split needs a dataset or a folder, and {member.name} is one file")
+            raise ValueError(
+                f"{flag('split')} needs a dataset or a folder, and {member.name} is one file"
+            )
         if member.split != source.split:
             reading.other_splits.setdefault(member.split, []).append(member.name)
             continue

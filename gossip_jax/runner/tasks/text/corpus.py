@@ -16,6 +16,7 @@ from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
 from gossip_jax.runner.tasks.text import reader
 from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.spelling import flag
 
 RAW = "raw"
 """The value of `--text-encoding` that uses a file's bytes as they are, as version 0.2.0 did."""
@@ -80,7 +81,7 @@ def from_path(
         if most is not None and size > most:
             raise ValueError(
                 f"{path.name} has more than the {most:,} bytes of text that fit in memory; "
-                f"--text-bytes {most} trains on so many, from all over it"
+                f"{flag('text_bytes', most)} trains on so many, from all over it"
             )
 
     def of_split(split: str, name: str, reading: Reading | None = None) -> Corpus:
@@ -133,7 +134,9 @@ def standard_library() -> Corpus:
     where = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(where.glob("*.py"))
     if not files:
-        raise ValueError(f"the source of the standard library is not in {where}; give a --text-file")
+        raise ValueError(
+            f"the source of the standard library is not in {where}; give a {flag('text_file')}"
+        )
     name = f"the standard library of Python {platform.python_version()}, {len(files)} files"
     with errors_named():
         return from_bytes(name, b"".join(map(Path.read_bytes, files)))
@@ -150,8 +153,8 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
     where = data_dir or tfds.default_dir(name)
     if (folder := tfds.find(name, where)) is None:
         raise ValueError(
-            f"the dataset {name} is not prepared in {where}. Point --data-dir at a directory that "
-            f"holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
+            f"the dataset {name} is not prepared in {where}. Point {flag('data_dir')} at a directory "
+            f"that holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
         )
     with tfds.opened(name, where, folder) as builder:
         splits = (tfds.examples(builder, split) for split in ("train", "validation", "test"))

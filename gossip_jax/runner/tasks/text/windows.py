@@ -9,6 +9,7 @@ import numpy as np
 from gossip_jax.runner.tasks.data import Dataset, checksum, take
 from gossip_jax.runner.tasks.text.corpus import Corpus
 from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.spelling import flag
 
 NUM_PARTS = 10
 """A text has this many parts of equal length, which serve as classes for non-IID shards."""
@@ -50,14 +51,19 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     num_blocks = (corpus.size - 1) // block_bytes
     num_used = num_blocks if num_bytes is None else min(num_blocks, num_bytes // block_bytes)
     if num_used < 20:
-        limited = f", of which --text-bytes {num_bytes:,} may be used" if num_used < num_blocks else ""
+        limited = (
+            (f", of which {flag('text_bytes')} {num_bytes:,} may be used")
+            if num_used < num_blocks
+            else ""
+        )
         raise ValueError(
-            f"{corpus.name} has {corpus.size:,} bytes{limited}: with --context {context}, at least "
-            f"{20 * block_bytes + 1:,} are needed"
+            f"{corpus.name} has {corpus.size:,} bytes{limited}: with {flag('context', context)}, at "
+            f"least {20 * block_bytes + 1:,} are needed"
         )
     if num_used * block_bytes > (most := most_bytes(context)):
         raise ValueError(
-            f"--text-bytes must be at most {most:,} to fit in memory; got {num_bytes or corpus.size:,}"
+            f"{flag('text_bytes')} must be at most {most:,} to fit in memory; got "
+            f"{num_bytes or corpus.size:,}"
         )
     blocks = np.linspace(0, num_blocks - 1, num_used).astype(int)
     content = corpus.pieces(blocks * block_bytes, block_bytes + 1)
@@ -91,7 +97,7 @@ def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
     for text in texts:
         if (count := (text.size - 1) // context) < 2:
             raise ValueError(
-                f"{text.name} has {text.size:,} bytes: with --context {context}, at least "
+                f"{text.name} has {text.size:,} bytes: with {flag('context', context)}, at least "
                 f"{2 * context + 1:,} are needed"
             )
         numbers = np.arange(count)

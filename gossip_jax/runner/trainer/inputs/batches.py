@@ -15,6 +15,7 @@ from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.inputs.partition import ShardStream
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.spelling import flag
 
 
 class Batches:
@@ -59,8 +60,8 @@ class Batches:
             if rows.shape[1:] != target.shape[1:]:
                 raise UserCodeError(
                     f"the task's stream gives batches of the shapes {target.shape[1:]} and "
-                    f"{rows.shape[1:]}: pad them to one shape for all workers, and with --balance "
-                    f"or --shares for all steps"
+                    f"{rows.shape[1:]}: pad them to one shape for all workers, and with "
+                    f"{flag('balance', True)} or {flag('shares')} for all steps"
                 )
             target[at] = rows
 

@@ -13,6 +13,7 @@ from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.task import Stream
+from gossip_jax.runner.util.spelling import flag
 
 
 class Partition(NamedTuple):
@@ -31,11 +32,11 @@ def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
     settings, how = config.training, config.data
     if isinstance(dataset.train, Stream):
         if settings.eval_every is None:
-            raise ValueError("the task streams its training data, so it needs --steps")
+            raise ValueError(f"the task streams its training data, so it needs {flag('steps')}")
         if how.shards != "iid" or how.train_examples or how.validation_examples:
             raise ValueError(
-                "the task streams its training data: leave out --shards, --train-examples and "
-                "--validation-examples"
+                f"the task streams its training data: leave out {flag('shards')}, "
+                f"{flag('train_examples')} and {flag('validation_examples')}"
             )
         validation = dataset.test if dataset.validation is None else dataset.validation
         return Partition(None, validation, None, dataset.train, settings.eval_every)
@@ -51,22 +52,26 @@ def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
     ids = labels = config.task.labels(train) if config.task.labels else None
     if how.shards == "by_group":
         if (ids := config.task.groups(train)) is None:
-            raise ValueError("--shards by_group needs IDs, from your own task with Task(groups=...)")
+            raise ValueError(
+                f"{flag('shards', 'by_group')} needs IDs, from your own task with Task(groups=...)"
+            )
         if (count := len(np.unique(ids))) > workers:
             warnings.append(
                 f"the {count:,} groups go to the {workers} workers in turn, so some share one"
             )
     elif labels is None and how.shards != "iid":
-        raise ValueError(f"--shards {how.shards} needs classes, and the task has no labels function")
+        raise ValueError(
+            f"{flag('shards', how.shards)} needs classes, and the task has no labels function"
+        )
     divide = sharding.divide if is_equal else sharding.divide_unequally
     shards, labels = divide(
         (strings.without(train), labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
     )
     if settings.batch_size > total:
         raise ValueError(
-            f"--batch-size {settings.batch_size} takes {settings.batch_size // workers} examples from "
-            f"each worker, whose shard has {total // workers}{' on average' * (not is_equal)}: at most "
-            f"{total} can be taken in all"
+            f"{flag('batch_size', settings.batch_size)} takes {settings.batch_size // workers} "
+            "examples from each worker, whose shard has "
+            f"{total // workers}{' on average' * (not is_equal)}: at most {total} can be taken in all"
         )
     counts = None if labels is None else sharding.label_counts(labels)
     stream = None if is_equal and settings.eval_every is None else ShardStream(shards)
@@ -90,8 +95,8 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
         validation = dataset.validation
     else:
         raise ValueError(
-            f"{config.task.name} has a validation set of its own: --validation-examples must be left "
-            f"out; got {settings.validation_examples}"
+            f"{config.task.name} has a validation set of its own: {flag('validation_examples')} must "
+            f"be left out; got {settings.validation_examples}"
         )
     return train, validation
 

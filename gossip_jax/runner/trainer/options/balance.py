@@ -10,6 +10,7 @@ from gossip_jax.runner.trainer.options.shares import Shares, full_share
 from gossip_jax.runner.trainer.polls import Polls, Timing
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.util.spelling import flag
 
 _SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
 _TOLERANCE = 0.08  # by which a speed may be off, before the shares change
@@ -42,7 +43,7 @@ class Balancer:
             if wanted != shares.latest.tolist():
                 self._say(
                     f"from step {step + 1}, the workers take these of every {max(wanted)} steps: "
-                    f"--shares {' '.join(map(str, wanted))}"
+                    f"{flag('shares')} {' '.join(map(str, wanted))}"
                 )
                 return shares.changed(step, wanted)
         is_advice_due = self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE
@@ -128,9 +129,15 @@ def why_waiting(setup: Setup, timings: Sequence[Timing]) -> str | None:
     if for_slowest > waiting / 3:
         slowest = [*setup.group.hosts][speeds.index(min(speeds))]
         ratio = max(speeds) / min(speeds)
-        causes.append(f"for process {slowest}, which is {ratio:.1f} times slower (--balance helps)")
+        causes.append(
+            f"for process {slowest}, which is {ratio:.1f} times slower ({flag('balance', True)} helps)"
+        )
     if for_slowest < waiting * 2 / 3:
-        remedy = "a longer --overlap or --period" if settings.overlap else "--overlap STEPS"
+        remedy = (
+            (f"a longer {flag('overlap')} or {flag('period')}")
+            if settings.overlap
+            else f"{flag('overlap')} STEPS"
+        )
         causes.append(f"for the network ({remedy} helps)")
     return f"warning: the fastest process waits {waiting:.0%} of the time, {' and '.join(causes)}"
 

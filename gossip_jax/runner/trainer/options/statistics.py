@@ -19,6 +19,7 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.trainer.polls import Polls
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
 
@@ -33,12 +34,13 @@ def check(config: Config, turns: Turns | None) -> None:
     """Raises ValueError unless all workers of a run synchronise at the steps `turns`."""
     if turns is None or config.spec.needs_schedule:
         raise ValueError(
-            f"train: --share-statistics needs a protocol that synchronises all workers periodically, "
-            f"such as local_sgd or diloco; got {config.spec.name}"
+            f"train: {flag('share_statistics', True)} needs a protocol that synchronises all workers "
+            f"periodically, such as local_sgd or diloco; got {config.spec.name}"
         )
     if config.skips_steps or config["on_nan"] in ("isolate", "restart"):
         raise ValueError(
-            "train: --share-statistics needs all workers: leave out --drop-rate, --pace and --on-nan"
+            f"train: {flag('share_statistics', True)} needs all workers: leave out "
+            f"{flag('drop_rate')}, {flag('pace')} and {flag('on_nan')}"
         )
 
 

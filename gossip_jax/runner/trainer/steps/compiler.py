@@ -14,6 +14,7 @@ from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.spelling import flag
 
 Arguments = tuple[WorkerState, Tally, Inputs]
 
@@ -84,9 +85,12 @@ class Compiler:
 
     def _warn_if_ignored(self, way: Way, ways: list[Way]) -> None:
         if (wanted := self._setup.config.training.steps_per_launch) not in ("auto", way.length):
-            reason = "--balance, --seeds-at-once and unequal machines need one step a launch"
+            reason = (
+                f"{flag('balance', True)}, {flag('seeds_at_once')} and unequal machines need one step "
+                "a launch"
+            )
             reason = "its program does not fit in memory" if len(ways) > 1 else reason
-            self._say(f"warning: --steps-per-launch {wanted} has no effect, since {reason}")
+            self._say(f"warning: {flag('steps_per_launch', wanted)} has no effect, since {reason}")
 
     def _compiled(
         self, way: Way, arguments: Arguments, exchange: capacity.Exchange | None, has_fallback: bool
