@@ -1,10 +1,9 @@
 """Names a setting in a message as its caller spells it: as a flag, or as a Python argument."""
 
 import contextlib
-import contextvars
 from collections.abc import Iterator
 
-_IS_PYTHON = contextvars.ContextVar("is_python", default=False)
+_calls: list[None] = []  # no context variable: the threads that a call starts build messages too
 
 
 def flag(name: str, value: object = ...) -> str:
@@ -17,18 +16,23 @@ def flag(name: str, value: object = ...) -> str:
       ...     flag("batch_size"), flag("backend", "vmap"), flag("download", True)
       ('`batch_size`', "backend='vmap'", 'download=True')
     """
-    if _IS_PYTHON.get():
+    if _calls:
         shown = repr(value) if isinstance(value, str) else value
         return f"`{name}`" if value is ... else f"{name}={shown}"
     words = f"--{'no-' * (value is False)}{name.replace('_', '-')}"
     return words if value is ... or isinstance(value, bool) else f"{words} {value}"
 
 
+def either(for_command: str, for_python: str) -> str:
+    """Returns the words that suit the caller, such as "the same command" or "the same call"."""
+    return for_python if _calls else for_command
+
+
 @contextlib.contextmanager
 def in_python() -> Iterator[None]:
-    """Lets the messages that are built within this block name arguments in place of flags."""
-    token = _IS_PYTHON.set(True)
+    """Lets the messages that any thread builds during this block name arguments in place of flags."""
+    _calls.append(None)
     try:
         yield
     finally:
-        _IS_PYTHON.reset(token)
+        _calls.pop()
