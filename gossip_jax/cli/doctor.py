@@ -1,6 +1,7 @@
 """`gossip-jax doctor`: checks this machine's devices, or the link between several machines."""
 
 import dataclasses
+import functools
 import os
 import platform
 import sys
@@ -15,11 +16,11 @@ from rich.filesize import decimal
 from gossip_jax.cluster import discovery
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.doctor import agreement, compute, suggestion, timing, watchdog
+from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
-from gossip_jax.runner.util import memory, numerics, plugins
+from gossip_jax.runner.util import children, memory, numerics, plugins
 from gossip_jax.runner.util.cli import (
     announce,
     make_console,
@@ -75,18 +76,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
         make_cpu_devices(1, exactly=True)
         settings = {"command": "doctor", "versions": provenance.versions(), **numerics.here()}
         supervise(
-            lambda group, _: _examine(given, group, _barrier_before(group)),
+            lambda group, _: _examine(given, group, lambda one: group.barrier(f"the start of {one}")),
             processes,
             settings,
             exchanges_on_cpu=True,
         )
         return
-    with reported():
+    with reported(ValueError):
         try:
-            code = watchdog.watch(lambda begin: _examine_alone(given, begin), given.progress_timeout)
-        except ChildProcessError as error:
-            _fail(str(error))
-    raise SystemExit(code)
+            examine = functools.partial(_examine_alone, given)
+            children.ask_in_stages(examine, "the search for devices", given.progress_timeout)
+        except TimeoutError as error:
+            _fail(f"{error}: it hangs, or needs a longer --progress-timeout")
+        except children.ChildEndedError as error:
+            if error.code <= 0:
+                _fail(str(error))
+            raise SystemExit(error.code) from None  # the reason has been printed
 
 
 def _checked(options: Options) -> ProcessOptions:
@@ -100,14 +105,10 @@ def _checked(options: Options) -> ProcessOptions:
         raise ValueError(f"doctor: {str(error).removeprefix('train: ')}") from None
 
 
-def _barrier_before(group: ProcessGroup) -> watchdog.OnStage:
-    return lambda stage: group.barrier(f"the start of {stage}")
-
-
-def _examine_alone(options: Options, begin: watchdog.OnStage) -> None:
+def _examine_alone(options: Options, begin: children.OnStage) -> None:
+    """Runs in a child, so that a hang or a crash in native code ends with a message."""
     try:
         with reported(ValueError):
-            begin("the search for devices")
             make_cpu_devices(_CPU_DEVICES)
             require_devices()
             _examine(options, SINGLE_PROCESS, begin)
@@ -117,7 +118,7 @@ def _examine_alone(options: Options, begin: watchdog.OnStage) -> None:
         _fail(f"JAX's runtime failed: {brief(error)}")
 
 
-def _examine(options: Options, group: ProcessGroup, begin: watchdog.OnStage) -> None:
+def _examine(options: Options, group: ProcessGroup, begin: children.OnStage) -> None:
     """Runs all checks. Every process prints the results; the first one reports a failure."""
     devices = group.sort_devices(jax.devices())
     _show_devices(devices, group)

@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             return
         check_slowdown("launch", options.straggler)
         commands = _commands(options.processes, train_arguments)
-    raise SystemExit(launcher.run(commands, straggler=options.straggler))
+    raise SystemExit(launcher.run(commands, _environment(len(commands)), options.straggler))
 
 
 def _standalone_address(given: str, trust_network: bool) -> Address:
@@ -87,21 +87,18 @@ def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[lis
     subcommand = [] if {"train", "finetune"} & {*train_arguments[:1]} else ["train"]
     train = launcher.module_command("gossip_jax", *subcommand, *train_arguments)
     train += ["--coordinator", f"localhost:{free_port()}", "--num-processes", str(count)]
-    prefixes = _device_prefixes(count)
-    return [[*prefix, *train, "--process-id", str(i)] for i, prefix in enumerate(prefixes)]
+    return [[*train, "--process-id", str(process)] for process in range(count)]
 
 
-def _device_prefixes(count: int) -> list[list[str]]:
-    """Returns an `env` prefix for each process: its share of the GPUs or, with too few, the CPU."""
-    num_gpus = gpus.visible_pool().size
-    if num_gpus >= count:
-        shares = (gpus.share(num_gpus, rank, count) for rank in range(count))
-        return [["env", f"{gpus.LOCAL_DEVICES_VARIABLE}={share}"] for share in shares]
-    if not num_gpus or "JAX_PLATFORMS" in os.environ:
-        return [[]] * count
-    # NCCL does not let two processes use one GPU.
-    announce(f"warning: {count} processes, but only {num_gpus} GPU(s): all use the CPU")
-    return [["env", "JAX_PLATFORMS=cpu"]] * count
+def _environment(count: int) -> dict[str, str]:
+    """Lets the processes divide the GPUs, as on any host. With too few of them, all use the CPU."""
+    environment, num_gpus = dict(os.environ), gpus.visible_pool().size
+    if count > 1:  # they would all take the same ones
+        environment.pop(gpus.LOCAL_DEVICES_VARIABLE, None)
+    if 0 < num_gpus < count and "JAX_PLATFORMS" not in environment:  # NCCL cannot share a GPU
+        announce(f"warning: {count} processes, but only {num_gpus} GPU(s): all use the CPU")
+        environment["JAX_PLATFORMS"] = "cpu"
+    return environment
 
 
 def _split(arguments: Sequence[str]) -> tuple[list[str], list[str]]:

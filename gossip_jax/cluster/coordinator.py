@@ -14,9 +14,9 @@ import time
 from typing import Any, NamedTuple
 
 from gossip_jax.cluster.authentication import Authenticator
-from gossip_jax.cluster.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.messages import (
+    HEARTBEAT_INTERVAL,
     Abort,
     AtBarrier,
     Cause,
@@ -44,6 +44,7 @@ from gossip_jax.cluster.messages import (
 )
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
+from gossip_jax.runner.util.awake import Clock
 from gossip_jax.runner.util.position import Position
 
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told

@@ -1,18 +1,19 @@
 """`--coordinator auto`: takes the coordinator's address and the process IDs from a cluster."""
 
 import dataclasses
+import functools
 import importlib
 import json
 import os
 import socket
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 
 from gossip_jax.cluster import hardware, transport
 from gossip_jax.cluster.gpus import LOCAL_DEVICES_VARIABLE
 from gossip_jax.cluster.options import AUTO, ProcessOptions
-from gossip_jax.runner.util import address, extras, plugins
+from gossip_jax.runner.util import address, children, extras, plugins
 from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port
 from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.files import brief
@@ -41,10 +42,16 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     if visible and ("SLURM_GPUS_PER_TASK" in os.environ or "," not in visible):  # it sees only its own
         os.environ.setdefault(LOCAL_DEVICES_VARIABLE, ",".join(map(str, range(1 + visible.count(",")))))
-    cluster = _detect_in_child(method, options.join_timeout, options.trust_network)
-    on_lost = (
-        "stop" if cluster.is_tpu else options.on_lost
-    )  # a slice cannot start without all its hosts
+    try:  # detection starts JAX's runtime, which a supervisor must not have
+        detect = functools.partial(_detect, method, options.join_timeout, options.trust_network)
+        cluster = children.ask(detect, "the detection of the cluster")
+    except children.ChildEndedError:  # that runtime has aborted the child
+        raise ValueError(
+            f"train: --coordinator auto: not all processes started within --join-timeout "
+            f"{options.join_timeout:g} s. To rejoin a run, give the --coordinator HOST:PORT that "
+            f"process 0 printed, with --num-processes and --process-id"
+        ) from None
+    on_lost = "stop" if cluster.is_tpu else options.on_lost  # a slice needs all its hosts
     if cluster.gpus:
         os.environ[LOCAL_DEVICES_VARIABLE] = cluster.gpus
     if cluster.process_id == 0 and on_lost == "continue":
@@ -77,48 +84,27 @@ def _detection_method() -> str | None:
     return None
 
 
-def _detect_in_child(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
-    """Detection starts JAX's runtime, which a supervisor must not have."""
-    reader, writer = os.pipe()
-    child = os.fork()
-    if not child:
-        try:
-            os.close(reader)
-            try:
-                answer: dict[str, Any] = _detect(method, timeout, trust_network)._asdict()
-            except UntrustedNetworkError as error:
-                answer = {"refusal": str(error)}
-            except BaseException as error:
-                answer = {"error": brief(error)}
-            os.write(writer, json.dumps(answer).encode())
-        finally:
-            os._exit(0)
-    os.close(writer)
-    with open(reader, "rb") as pipe:
-        answer = json.loads(pipe.read() or b"{}")
-    os.waitpid(child, 0)
-    if not answer:  # JAX's runtime aborted the child
-        raise ValueError(
-            f"train: --coordinator auto: not all processes started within --join-timeout {timeout:g} "
-            f"s. To rejoin a run, give the --coordinator HOST:PORT that process 0 printed, with "
-            f"--num-processes and --process-id"
-        )
-    if "refusal" in answer:
-        raise ValueError(answer["refusal"])
-    if "error" in answer:
+def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
+    uses_gpu = hardware.uses_gpu()  # which forks, so before JAX's runtime starts
+    try:
+        with transport.without_proxy():
+            _initialize_jax(method, int(timeout), trust_network)
+        if method == "mpi4py":  # mpirun fails a job whose processes exit without this
+            importlib.import_module("mpi4py.MPI").Finalize()
+        return _agree(timeout, uses_gpu)
+    except UntrustedNetworkError:
+        raise
+    except Exception as error:
         raise ValueError(
             f"train: --coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
-            f"a TPU pod ({answer['error']}); give --coordinator HOST:PORT of process 0, with "
+            f"a TPU pod ({brief(error)}); give --coordinator HOST:PORT of process 0, with "
             f"--num-processes and --process-id"
-        )
-    return _Cluster(**answer)
+        ) from error
 
 
 def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> None:
     """Joins the cluster's processes. By itself, JAX would use any address, and all interfaces."""
-    clusters = importlib.import_module("jax._src.clusters").ClusterEnv  # it has no public name
-    given = os.environ.get("JAX_COORDINATOR_ADDRESS")
-    found, *_ = clusters.auto_detect_unset_distributed_params(given, None, None, None, method, timeout)
+    found = transport.detected_service(method, timeout)
     if found is None:
         raise ValueError("JAX detects none")
     service = Address.parse(found)
@@ -133,16 +119,12 @@ def _initialize_jax(method: str | None, timeout: int, trust_network: bool) -> No
     )
 
 
-def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster:
-    with transport.without_proxy():
-        _initialize_jax(method, int(timeout), trust_network)
-    if method == "mpi4py":  # mpirun fails a job whose processes exit without this
-        importlib.import_module("mpi4py.MPI").Finalize()
+def _agree(timeout: float, uses_gpu: bool) -> _Cluster:
+    """Exchanges the hosts' names through JAX's store, since gloo and NCCL have no address yet."""
     host = socket.gethostname()
     # A pod can reach another one only by a name that includes its service.
     reachable = socket.getfqdn() if "KUBERNETES_SERVICE_HOST" in os.environ else host
-    # Through JAX's key-value store, which has no public name: gloo and NCCL have no address yet.
-    state = importlib.import_module("jax._src.distributed").global_state
+    state = transport.distributed_state()
     is_tpu = "libtpu" in plugins.installed() and jax.default_backend() == "tpu"
     process = jax.process_index() if is_tpu else state.process_id  # a slice has its own order
     own = json.dumps([host, reachable, free_port()])
@@ -154,7 +136,7 @@ def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster
     hosts, names, ports = zip(*map(json.loads, rows), strict=True)
     coordinator = Address(names[0] if len({*names}) > 1 else "127.0.0.1", ports[0])
     chosen = jax.config.values["jax_cuda_visible_devices"]
-    gpus = chosen if hosts.count(host) > 1 and chosen != "all" and hardware.uses_gpu() else None
+    gpus = chosen if hosts.count(host) > 1 and chosen != "all" and uses_gpu else None
     cluster = _Cluster(str(coordinator), process, state.num_processes, is_tpu, gpus)
     jax.distributed.shutdown()
     return cluster

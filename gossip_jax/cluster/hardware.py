@@ -1,15 +1,11 @@
 """Finds out which devices JAX will have, without creating them in this process."""
 
 import os
-import subprocess
-import sys
 from typing import NamedTuple
 
 import jax
 
-from gossip_jax.runner.util import plugins
-
-_COUNT_DEVICES = "import jax; print(jax.default_backend(), jax.local_device_count())"
+from gossip_jax.runner.util import children, plugins
 
 
 class Hardware(NamedTuple):
@@ -20,14 +16,17 @@ class Hardware(NamedTuple):
 
 
 def probe() -> Hardware:
-    """Asks JAX in another process, which takes a few seconds."""
-    environment = os.environ | {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}  # the GPUs may be in use
-    command = [sys.executable, "-P", "-c", _COUNT_DEVICES]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True)
-    if done.returncode:
+    """Asks JAX in a forked process. This one must not have initialised JAX."""
+
+    def count() -> Hardware:
+        os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"  # the GPUs may be in use
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+        return Hardware(jax.default_backend(), jax.local_device_count())
+
+    try:
+        return children.ask(count, "the search for devices")
+    except (ValueError, children.ChildEndedError):
         return Hardware(None, 1)
-    *_, platform, count = done.stdout.split()
-    return Hardware(platform, int(count))
 
 
 def uses_gpu() -> bool:

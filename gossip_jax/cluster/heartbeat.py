@@ -12,10 +12,10 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from gossip_jax.cluster.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.exit_codes import PEER_LOST
 from gossip_jax.cluster.messages import (
+    HEARTBEAT_INTERVAL,
     AtBarrier,
     Crashed,
     Failed,
@@ -27,6 +27,7 @@ from gossip_jax.cluster.messages import (
     Transferring,
 )
 from gossip_jax.cluster.transfers import TransferMonitor
+from gossip_jax.runner.util.awake import Clock
 
 _NO_TIMEOUT = Timeout(math.inf, "")
 

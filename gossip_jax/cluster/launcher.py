@@ -1,17 +1,18 @@
 """Runs the processes of a run on this machine, and forwards their output and signals."""
 
+import contextlib
 import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Mapping, Sequence
-from types import FrameType
+from multiprocessing.connection import wait
 from typing import Any
 
 from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.cluster.straggler import slowed
+from gossip_jax.runner.util.children import Output, how_it_ended, noting_signals
 from gossip_jax.runner.util.cli import BrokenPipeSafeStream
 from gossip_jax.runner.util.interrupts import exit_code, stop_signals
 
@@ -49,34 +50,24 @@ def run(
       failed first, or 128 + n if signal n ended it.
     """
     environment = os.environ if environment is None else environment
-    children: list[_Child] = []
-    received: list[int] = []
-
-    def record(number: int, frame: FrameType | None) -> None:
-        # After a hang-up, too, the children should save their run.
-        received.append(signal.SIGTERM if number == signal.SIGHUP else number)
-
-    old_handlers = {number: signal.signal(number, record) for number in stop_signals()}
-    try:
+    children, received = list[_Child](), list[int]()
+    with noting_signals(received), contextlib.ExitStack() as on_exit:
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
-        with slowed(children[-1].pid, straggler):
+            on_exit.callback(children[-1].kill)
+        with slowed(children[-1].process.pid, straggler):
             failed = _wait_for_failure(children, received)
         if failed is None:
             for child in children:
                 if child.code > 0:
-                    _report(f"warning: {child.describe_exit()}; the others continued without it")
+                    ending = child.describe_exit()
+                    _print(f"warning: {ending}; the others continued without it", sys.stderr)
             return 0
         deadline = time.monotonic() + _GRACE_PERIOD
         while any(child.code == -1 for child in children) and time.monotonic() < deadline:
-            _forward_and_sleep(children, received)
-        _report(f"error: {failed.describe_exit()}")
-        return failed.code
-    finally:
-        for child in children:
-            child.kill()
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler or signal.SIG_DFL)
+            _forward(children, received)
+    _print(f"error: {failed.describe_exit()}", sys.stderr)
+    return failed.code
 
 
 class _Child:
@@ -84,71 +75,56 @@ class _Child:
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str], name: str):
         self._name, self._has_printed_error = name, False
-        mask = signal.pthread_sigmask(
-            signal.SIG_BLOCK, [signal.SIGINT] if _BOOTSTRAP in command else []
-        )
+        out, errors = Output(), Output()
+        self._targets = {out: sys.stdout, errors: sys.stderr}
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT] * (_BOOTSTRAP in command))
         try:
-            self._process = subprocess.Popen(
-                command,
-                env={**environment, "PYTHONUNBUFFERED": "1"},
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-                errors="backslashreplace",
-                start_new_session=True,  # otherwise a terminal's Ctrl-C would reach it twice
-            )
+            with out.writer, errors.writer:
+                self.process = subprocess.Popen(
+                    command,
+                    env={**environment, "PYTHONUNBUFFERED": "1"},
+                    stdin=subprocess.DEVNULL,
+                    stdout=out.writer.fileno(),
+                    stderr=errors.writer.fileno(),
+                    start_new_session=True,  # otherwise a terminal's Ctrl-C would reach it twice
+                )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        streams = (self._process.stdout, sys.stdout), (self._process.stderr, sys.stderr)
-        self._threads = [threading.Thread(target=self._forward, args=pair) for pair in streams]
-        for thread in self._threads:
-            thread.start()
-
-    def _forward(self, source: Any, target: Any) -> None:
-        target = BrokenPipeSafeStream(target)  # Ctrl-C also ends the reader of a pipe
-        with source:
-            for line in source:
-                if line.startswith("[Gloo]"):  # one line for every pair that connects
-                    continue
-                self._has_printed_error |= line.startswith("error: ")
-                target.write(f"[{self._name}] {line}")
-                target.flush()
-
-    @property
-    def pid(self) -> int:
-        """The process ID."""
-        return self._process.pid
 
     @property
     def code(self) -> int:
         """The exit code as a shell reports it; -1 while the process runs."""
-        code = self._process.poll()
+        code = self.process.poll()
         return -1 if code is None else exit_code(code)
+
+    @property
+    def pipes(self) -> list[Any]:
+        """Those that are still open, to wait for."""
+        return [pipe for pipe in self._targets if not pipe.closed]
+
+    def forward(self) -> None:
+        """Prints the lines that have arrived."""
+        for pipe, target in self._targets.items():
+            for line in pipe.lines():
+                self._has_printed_error |= line.startswith("error: ")
+                if not line.startswith("[Gloo]"):  # one line for every pair that connects
+                    _print(f"[{self._name}] {line}", target)
+
+    def kill(self) -> None:
+        """Ends it, and prints the rest of its output. JAX's runtime would catch SIGTERM."""
+        self.process.kill()
+        self.process.wait()
+        while self.pipes:
+            wait(self.pipes)
+            self.forward()
 
     def describe_exit(self) -> str:
         """Waits for the rest of its output, and returns a sentence on how it ended."""
-        for thread in self._threads:
-            thread.join()
-        code = self._process.returncode
-        if code < 0:
-            return f"process {self._name} was killed by {signal.Signals(-code).name}"
-        if self._has_printed_error:
-            outcome = "was stopped" if code - 128 in stop_signals() else "failed"
-            return f"process {self._name} {outcome}; see its message above"
-        return f"process {self._name} failed with exit code {code}"
-
-    def signal(self, number: int) -> None:
-        """Sends it a signal, if it still runs."""
-        if self._process.poll() is None:
-            self._process.send_signal(number)
-
-    def kill(self) -> None:
-        """Ends it with SIGKILL, because JAX's runtime catches SIGTERM."""
-        self.signal(signal.SIGKILL)
-        self._process.wait()
-        for thread in self._threads:
-            thread.join()
+        self.kill()
+        if (code := self.process.returncode) < 0 or not self._has_printed_error:
+            return f"process {self._name} {how_it_ended(code)}"
+        outcome = "was stopped" if code - 128 in stop_signals() else "failed"
+        return f"process {self._name} {outcome}; see its message above"
 
 
 def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child | None:
@@ -168,21 +144,25 @@ def _wait_for_failure(children: Sequence[_Child], signals: list[int]) -> _Child 
             deadline = min(deadline, time.monotonic() + _GRACE_PERIOD)
         if -1 not in codes or time.monotonic() >= deadline:
             break
-        _forward_and_sleep(children, signals)
+        _forward(children, signals)
     if 0 in codes:
         return None
     killed = [child for child in children if child.code >= 128]
     return next(iter(killed), next(child for child in children if child.code > 0))
 
 
-def _forward_and_sleep(children: Sequence[_Child], signals: list[int]) -> None:
-    """Forwards one pending signal. Two that are sent at the same moment would arrive as one."""
+def _forward(children: Sequence[_Child], signals: list[int]) -> None:
+    """Forwards output for a moment, and one pending signal: two at once would arrive as one."""
     if signals:
         number = signals.pop(0)
+        for child in children:  # after a hang-up, too, they should save their run
+            child.process.send_signal(signal.SIGTERM if number == signal.SIGHUP else number)
+    deadline = time.monotonic() + _POLL_INTERVAL
+    while (left := deadline - time.monotonic()) > 0:
+        wait([pipe for child in children for pipe in child.pipes], left)
         for child in children:
-            child.signal(number)
-    time.sleep(_POLL_INTERVAL)
+            child.forward()
 
 
-def _report(text: str) -> None:
-    print(text, file=BrokenPipeSafeStream(sys.stderr), flush=True)
+def _print(text: str, stream: Any) -> None:
+    print(text, file=BrokenPipeSafeStream(stream), flush=True)  # Ctrl-C also ends a pipe's reader

@@ -20,6 +20,9 @@ import msgspec
 
 from gossip_jax.runner.util.position import Position
 
+HEARTBEAT_INTERVAL = 0.5
+"""Seconds between two heartbeats."""
+
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Seconds = Annotated[float, msgspec.Meta(gt=0)]
 _Port = Annotated[int, msgspec.Meta(gt=0, lt=2**16)]

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from gossip_jax.cluster import gpus
-from gossip_jax.cluster.clock import HEARTBEAT_INTERVAL, Clock
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import (
+    HEARTBEAT_INTERVAL,
     Abort,
     AtBarrier,
     Cause,
@@ -48,6 +48,7 @@ from gossip_jax.cluster.messages import (
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import Address, free_port, own_address
+from gossip_jax.runner.util.awake import Clock
 from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
 from gossip_jax.runner.util.position import Position

@@ -1,4 +1,7 @@
-"""Points gloo, NCCL and gRPC at the network on which the processes found each other."""
+"""Points gloo, NCCL and gRPC at the network on which the processes found each other.
+
+JAX has no public way to do some of that. This is the only module that uses its private names.
+"""
 
 import contextlib
 import importlib
@@ -31,6 +34,18 @@ def configure_gloo(host: str) -> None:
         return make(*arguments, **keywords | {"hostname": host})
 
     private.make_gloo_tcp_collectives = make_at_host
+
+
+def detected_service(method: str | None, timeout: int) -> str | None:
+    """Returns the address at which `jax.distributed.initialize` would serve; None without a cluster."""
+    clusters = importlib.import_module("jax._src.clusters").ClusterEnv
+    given = os.environ.get("JAX_COORDINATOR_ADDRESS")
+    return clusters.auto_detect_unset_distributed_params(given, None, None, None, method, timeout)[0]
+
+
+def distributed_state() -> Any:
+    """Returns the `process_id`, `num_processes` and key-value `client` of JAX, without a backend."""
+    return importlib.import_module("jax._src.distributed").global_state
 
 
 def configure_nccl(host: str) -> bool:

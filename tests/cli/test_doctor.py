@@ -84,7 +84,7 @@ def test_a_wrong_exchange_fails_on_every_machine(fork):
     ("fault", "flags", "says"),
     [
         ("hang", ["--progress-timeout", "1"], "did not end within 1 s"),
-        ("crash", [], "SIGKILL ended the process during the check of elastic_gossip"),
+        ("crash", [], "the check of elastic_gossip with .* was killed by SIGKILL"),
     ],
 )
 def test_a_hang_or_a_crash_ends_in_a_message(fault, flags, says, fork):

@@ -100,21 +100,15 @@ def test_a_straggler_is_suspended_for_its_share_of_the_time(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("visible", "processes", "own"),
-    [
-        ("0,1,2,3", 2, "JAX_LOCAL_DEVICE_IDS=2,3"),
-        ("4,5", 2, "JAX_LOCAL_DEVICE_IDS=1"),
-        ("0,1", 4, "JAX_PLATFORMS=cpu"),
-        ("", 2, None),
-        ("-1", 2, None),
-        ("0,1,-1,2", 2, "JAX_LOCAL_DEVICE_IDS=1"),
-    ],
+    ("visible", "platforms"), [("4,5,6", None), ("0,1", "cpu"), ("", None), ("0,1,-1,2", "cpu")]
 )
-def test_each_process_has_its_share_of_the_gpus(visible, processes, own, monkeypatch):
-    """Numbered from 0 among those that are visible."""
+def test_three_processes_divide_the_gpus_or_with_too_few_use_the_cpu(visible, platforms, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", "0")
     monkeypatch.delenv("JAX_PLATFORMS", raising=False)
-    assert launch._device_prefixes(processes)[1] == (["env", own] if own else [])
+    environment = launch._environment(3)
+    assert environment.get("JAX_PLATFORMS") == platforms
+    assert "JAX_LOCAL_DEVICE_IDS" not in environment
 
 
 KILLED = python("import os; os.kill(os.getpid(), 9)")
@@ -127,7 +121,7 @@ def ends(code: int) -> list[str]:
 @pytest.fixture
 def ends_later(monkeypatch, tmp_path):
     """Like `ends`, but only once the launcher has seen another process end, and kept waiting."""
-    seen, sleep, codes = tmp_path / "seen", launcher._forward_and_sleep, set()
+    seen, sleep, codes = tmp_path / "seen", launcher._forward, set()
 
     def note_and_sleep(children, signals):
         if codes - {-1}:  # of the previous poll, so the launcher has read them since
@@ -135,7 +129,7 @@ def ends_later(monkeypatch, tmp_path):
         codes.update(child.code for child in children)
         sleep(children, signals)
 
-    monkeypatch.setattr(launcher, "_forward_and_sleep", note_and_sleep)
+    monkeypatch.setattr(launcher, "_forward", note_and_sleep)
     monkeypatch.setattr(launcher, "_GRACE_PERIOD", PATIENCE)
     waits = f"import os, sys, time\nwhile not os.path.exists({str(seen)!r}): time.sleep(0.01)"
     return lambda code: python(f"{waits}\nsys.exit({code})")
@@ -145,7 +139,7 @@ def test_the_others_continue_without_a_killed_process(ends_later, capfd):
     assert launcher.run([KILLED, ends_later(0), ends_later(LEFT_BEHIND)]) == 0
     assert capfd.readouterr().err.splitlines() == [
         "warning: process 0 was killed by SIGKILL; the others continued without it",
-        f"warning: process 2 failed with exit code {LEFT_BEHIND}; the others continued without it",
+        f"warning: process 2 exited with code {LEFT_BEHIND}; the others continued without it",
     ]
 
 
@@ -217,7 +211,7 @@ def test_ctrl_c_while_the_processes_import_jax_ends_them_without_a_traceback(
             os.kill(os.getpid(), signal.SIGINT)
         return children[-1]
 
-    monkeypatch.setattr(launch, "_device_prefixes", lambda count: [[]] * count)
+    monkeypatch.setattr(launch, "_environment", lambda count: None)
     monkeypatch.setattr(subprocess, "Popen", start_and_interrupt)
     with pytest.raises(SystemExit) as ended:
         launch.main(["--processes", "2", "--", "--epochs", "100000", "--out", str(tmp_path / "out")])

@@ -109,7 +109,6 @@ def test_on_a_tpu_pod_all_connect_to_the_host_of_process_0(monkeypatch):
     )
     state = SimpleNamespace(num_processes=4, client=client)
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    monkeypatch.setattr(discovery, "_initialize_jax", lambda *_: None)
     monkeypatch.setattr("jax.distributed.shutdown", lambda: None)
     monkeypatch.setattr("jax._src.distributed.global_state", state)
     monkeypatch.setattr("jax.default_backend", lambda: "tpu")
@@ -119,6 +118,6 @@ def test_on_a_tpu_pod_all_connect_to_the_host_of_process_0(monkeypatch):
     for host in [0, 1, 2, 3] * 2:
         state.process_id = host
         with contextlib.suppress(KeyError):  # the first pass fills the store
-            found[host] = discovery._detect(None, 1, False)
+            found[host] = discovery._agree(1, uses_gpu=False)
     assert tuple(found[host].process_id for host in range(4)) == index_of_host
     assert {one.coordinator.partition(":")[0] for one in found.values()} == {"host-1"}

@@ -1,11 +1,11 @@
-"""Finding the coordinator, and the clock of the heartbeats."""
+"""Finding the coordinator."""
 
 import socket
 from types import SimpleNamespace
 
 import pytest
 
-from gossip_jax.cluster import clock, rendezvous
+from gossip_jax.cluster import rendezvous
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
@@ -73,16 +73,3 @@ def test_a_machine_with_two_loopback_addresses_is_one_host():
             connection = Connection(socket.create_connection((host, server.getsockname()[1])), 30)
             assert connection.route is None
             connection.close()
-
-
-@pytest.mark.parametrize(("timeout", "passes"), [(1, 2.04), (20, 6.04)])
-def test_the_clock_skips_only_the_time_in_which_the_process_was_suspended(timeout, passes, monkeypatch):
-    """Even with the shortest timeout, waiting for a heartbeat is not a suspension."""
-    at = [100.0]
-    monkeypatch.setattr(clock, "time", SimpleNamespace(monotonic=lambda: at[0]))
-    own = clock.Clock()
-    for seconds in (0.51, 0.51, 4.0, 300.0, 0.51, 0.51, 0.0):
-        at[0] += seconds
-        own.update(timeout)
-    assert own.now == pytest.approx(passes)
-    assert own.resumed_at == pytest.approx(passes - 1.02)

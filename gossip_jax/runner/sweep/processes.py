@@ -10,13 +10,14 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from gossip_jax.runner.sweep.events import Event, Failure, Note, Report, is_bad_input
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util import children, progress
+from gossip_jax.runner.util.children import how_it_ended as how_it_ended
 from gossip_jax.runner.util.interrupts import exit_code, stop_signals
 from gossip_jax.runner.util.streams import flush_output
 
@@ -34,33 +35,17 @@ def ask(function: Callable[[], T]) -> T:
     Raises:
       Failed: it has raised an error, or was killed.
     """
-    reader, writer = _FORK.Pipe(duplex=False)
 
-    def answer() -> None:
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports it
+    def answer() -> T | Failure:
         try:
-            writer.send(function())
+            return function()
         except Exception as error:
-            writer.send(_failure(error))
+            return _failure(error)
 
-    process = _FORK.Process(target=answer)
-    flush_output()
-    with writer:
-        process.start()
     try:
-        with reader:
-            result = reader.recv()
-    except EOFError:
-        process.join()
-        code = process.exitcode or 1
-        result = Failure(
-            "", (), f"the process that prepares the jobs {how_it_ended(code)}", exit_code(code)
-        )
-    except BaseException:
-        process.kill()
-        raise
-    finally:
-        process.join()
+        result = children.ask(answer, "the preparation of the jobs")
+    except children.ChildEndedError as error:
+        result = Failure("", (), str(error), exit_code(error.code or 1))
     if isinstance(result, Failure):
         raise Failed([result])
     return result
@@ -71,8 +56,8 @@ class Process:
 
     def __init__(self, work: Work):
         self._messages, messages = _FORK.Pipe()
-        self._output, output = _FORK.Pipe(duplex=False)
-        self.pipes, self._rest = [self._messages, self._output], b""
+        self._output = children.Output()
+        output = self._output.writer
         self._process = _FORK.Process(target=_serve, args=(work, messages, output, os.getpid()))
         flush_output()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())  # until it has its own handlers
@@ -83,23 +68,24 @@ class Process:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     @property
+    def pipes(self) -> list[Any]:
+        """Those that are still open, to wait for."""
+        return [pipe for pipe in (self._messages, self._output) if not pipe.closed]
+
+    @property
     def exit_code(self) -> int | None:
         """As `multiprocessing` gives it; None while it runs."""
         return self._process.exitcode
 
     def read(self) -> Iterator[Event]:
         """Yields the lines that it has printed, unchanged, and its events."""
-        while self._output in self.pipes and self._output.poll():
-            if not (chunk := os.read(self._output.fileno(), 2**16)):
-                self.pipes.remove(self._output)
-                chunk = b"\n" * bool(self._rest)
-            *lines, self._rest = (self._rest + chunk).split(b"\n")
-            yield from (Note(line.decode(errors="backslashreplace")) for line in lines)
-        while self._messages in self.pipes and self._messages.poll():
+        while not self._output.closed and wait([self._output], 0):
+            yield from map(Note, self._output.lines())
+        while not self._messages.closed and self._messages.poll():
             try:
                 yield self._messages.recv()
             except (EOFError, OSError):
-                self.pipes.remove(self._messages)
+                self._messages.close()
 
     def urge(self, records: set[Path]) -> None:
         """Tells it to train these runs first."""
@@ -116,11 +102,6 @@ class Process:
         self._process.join()
         self._messages.close()
         self._output.close()
-
-
-def how_it_ended(code: int) -> str:
-    """Describes an exit code of `multiprocessing`."""
-    return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
 
 
 def _serve(work: Work, messages: Connection, output: Connection, parent: int) -> None:

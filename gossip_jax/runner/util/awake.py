@@ -1,39 +1,66 @@
 """A clock that stands still while the process is suspended, as by Ctrl-Z or a job scheduler."""
 
 import functools
+import math
+import os
 import threading
 import time
 
-_TICK = 0.25
-_LONGEST_GAP = 2.0  # seconds without a tick and without CPU time; a longer one is a suspension
+_TICK = 0.25  # seconds
+_SHORTEST_SUSPENSION = 1.0  # seconds; twice the longest interval at which a clock is updated
 
-_lock = threading.Lock()
-_suspended = 0.0
-_last: tuple[float, float] | None = None  # the last reading of the wall clock and of the CPU time
+
+class Clock:
+    """For a loop that updates it at least twice a second, so that a long gap means a suspension.
+
+    Attributes:
+      now: the time in seconds at the last `update`.
+      resumed_at: the time at which this process was last found to have been suspended.
+    """
+
+    def __init__(self, now: float = 0.0):
+        self.now, self.resumed_at, self._updated = now, -math.inf, time.monotonic()
+
+    def update(self, timeout: float, busy: float = 0.0) -> float:
+        """Advances the clock and returns the time.
+
+        Args:
+          timeout: the shortest that is measured with this clock. A gap of more than half of it since
+            the last update is a suspension.
+          busy: seconds of that gap in which the process is known to have run.
+        """
+        updated = time.monotonic()
+        elapsed, self._updated = updated - self._updated, updated
+        if elapsed - busy > max(timeout / 2, _SHORTEST_SUSPENSION):
+            self.resumed_at, elapsed = self.now, busy
+        self.now += elapsed
+        return self.now
 
 
 def seconds() -> float:
-    """Like `time.monotonic`, without the suspensions since the first call."""
-    _start_ticking()
-    return _read()
+    """Like `time.monotonic`, without the suspensions since the first call in this process."""
+    return _ticking().read()
 
 
-def _read() -> float:
-    global _last, _suspended
-    with _lock:
-        now, used = time.monotonic(), time.process_time()
-        # A call that holds the interpreter's lock also delays the ticks, but it uses CPU time.
-        if _last is not None and (gap := now - _last[0] - (used - _last[1])) > _LONGEST_GAP:
-            _suspended += gap
-        _last = now, used
-        return now - _suspended
+class _Ticking:
+    """A clock that a thread keeps updating."""
 
+    def __init__(self) -> None:
+        self._clock, self._used = Clock(time.monotonic()), time.process_time()
+        self._lock = threading.Lock()
+        threading.Thread(target=self._tick, name="awake", daemon=True).start()
 
-@functools.cache
-def _start_ticking() -> None:
-    def tick() -> None:
+    def read(self) -> float:
+        with self._lock:
+            # A call that holds the interpreter's lock also delays the ticks, but it uses CPU time.
+            before, self._used = self._used, time.process_time()
+            return self._clock.update(timeout=4.0, busy=self._used - before)
+
+    def _tick(self) -> None:
         never = threading.Event()
         while not never.wait(_TICK):
-            _read()
+            self.read()
 
-    threading.Thread(target=tick, name="awake", daemon=True).start()
+
+_ticking = functools.cache(_Ticking)
+os.register_at_fork(after_in_child=_ticking.cache_clear)  # a child does not inherit the thread

@@ -1,0 +1,157 @@
+"""Child processes: a call in a forked one, and the output and signals of those that keep running.
+
+Forking saves a child's imports, so the parent must have no JAX backend.
+"""
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import traceback
+from collections.abc import Callable, Iterator
+from multiprocessing.connection import Connection
+from typing import NoReturn, TypeVar
+
+import jax
+
+from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.streams import flush_output
+
+T = TypeVar("T")
+
+OnStage = Callable[[str], object]
+"""Called with the name of each stage as it begins, such as "the check of diloco"."""
+
+
+class ChildEndedError(ChildProcessError):
+    """A child ended without an answer. `code` is its exit code, or -n if signal n ended it."""
+
+    def __init__(self, stage: str, code: int):
+        super().__init__(f"the process for {stage} {how_it_ended(code)}")
+        self.code = code
+
+
+def how_it_ended(code: int) -> str:
+    """Describes an exit code, which is -n for signal n."""
+    return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
+
+
+def ask(function: Callable[[], T], what: str, timeout: float | None = None, on_cpu: bool = False) -> T:
+    """Returns a function's result from a forked process, so that this one gets no JAX backend.
+
+    Args:
+      function: its result must be picklable.
+      what: names the work in messages, such as "the import of task.py".
+      timeout: in seconds. Default: no limit.
+      on_cpu: keeps the child off the accelerators, which other processes may hold.
+
+    Raises:
+      ValueError: the function raised that or an OSError, with this message.
+      ChildEndedError: the child exited or was killed, or has printed another exception.
+      TimeoutError: it took too long, and was killed.
+    """
+
+    def call(_: OnStage) -> T:
+        if on_cpu:
+            jax.config.update("jax_platforms", "cpu")
+        return function()
+
+    return ask_in_stages(call, what, timeout)
+
+
+def ask_in_stages(function: Callable[[OnStage], T], stage: str, timeout: float | None) -> T:
+    """Like `ask`, for a function that announces further stages. Each has the whole timeout."""
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    flush_output()
+    if not (child := os.fork()):
+        reader.close()
+        _answer(function, writer)
+    writer.close()
+    answers: list[T] | ValueError = []
+    try:
+        with reader, contextlib.suppress(EOFError):
+            while not answers:
+                if not reader.poll(timeout):
+                    raise TimeoutError(f"{stage} did not end within {timeout:g} s")
+                message = reader.recv()
+                stage, answers = (message, []) if isinstance(message, str) else (stage, message)
+    except BaseException:
+        os.kill(child, signal.SIGKILL)
+        if timeout is None:  # otherwise it may be stuck in a driver
+            os.waitpid(child, 0)
+        raise
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if isinstance(answers, ValueError):
+        raise answers
+    if not answers:
+        raise ChildEndedError(stage, code)
+    return answers[0]
+
+
+def _answer(function: Callable[[OnStage], object], parent: Connection) -> NoReturn:
+    """Sends the stages' names, and then a list with the result, or the error."""
+    code = 1
+    try:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # the parent reports it
+        try:
+            answer = [function(parent.send)]
+        except (ValueError, OSError) as error:
+            answer = ValueError(str(error))  # a subclass may not survive pickling
+        parent.send(answer)
+        code = 0
+    except SystemExit as exit:
+        code = exit.code if isinstance(exit.code, int) else 1
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        flush_output()
+        os._exit(code)
+
+
+class Output:
+    """A pipe for what a child prints. `multiprocessing.connection.wait` waits for several.
+
+    Attributes:
+      writer: the child's end. The parent closes it once the child has started.
+    """
+
+    def __init__(self) -> None:
+        self._reader, self.writer = multiprocessing.Pipe(duplex=False)
+        self._rest = b""
+
+    @property
+    def closed(self) -> bool:
+        """Whether all has been read."""
+        return self._reader.closed
+
+    def fileno(self) -> int:
+        """Returns the file descriptor of the parent's end."""
+        return self._reader.fileno()
+
+    def lines(self) -> list[str]:
+        """Returns the next lines that are complete, without waiting."""
+        if self.closed or not self._reader.poll():
+            return []
+        if not (chunk := os.read(self.fileno(), 2**20)):  # at least what a pipe holds
+            self.close()
+            chunk = b"\n" * bool(self._rest)
+        *lines, self._rest = (self._rest + chunk).split(b"\n")
+        return [line.decode(errors="backslashreplace") for line in lines]
+
+    def close(self) -> None:
+        """Closes the parent's end."""
+        self._reader.close()
+
+
+@contextlib.contextmanager
+def noting_signals(received: list[int]) -> Iterator[None]:
+    """Only appends the stop signals to a list, for a parent that passes them on."""
+    old_handlers = {
+        number: signal.signal(number, lambda number, _: received.append(number))
+        for number in stop_signals()
+    }
+    try:
+        yield
+    finally:
+        for number, handler in old_handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
