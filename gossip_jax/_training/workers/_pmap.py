@@ -1,7 +1,5 @@
 """`Placement.pmap`: a function of one worker under `jax.pmap` itself."""
 
-import sys
-import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -24,7 +22,6 @@ class Pmapped:
         self._function, self._in_axes, self._donate_argnums = function, in_axes, donate_argnums
         self._axis_name, self._devices = axis_name, devices
         self._by_structure: dict[Any, Any] = {}
-        weakref.finalize(self, _evict, function).atexit = False
 
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         return self._pmapped(arguments, keywords)(*arguments)
@@ -49,13 +46,3 @@ class Pmapped:
                 devices=self._devices,
             )
         return self._by_structure[structure]
-
-
-def _evict(function: Callable[..., object]) -> None:
-    """Removes a function from the cache of `jax.pmap`, which would keep it and its programs for ever.
-
-    That cache has weak keys, but its values refer to them. JAX has no public way to evict just one.
-    """
-    cache = getattr(sys.modules.get("jax._src.pmap"), "_cached_shard_map", None)
-    for name in ("evict_function", "evict_weakref"):  # up to jax 0.11, and since
-        getattr(cache, name, lambda function: None)(function)
