@@ -7,20 +7,12 @@ from typing import Any, Literal, get_args
 
 from tyro.conf import DisallowNone, Suppress
 
-from gossip_jax.runner.tasks.spec import Arguments
+from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
 
-TASK = "gossip_jax.finetune.task:finetune"
-"""The value of `--task` in a fine-tuning run. Stored runs depend on this name."""
-
-PATHS = ("model", "eval_file", "adapter")
-"""The arguments that may be paths. A run also stores a checksum of each, so they may move."""
-
-ARGUMENTS = Arguments(PATHS, local=("remat", "padded_reader"), earlier=("literal_reader=True",))
-
-IN_4_BITS = "LoRA with --base-bits 4"
-"""The remedy for a model that does not fit."""
+TASK = registry.FINETUNE
+TRAITS = registry.arguments_of(TASK)
 
 DEFAULT_STEPS = 1000
 """The default length of a run, unless it would make more than a few passes over the data."""
@@ -101,7 +93,7 @@ class FinetuneConfig:
     """Likewise for version 0.4, which repaired no record and held out other data."""
 
     worker_texts: Suppress[str] = ""
-    """The text of each worker, if machines have their own; see `readers.encode`."""
+    """The text of each worker, if machines have their own; see `passes.encode`."""
 
     dtype: ComputeType = "auto"
     """The compute type of training; auto is bfloat16, but float32 on CPUs and on GPUs older than

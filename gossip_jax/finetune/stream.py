@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.finetune import readers
+from gossip_jax.finetune import passes
 from gossip_jax.runner.util.spelling import flag
 
 _FEISTEL_ROUNDS = 6
@@ -31,7 +31,7 @@ class TokenStream:
     read: Callable[[np.ndarray], Any]
     num_sequences: int
     may_repeat: bool = False
-    texts: Sequence[readers.Text] = ()
+    texts: Sequence[passes.Text] = ()
 
     def batches(
         self, worker: int, num_workers: int, first_step: int, num_steps: int, batch_size: int, seed: int
@@ -45,7 +45,7 @@ class TokenStream:
         drawn = (first_step - 1) * batch_size + np.arange(num_steps * batch_size, dtype=np.int64)
         start = worker * size // num_workers
         if len(self.texts) == num_workers:
-            start = readers.start(self.texts, worker, size)
+            start = passes.start(self.texts, worker, size)
         places = (drawn + start) % size
         return self.read(shuffle(places, size, seed, drawn // size).reshape(num_steps, batch_size))
 

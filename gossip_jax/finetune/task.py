@@ -18,7 +18,7 @@ from gossip_jax.finetune import (
     lora,
     loss,
     packing,
-    readers,
+    passes,
     remat,
     sampling,
     splits,
@@ -32,7 +32,7 @@ from gossip_jax.finetune.packing import Packed
 from gossip_jax.finetune.settings import (
     DEFAULT_STEPS,
     DEFAULT_WARMUP,
-    IN_4_BITS,
+    TRAITS,
     FinetuneConfig,
     from_keywords,
 )
@@ -241,7 +241,7 @@ class Finetuning:
         )
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
-        stream = dataclasses.replace(dataset.train, texts=readers.decode(self.config.worker_texts))
+        stream = dataclasses.replace(dataset.train, texts=passes.decode(self.config.worker_texts))
         return dataclasses.replace(dataset, train=stream)
 
     def frozen(self, memory_limit: int | None = None) -> PyTree:
@@ -255,7 +255,7 @@ class Finetuning:
                 f"out of memory: the pretrained weights need {decimal(needed)} on the host, and "
                 f"{decimal(int(limit))} are available{whom}; use a smaller model"
                 + ", or fewer processes, since each holds a copy" * is_shared
-                + f", or {IN_4_BITS}, which needs {decimal(least)}" * (least < limit)
+                + f", or {TRAITS.quantised_by}, which needs {decimal(least)}" * (least < limit)
             )
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
             progress.warn(

@@ -13,10 +13,10 @@ import pytest
 import safetensors.numpy
 import scipy.special
 
-from gossip_jax.cli import _passes, export, finetune
+from gossip_jax.cli import export, finetune
 from gossip_jax.cluster import survey
 from gossip_jax.cluster.messages import Data, Inventory
-from gossip_jax.finetune import llama, loss, stopping, token_cache, weights
+from gossip_jax.finetune import llama, loss, passes, stopping, token_cache, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner import load_model
 from gossip_jax.runner.config import portable
@@ -361,7 +361,9 @@ def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unas
     ],
 )
 def test_the_common_context_suits_every_text_unless_a_user_gave_one(reports, expected):
-    assert _passes._common_context(Data(0, "", 1, "", *one) for one in reports) == expected
+    assert (
+        passes._common_context(passes.Reading(passes.Text("", 1), *one) for one in reports) == expected
+    )
 
 
 @pytest.mark.slow

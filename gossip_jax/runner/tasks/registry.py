@@ -1,13 +1,14 @@
 """The built-in tasks. To add one, define it in a module and list it here."""
 
+from typing import NamedTuple
+
 import jax
 import jax.numpy as jnp
 from jaxtyping import PyTree
 
-from gossip_jax.finetune import settings as finetuning
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.images import classification
-from gossip_jax.runner.tasks.spec import Arguments, TaskSpec
+from gossip_jax.runner.tasks.spec import TaskSpec
 from gossip_jax.runner.tasks.text import language
 from gossip_jax.runner.util.spelling import flag
 
@@ -16,10 +17,34 @@ TASKS: dict[str, TaskSpec] = {
 }
 """The built-in tasks by name, in the order in which `--help` lists them."""
 
+FINETUNE = "gossip_jax.finetune.task:finetune"
+"""The value of `--task` in a fine-tuning run. Stored runs depend on this name."""
+
+
+class Traits(NamedTuple):
+    """What is known of a `--task` without importing it."""
+
+    paths: tuple[str, ...] = ()  # arguments stored as absolute paths, with a checksum, so they may move
+    local: tuple[str, ...] = ()  # arguments that suit a machine, and change no result
+    earlier: tuple[str, ...] = ()  # NAME=VALUE that a run from before 0.5.0 implies
+    packs_frozen: bool = False  # its frozen uint16 are bits of bfloat16, and its uint8 are 4-bit codes
+    quantised_by: str = ""  # the flags that give such codes
+
+
+_PROVIDED = {
+    FINETUNE: Traits(
+        paths=("model", "eval_file", "adapter"),
+        local=("remat", "padded_reader"),
+        earlier=("literal_reader=True",),
+        packs_frozen=True,
+        quantised_by="LoRA with --base-bits 4",
+    )
+}
+
 
 def is_built_in(task: str | None) -> bool:
     """Returns whether a value of `--task` runs none of a user's code."""
-    return task in (None, finetuning.TASK)
+    return task is None or task in _PROVIDED
 
 
 def is_published(task: str | None, dataset: str, text_file: object) -> bool:
@@ -27,26 +52,27 @@ def is_published(task: str | None, dataset: str, text_file: object) -> bool:
     return task is None and dataset in TASKS and not text_file
 
 
-def arguments_of(task: str | None) -> Arguments:
-    """Describes the arguments of a value of `--task`."""
-    return finetuning.ARGUMENTS if task == finetuning.TASK else Arguments()
+def arguments_of(task: str | None) -> Traits:
+    """Describes a value of `--task`. A user's task has no traits."""
+    return _PROVIDED.get(task or "", Traits())
 
 
 def frozen_for_export(task: str | None, frozen: PyTree) -> PyTree:
     """Returns frozen parameters in their own dtypes: fine-tuning holds bfloat16 as uint16 bits."""
-    if task != finetuning.TASK:
+    if not arguments_of(task).packs_frozen:
         return frozen
     return jax.tree.map(lambda one: one.view(jnp.bfloat16) if one.dtype == jnp.uint16 else one, frozen)
 
 
 def is_quantised(task: str | None, frozen: PyTree) -> bool:
     """Returns whether frozen parameters are packed, several to a byte."""
-    return task == finetuning.TASK and any(one.dtype == jnp.uint8 for one in jax.tree.leaves(frozen))
+    has_codes = (one.dtype == jnp.uint8 for one in jax.tree.leaves(frozen))
+    return arguments_of(task).packs_frozen and any(has_codes)
 
 
 def memory_remedy(task: str | None, frozen: PyTree) -> str:
     """Returns the task's own flags that make its frozen parameters smaller, if it has any."""
-    return finetuning.IN_4_BITS if task == finetuning.TASK and not is_quantised(task, frozen) else ""
+    return "" if is_quantised(task, frozen) else arguments_of(task).quantised_by
 
 
 def find(dataset: str) -> TaskSpec:

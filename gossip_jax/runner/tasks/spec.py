@@ -49,14 +49,6 @@ def _built_in() -> Task:
     raise AssertionError("a built-in task has no Task")
 
 
-class Arguments(NamedTuple):
-    """What is special about the `--task-args` of a task that the package provides."""
-
-    paths: tuple[str, ...] = ()  # stored as absolute paths, with a checksum, so they may move
-    local: tuple[str, ...] = ()  # they suit a machine, and change no result
-    earlier: tuple[str, ...] = ()  # NAME=VALUE that a run from before 0.5.0 implies
-
-
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class TaskSpec:
     """A value of `--dataset` or `--task`.

@@ -1,0 +1,253 @@
+"""Turns a `Request` into the settings of a new or resumed run. It reads and shows the data."""
+
+import contextlib
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.finetune import hub, lora, passes, settings, splits, summary
+from gossip_jax.finetune.model import Pretrained
+from gossip_jax.finetune.request import Request
+from gossip_jax.finetune.settings import FinetuneConfig
+from gossip_jax.finetune.task import Finetuning, with_template_text
+from gossip_jax.runner.config import Config
+from gossip_jax.runner.config.groups import OutputConfig
+from gossip_jax.runner.run import resume
+from gossip_jax.runner.tasks import paths
+from gossip_jax.runner.tasks.records import hub as datasets
+from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.spelling import flag
+
+
+def new_run(request: Request, machines: passes.Machines | None = None) -> Config:
+    """Checks the settings, shows the data, downloads the model, and compares the machines' texts.
+
+    Raises:
+      ValueError: a setting, the model or the data is invalid, or the machines do not meet.
+      OSError: a file cannot be read or written.
+    """
+    begun = _stored_settings(request.output)
+    request = _as_begun(request, begun)
+    if not request.model or request.text.text_file is None:
+        raise ValueError("give a model and a text: gossip-jax finetune MODEL --text-file FILE")
+    for name, path in (
+        ("text_file", request.text.text_file),
+        ("eval_file", request.finetuning.eval_file),
+    ):
+        if path and not (Path(path).exists() or datasets.is_name(Path(path))):
+            raise ValueError(f"{flag(name)} {path} does not exist")
+    if None not in (request.training.steps, request.training.epochs):
+        raise ValueError("give --steps or --epochs, not both")
+    request = _with_commits(request)
+    finetuning, own = _read(request)
+    _fetch_weights(finetuning, request.text.dry_run, is_new=begun is None)  # before others wait for it
+    config = request.config(request.training.steps)
+    texts = [own.text] * config.training.workers
+    if machines and request.text.dry_run:
+        announce("a dry run finds the context, steps and passes as if all machines had this data")
+    elif machines and not config.asynchrony.asynchronous:  # which training refuses
+        counts = machines.workers(config)
+        while (agreed := passes.agree(own, machines, counts)).context != own.context:
+            announce(f"reading the data again, since the machines agree on --context {agreed.context}")
+            finetuning, other = _read(
+                request.changed("finetuning", context=agreed.context), must_fit=True
+            )
+            own = other._replace(context_is=own.context_is)
+        texts = agreed.texts
+        if begun is None and agreed.begun is not None and agreed.begun.get("task") == settings.TASK:
+            # The coordinator's settings lack the arguments that suit only one machine.
+            local = [f"{name}={getattr(request.finetuning, name)}" for name in settings.TRAITS.local]
+            begun = {**agreed.begun, "task_args": [*agreed.begun["task_args"], *local]}
+            is_auto, request = request.finetuning.context == "auto", _as_begun(request, begun)
+            announce("reading the data again, with the settings of the run that has begun")
+            finetuning, own = _read(request, must_fit=is_auto)
+            texts = texts if len({*texts}) > 1 else [own.text] * len(texts)
+    steps, epochs, batch_size = request.training.steps, request.training.epochs, config["batch_size"]
+    if epochs is not None:
+        steps = passes.steps_for(epochs, texts, batch_size)
+    elif steps is None:
+        steps = passes.default_steps(texts, batch_size, settings.DEFAULT_STEPS)
+        request = _with_warmup(request, min(settings.DEFAULT_WARMUP, steps // 10))
+    config = request.config(steps)
+    passes.show(config, own.text, texts, epochs)
+    if request.text.dry_run:
+        return config
+    settled = dataclasses.replace(
+        _as_stored(finetuning.config),
+        revision=finetuning.base.revision,
+        chat_date=finetuning.encoder.template.date if finetuning.has_chats else "",
+        worker_texts=passes.encode(texts),
+    )
+    arguments = settings.to_task_args(
+        finetuning.base.name, settled, begun["task_args"] if begun else ()
+    )
+    return config.replace(task=settings.TASK, task_args=arguments)
+
+
+def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, passes.Reading]:
+    """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
+    own, config = lora.pinned(request.finetuning), request.config(request.training.steps)
+    finetuning = Finetuning(Pretrained(request.model, own.revision or None), own)
+    config.replace(task="finetune", task_object=finetuning.task()).checked()
+    reading = _show_data(finetuning, config, request, must_fit)
+    is_auto = request.finetuning.context == "auto"
+    return finetuning, reading if is_auto else reading._replace(context_is="fixed")
+
+
+def _fetch_weights(finetuning: Finetuning, is_dry_run: bool, is_new: bool) -> None:
+    """Downloads the weights. Raises ValueError if a new run cannot learn the model's template."""
+    base = finetuning.base
+    if not is_dry_run:
+        base.download(*hub.WEIGHT_FILES)
+    tokens = list[str]()
+    with contextlib.suppress(*[ValueError] * is_dry_run):  # which needs no weights
+        tokens = finetuning.unlearnable()
+    for token in tokens:
+        problem = (
+            f"answers end with {token!r}, which this model has not been trained on, and LoRA cannot "
+            f"learn: the result would not stop. Use the model's instruction-tuned version, "
+            f"--lora-rank 0, or a --chat-template that ends answers with its eos_token"
+        )
+        if is_new and not finetuning.config.chat_template_text:
+            raise ValueError(problem)
+        announce(f"warning: {problem}")
+    if base.architecture.is_quantised and not (is_dry_run or base.is_quantised):
+        announce(
+            f"warning: the weights of {base.name} are not quantised, so the quantization_config in its "
+            f"{hub.CONFIG} is ignored. Remove it before you load an adapter for this model in PEFT"
+        )
+
+
+def _stored_settings(output: OutputConfig) -> Mapping[str, Any] | None:
+    """Returns those of the fine-tuning run that `--if-exists resume` finds, if there is one."""
+    path = resume.stored_run(output)
+    if path is None or (stored := resume.stored_config(path)).data.task != settings.TASK:
+        return None
+    return stored.select(("task_args", "text_file", "steps", "eval_every", "warmup"))
+
+
+def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
+    """Takes what the flags leave open from the settings of a run that has begun."""
+    if begun is None:
+        return request
+    _, before = settings.from_task_args(begun["task_args"])
+    text, own, training = request.text, request.finetuning, request.training
+    if datasets.is_pinned_as(begun.get("text_file"), text.text_file):
+        text = dataclasses.replace(text, text_file=begun["text_file"])
+    unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
+    unset += [name for name in ("context", "eval_sequences") if getattr(own, name) == "auto"]
+    unset += ["eval_file"] * datasets.is_pinned_as(before.eval_file, own.eval_file)
+    kept = {name: getattr(before, name) for name in (*unset, *settings.OF_EARLIER_RUNS)}
+    if training.steps is None and training.epochs is None:
+        training = dataclasses.replace(training, steps=begun["steps"])
+    if training.eval_every is None:
+        training = dataclasses.replace(training, eval_every=begun["eval_every"])
+    request = _with_warmup(request, begun["warmup"])
+    own = dataclasses.replace(own, **kept)
+    return dataclasses.replace(request, text=text, finetuning=own, training=training)
+
+
+def _with_warmup(request: Request, default: int) -> Request:
+    is_given = request.optimization.warmup is not None
+    return request if is_given else request.changed("optimization", warmup=default)
+
+
+def _with_commits(request: Request) -> Request:
+    """Pins the Hub's datasets, whose owners may change them before the run is resumed."""
+    text_file, eval_file = request.text.text_file, request.finetuning.eval_file
+    request = request.changed("text", text_file=text_file and datasets.pinned(text_file))
+    return request.changed("finetuning", eval_file=eval_file and str(datasets.pinned(Path(eval_file))))
+
+
+def _show_data(
+    finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
+) -> passes.Reading:
+    """Reads the data and prints what it holds."""
+    data, epochs, batch_size = config.data, request.training.epochs, config.training.batch_size
+    if epochs is not None and not 0 < epochs <= 1e6:
+        raise ValueError(f"--epochs must be above 0 and at most 1e6; got {epochs}")
+    if config.output.cache:
+        cache.use()
+    path = data.text_file and paths.locate(data.text_file, data.task_dir)
+    texts = finetuning.read(path, data.text_encoding, data.text_field)
+    context = finetuning.encoder.context
+    if must_fit:
+        splits.require_fit(texts, context, "the context of the run")
+    dataset = finetuning.split(texts)
+    announce(summary.describe(texts, dataset, finetuning.encoder))
+    dataset.train.require_batch(batch_size // config.training.workers)
+    text = passes.Text.of(dataset.about["sha256"], dataset.train.num_sequences)
+    return passes.Reading(text, context, "least" if texts.train.tokens.is_packed else "most")
+
+
+def stored_run(path: Path) -> Config:
+    """Returns the settings of a stored run. Raises ValueError if it is no fine-tuning run."""
+    stored = resume.stored_config(path)
+    if stored.data.task != settings.TASK:
+        raise ValueError(f"{path} is not a fine-tuning run; resume it with gossip-jax train --resume")
+    return stored
+
+
+def resumed_run(path: Path, stored: Config, request: Request) -> Config:
+    """Returns the settings with which a run continues. Raises like `new_run`.
+
+    Args:
+      path: the run's directory.
+      stored: the result of `stored_run`.
+      request: `Request.of_run(stored)`, with the flags that were given.
+    """
+    _, own = settings.from_task_args(stored.data.task_args)
+    given = {**vars(_as_stored(request.finetuning))}
+    # The flags that started the run mean what they meant then.
+    given |= {
+        name: getattr(own, name) for name in ("context", "eval_sequences") if given[name] == "auto"
+    }
+    if datasets.is_pinned_as(own.eval_file, given["eval_file"]):
+        given["eval_file"] = own.eval_file
+    arguments = _with_moved_paths(stored.data.task_args, given | {"model": hub.absolute(request.model)})
+    model, own = settings.from_task_args(arguments)
+    if model != hub.absolute(request.model):
+        raise ValueError(f"the run in {path} fine-tunes {model}, not {request.model}")
+    for name, value in given.items():
+        if name == "chat_template_text" and value != own.chat_template_text:
+            raise ValueError(f"the run in {path} has another chat template: leave out --chat-template")
+        if value != (before := getattr(own, name)):
+            raise ValueError(
+                f"{flag(name)} is {value}, but {'not set' if before is None else before} in the run in "
+                f"{path}, and --resume cannot change it: leave it out"
+            )
+    config = stored.replace(**request.run_settings(), task_args=arguments)
+    if datasets.is_pinned_as(stored.data.text_file, config.data.text_file):
+        config = config.replace(text_file=stored.data.text_file)
+    if request.training.epochs is not None and config["steps"] != stored["steps"]:
+        raise ValueError("give --steps or --epochs, not both")
+    if request.text.dry_run or request.training.epochs is not None:
+        finetuning = Finetuning(Pretrained(model, own.revision or None), own)
+        text, epochs = _show_data(finetuning, config, request).text, request.training.epochs
+        workers, batch_size = stored.training.workers, stored.training.batch_size
+        texts = passes.decode(own.worker_texts) or passes.recorded_texts(text, path, workers)
+        # Up to 0.5.0, --epochs took all texts for one. The value that started a run keeps its length.
+        at_start = texts if own.worker_texts else [text] * workers
+        if epochs is not None and passes.steps_for(epochs, at_start, batch_size) != stored["steps"]:
+            config = config.replace(steps=passes.steps_for(epochs, texts, batch_size))
+        passes.show(stored.replace(steps=config["steps"]), text, texts, epochs)
+    return config if request.text.dry_run else resume.checked(stored, config)
+
+
+def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[str, ...]:
+    """Returns a stored run's task arguments with the `given` paths and remat in place of its own."""
+    stored = settings.by_name(arguments) | {"remat": given["remat"]}
+    for name in settings.TRAITS.paths:
+        if Path(stored.get(name, "")).is_absolute() and Path(given[name]).is_absolute():
+            stored[name] = given[name]
+    return tuple(f"{name}={text}" for name, text in stored.items())
+
+
+def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
+    """Lets the run be resumed and exported from any directory."""
+    if own.eval_file and not datasets.is_name(Path(own.eval_file)):
+        own = dataclasses.replace(own, eval_file=str(Path(own.eval_file).absolute()))
+    adapter = own.adapter and hub.absolute(own.adapter)
+    return dataclasses.replace(with_template_text(own), adapter=adapter)
