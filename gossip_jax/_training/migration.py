@@ -1,5 +1,6 @@
 """Reads optimizer states and schedules that earlier versions stored."""
 
+import functools
 import pickle
 import re
 from typing import Any
@@ -8,28 +9,47 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from gossip_jax.protocols.streaming_diloco import InterleavedState, StreamingState
+from gossip_jax.schedules.peers import _UniformPairing, _UniformPeers, uniform_peers
+from gossip_jax.schedules.rounds import Round
+
 __all__ = ["Unpickler", "upgrade_state"]
 
 Path = tuple[str, ...]
 """The names and indices on the way to a leaf, whatever containers they belong to."""
 
-# A state does not record its pattern, and its layout is released. So the last `init` for a model leaves
-# a note here, under the paths of the parameters.
-_HAS_OLD_FRAGMENTS: dict[tuple[Path, ...], bool] = {}
-
-_MOVED = {
-    "draws.peers:_CompiledPairing": "schedules.peers:_FactorisedPairing",
-    "draws.peers:_Pairing": "schedules.peers:_UniformPairing",
-    "draws.peers:_UniformPeers": "schedules.peers:_UniformPeers",
-    "draws.routes:_AtRandom": "schedules.routes:_RandomTurn",
-    "draws.routes:_Every": "schedules.routes:_Static",
-    "draws.routes:_InTurn": "schedules.routes:_RoundRobin",
-    "draws.routes:_Independently": "schedules.routes:_Bernoulli",
-    "health:Watched": "health:Tracked",
-    "_legacy:Watched": "health:Tracked",
-    "_compat._legacy:Watched": "health:Tracked",
+_MODULES = {
+    "gossip_jax._base.axis": ["axis"],
+    "gossip_jax._base.keys": ["keys"],
+    "gossip_jax._training.absence": ["absence"],
+    "gossip_jax._training.decentralise": ["decentralise"],
+    "gossip_jax._training.health": ["health", "_legacy", "_compat._legacy"],
+    "gossip_jax._training.metrics": ["metrics"],
+    "gossip_jax._training.overlap": ["overlap"],
+    "gossip_jax._training.stacked": ["stacked"],
+    "gossip_jax._training.training": ["training"],
+    "gossip_jax._training.workers": ["workers"],
+    "gossip_jax.schedules.peers": ["draws", "draws.peers"],
+    "gossip_jax.schedules.rounds": ["rounds"],
+    "gossip_jax.schedules.routes": ["draws.routes"],
+    "gossip_jax.schedules.traffic": ["traffic"],
+    "gossip_jax.spec._delayed": ["delayed"],
+    "gossip_jax.spec._optimizer": ["optimizer"],
+    "gossip_jax.spec._protocol": ["protocols._protocol", "_core._protocol"],
 }
-"""The classes that pickles of earlier versions name, and where they are now, below `gossip_jax`."""
+"""The modules that have moved, each with its earlier names below `gossip_jax`."""
+_MOVED = {f"gossip_jax.{old}": new for new, names in _MODULES.items() for old in names}
+
+_RENAMED = {
+    "Watched": "Tracked",
+    "_AtRandom": "_RandomTurn",
+    "_CompiledPairing": "_FactorisedPairing",
+    "_Every": "_Static",
+    "_InTurn": "_RoundRobin",
+    "_Independently": "_Bernoulli",
+    "_Pairing": "_UniformPairing",
+}
+"""The classes of those modules that have another name now."""
 
 
 class Unpickler(pickle.Unpickler):
@@ -40,15 +60,27 @@ class Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         """Returns the class that a pickle names, from the place that it has now."""
-        package, _, below = module.partition(".")
-        if package == "gossip_jax" and (moved := _MOVED.get(f"{below}:{name}")):
-            module, name = f"{package}.{moved}".split(":")
-        return super().find_class(module, name)
+        if module not in _MOVED:
+            return super().find_class(module, name)
+        found = super().find_class(_MOVED[module], _RENAMED.get(name, name))
+        return _upgrading(found) if found in (Round, _UniformPeers, _UniformPairing) else found
 
 
-def _note_fragments(params: Any, are_as_in_0_2_0: bool) -> None:
-    """Records whether `streaming_diloco` splits these parameters as version 0.2.0 did."""
-    _HAS_OLD_FRAGMENTS[tuple(path for path, _ in _by_path(params))] = are_as_in_0_2_0
+@functools.cache
+def _upgrading(kind: type) -> type:
+    """Returns a subclass whose instances become a `kind`, with today's fields, as they are loaded."""
+
+    def set_state(self: object, fields: dict[str, Any]) -> None:
+        if "graph" not in fields and kind is Round:  # version 0.1.0 had no graphs
+            fields = vars(Round(fields["peer"], fields["step"]))
+        elif "graph" not in fields:
+            fields["graph"] = uniform_peers(fields["num_workers"], 1.0).graph
+        if "away" in fields:  # version 0.2.0
+            fields["inactive"] = fields.pop("away")
+        object.__setattr__(self, "__class__", kind)
+        vars(self).update(fields)
+
+    return type(kind.__name__, (kind,), {"__setstate__": set_state})
 
 
 def upgrade_state(stored: Any, like: Any) -> Any:
@@ -59,8 +91,8 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     returned as they are, so it is safe to pass any state, old or current, through this function.
 
     Version 0.2.0 always used `pattern="contiguous"`, which is no longer the default for stacked layers.
-    Its state is refused if the optimizer that was last initialised for these parameters has a named or
-    default pattern that splits them differently.
+    Its state is refused if `like` is that of an optimizer whose named or default pattern splits the
+    parameters differently.
 
     Args:
       stored: a pytree that contains the state, with any containers. For example the result of orbax's
@@ -82,8 +114,10 @@ def upgrade_state(stored: Any, like: Any) -> Any:
       [2.0]
     """
     found, expected = dict(_by_path(stored)), _by_path(like)
-    for path, node in jax.tree.leaves_with_path(like, is_leaf=_is_streaming):
-        if _is_streaming(node):
+    for path, node in jax.tree.leaves_with_path(
+        like, is_leaf=lambda one: isinstance(one, StreamingState)
+    ):
+        if isinstance(node, StreamingState):
             prefix = (*_path(path), "optimizers")
             _check_fragments(stored, prefix, node)
             found = _merge_fragments(found, prefix, node)
@@ -100,10 +134,6 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     return jax.tree.unflatten(jax.tree.structure(like), [found[path] for path, _ in expected])
 
 
-def _is_streaming(node: Any) -> bool:
-    return type(node).__name__ == "StreamingState"  # by name, because that module imports this one
-
-
 def _path(keys: Any) -> Path:
     return tuple(re.findall(r"""[^\[\].'"\\]+""", jax.tree_util.keystr(keys)))
 
@@ -114,7 +144,7 @@ def _by_path(tree: Any) -> list[tuple[Path, Any]]:
 
 def _check_fragments(stored: Any, prefix: Path, like: Any) -> None:
     """Raises ValueError if a state of version 0.2.0 would continue with other fragments."""
-    if _HAS_OLD_FRAGMENTS.get(tuple(path for path, _ in _by_path(like.params)), True):
+    if not isinstance(like, InterleavedState):
         return
 
     def ends(tree: Any) -> set[Path]:

@@ -19,7 +19,6 @@ from jaxtyping import Key
 from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, limits
 from gossip_jax._base._mesh import with_auto_axes
-from gossip_jax._training.migration import _note_fragments, upgrade_state
 from gossip_jax.compression import Compressor
 from gossip_jax.protocols import _fragment_optimizer, _outer, _outer_mean
 from gossip_jax.protocols._fragments import (
@@ -52,6 +51,12 @@ class StreamingState(NamedTuple):
     optimizers: Any
     flight: Any  # the outer gradients Δ that were sent but not applied, like φ; None without a delay
     error: Any = None  # this worker's error-feedback buffer, like φ; None without a compressor
+
+
+class InterleavedState(StreamingState):
+    """The same state, if a named or default pattern gives other fragments than "contiguous" does."""
+
+    __slots__ = ()
 
 
 def streaming_diloco(
@@ -101,8 +106,7 @@ def streaming_diloco(
 
     Returns:
       A protocol that goes after the optimizer and needs no communication schedule. Its state is a
-      `StreamingState`; `gj.upgrade_state` converts one that version 0.2.0 stored, whose pattern was
-      always "contiguous". All replicas must start equal.
+      `StreamingState`. All replicas must start equal.
 
     Raises:
       ValueError: an argument is out of range. In `update`: `pattern` does not fit the parameters,
@@ -170,10 +174,11 @@ class _Stream:
 
     def init(self, params: Any) -> StreamingState:
         start = _outer.float32_copy(_outer.common_start(params, self.axis_name))
-        _note_fragments(start, not differs_from_contiguous(start, self.count, self.pattern))
         optimizers = _fragment_optimizer.init(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
-        return StreamingState(start, optimizers, flight, self.mean.init_error(start))
+        is_interleaved = differs_from_contiguous(start, self.count, self.pattern)
+        kind = InterleavedState if is_interleaved else StreamingState
+        return kind(start, optimizers, flight, self.mean.init_error(start))
 
     def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
         round = _arguments.checked_round(_NAME, params, round, self.axis_name)
@@ -190,8 +195,11 @@ class _Stream:
         values, structure = jax.tree.flatten(tree)
         if not values:
             return tree, state
-        if isinstance(state.optimizers, list):  # unpickled from version 0.2.0
-            state = upgrade_state(state, jax.eval_shape(lambda: self.init(state.params)))
+        if isinstance(state.optimizers, list) and not isinstance(self.outer.init(state.params), list):
+            raise ValueError(
+                f"{_NAME}: the state does not fit the outer optimizer. If it has an outer state for "
+                'each fragment, pass pattern="contiguous", and convert it with gj.upgrade_state'
+            )
         fragments = partition(_NAME, state.params, self.count, self.pattern)
 
         def send(fragment: int, replica: Replica, state: Any, round: Round) -> Any:

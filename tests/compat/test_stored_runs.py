@@ -26,7 +26,7 @@ def names(version):
         return [name for name in archive.getnames() if "/" not in name]
 
 
-VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("*.tar.xz"))
+VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("0.*.tar.xz"))
 ALL = [(version, name) for version in VERSIONS for name in names(version) if name != TWO_PROCESSES]
 QUICK = [("0.1.0", "momentum_0_halved"), ("0.2.0", "streaming_diloco")]
 MIGRATED = [*QUICK, ("0.1.0", "momentum_0_all_reduce"), ("0.1.0", "elastic_averaging")]

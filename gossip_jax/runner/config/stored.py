@@ -103,6 +103,8 @@ def completed(settings: dict[str, Any]) -> dict[str, Any]:
     for name, one in FIELDS.items():
         if "added" in one.metadata:
             found.setdefault(name, as_json(one.metadata.get("earlier", one.default)))
+    if found["task"] == "gossip_jax.runner.tasks.pretrained.task:finetune":
+        found["task"] = "gossip_jax.finetune.task:finetune"
     if found["task"] is None:
         found["plain_task"] = True  # it changes nothing for a built-in task
     if "overlap" not in settings and found["task"] is not None:

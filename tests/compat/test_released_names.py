@@ -1,0 +1,81 @@
+"""Stored data that holds the names of our modules and functions still opens after they have moved."""
+
+import io
+import json
+import runpy
+
+import jax
+import optax
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import runner
+from gossip_jax.cli import train
+from gossip_jax.runner.storage.migrations import fingerprint
+
+
+@pytest.mark.slow
+def test_a_fine_tuning_run_is_read_and_resumed(stored, called, monkeypatch):
+    monkeypatch.chdir(stored("names", "finetune"))
+    assert runner.load_model("run", task_dir=".").keys() == {"params", "frozen"}
+    with jax.numpy_dtype_promotion("standard"):
+        code, _, message = called(train.main, "--resume", "run", "--task-dir", ".", "--steps", 6)
+    assert code == 0, message
+    with open("run/expected.json") as expected, open("run/metrics.jsonl") as metrics:
+        before, now = json.load(expected), json.loads(metrics.readlines()[-1])
+    for name in ("training_loss", "validation_loss_mean"):
+        assert now[name] == pytest.approx(before[name], rel=1e-5)
+
+
+def test_the_digests_of_built_in_protocols_and_compressors_are_those_that_tables_stored(stored):
+    """They hold the names, defaults and closures of our functions. `fingerprint` must undo a change."""
+    released = json.loads((stored("names", "objects") / "digests.json").read_text())
+    assert {
+        call: fingerprint.of(eval(call, {"gj": gj, "optax": optax})) for call in released
+    } == released
+
+
+@pytest.mark.slow
+def test_a_finished_table_of_objects_is_not_trained_again(stored, monkeypatch):
+    monkeypatch.chdir(folder := stored("names", "objects"))
+    method, options = runpy.run_path("method.py"), {"seeds": 1, "out": "results", "backend": "vmap"}
+    records = {*folder.glob("results/runs/*/*/seed-*.json")}
+    runner.table(method["PROTOCOLS"], **options)
+    is_other_jax = jax.__version__ != "0.10.1"  # the digest of a task is that of its jaxprs
+    runner.table(method["TASK"], method["line"](), **options, accept_changes=is_other_jax)
+    assert {*folder.glob("results/runs/*/*/seed-*.json")} == records
+
+
+@pytest.mark.parametrize("version", ["0.1.0", "0.8.0"])
+def test_pickled_rounds_schedules_and_states_load(version, stored):
+    with (stored("names", "pickles") / f"{version}.pickle").open("rb") as file:
+        found = gj.migration.Unpickler(file).load()
+    assert type(found["worker"]) is gj.training.WorkerState
+    assert jax.tree.structure(found["round"]) == jax.tree.structure(gj.Round([1, -1, 0, -1], 3))
+    assert (found["round"].peer.tolist(), found["round"].step) == ([1, -1, 0, -1], 3)
+    for name, new in {"peers": gj.uniform_peers(4, 0.5), "pairing": gj.pairing(4, 0.5)}.items():
+        assert (type(found[name]), vars(found[name])) == (type(new), vars(new))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "_core._protocol:Protocol",
+        "axis:Axis",
+        "decentralise:DecentralisedState",
+        "delayed:InFlight",
+        "health:Tracked",
+        "keys:Purpose",
+        "metrics:mean_replica",
+        "optimizer:Optimizer",
+        "protocols._protocol:Protocol",
+        "traffic:Traffic",
+        "workers:Placement",
+        "graphs._graph:Graph",
+        "protocols.streaming_diloco:StreamingState",
+    ],
+)
+def test_the_released_path_of_a_class_is_found(name):
+    module, attribute = f"gossip_jax.{name}".split(":")
+    found = gj.migration.Unpickler(io.BytesIO()).find_class(module, attribute)
+    assert found.__name__ == attribute
