@@ -51,7 +51,6 @@ def start_up() -> None:
     # A KeyboardInterrupt can be lost inside an import, so Ctrl-C ends the process until `make_console`.
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    importlib.import_module("gossip_jax.runner.util.plugins").hold_errors()
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -47,7 +47,8 @@ def test_idle_accelerators_are_named(monkeypatch):
 
 
 def with_devices(monkeypatch, answer: str) -> None:
-    monkeypatch.setattr(hardware, "_COUNT_DEVICES", f"print({answer!r})")
+    platform, count = answer.split()
+    monkeypatch.setattr(hardware, "probe", lambda: hardware.Hardware(platform, int(count)))
 
     def ask(_, own):
         return Inventory([Devices(process, own.count, None) for process in range(4)], None)
@@ -117,6 +118,7 @@ def test_auto_is_stored_as_a_number_and_a_resumed_run_keeps_it(
     train_cli, called, monkeypatch, tmp_path
 ):
     flags = ["train", "--workers", "auto", "--width", "8"]
+    with_devices(monkeypatch, "cpu 8")
     assert called(cli.main, *flags, "--epochs", "1", "--out", "run")[0] == 0
     assert re.search(
         r'"workers": 8\b', json.dumps(json.loads((tmp_path / "run/config.json").read_text()))
@@ -138,12 +140,12 @@ with reported(ValueError):
 @pytest.mark.parametrize(
     ("platforms", "code", "says"),
     [
-        ("", 0, r"warning: JAX runs on the CPU: .* broken is installed, .*\(no driver\).*\n"),
+        ("", 0, r"warning: JAX runs on the CPU: .* broken is installed, .*\n"),
         ("cpu", 0, ""),
-        ("broken", 2, "error: JAX finds no device of JAX_PLATFORMS=broken: no driver\n"),
+        ("broken", 2, "error: JAX finds no device of JAX_PLATFORMS=broken: .*\n"),
     ],
 )
-def test_a_plugin_that_fails_gives_one_line(platforms, code, says, tmp_path):
+def test_a_plugin_that_fails_is_named_after_its_own_error(platforms, code, says, tmp_path):
     (tmp_path / "jax_plugins").mkdir()
     (tmp_path / "jax_plugins/broken.py").write_text("def initialize(): raise SystemError('no driver')")
     own = {"JAX_PLATFORMS": platforms, "PYTHONPATH": f"{ROOT}:{tmp_path}", "TPU_SKIP_MDS_QUERY": "1"}
@@ -155,7 +157,8 @@ def test_a_plugin_that_fails_gives_one_line(platforms, code, says, tmp_path):
         timeout=PATIENCE,
     )
     assert done.returncode == code
-    assert re.fullmatch(says, done.stdout + done.stderr)
+    assert "SystemError: no driver\n" in done.stderr  # from JAX
+    assert re.fullmatch(says, done.stdout + done.stderr.rpartition("no driver\n")[2])
 
 
 def check_memory(config: Config, held: int, temporary: int, placement: gj.Placement) -> None:

@@ -123,8 +123,7 @@ def require_devices(say: Say = announce) -> None:
         platform = jax.devices()[0].platform
     except (RuntimeError, AssertionError) as error:  # it asserts that there are GPUs
         named = os.environ.get("JAX_PLATFORMS", "")
-        cause = plugins.failure() or brief(error)
-        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {cause}") from error
+        raise ValueError(f"JAX finds no device of JAX_PLATFORMS={named}: {brief(error)}") from error
     if platform == "gpu" and not jax.distributed.is_initialized():
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")  # it listens even for one process's GPUs
     if warning := next(_fallback_warnings(), None):

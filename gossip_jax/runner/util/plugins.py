@@ -1,32 +1,10 @@
-"""JAX's accelerator plugins: which are installed, and why one did not start."""
+"""JAX's accelerator plugins: which are installed, and whether JAX uses them."""
 
 import importlib.metadata
 import importlib.util
-import logging
 import pkgutil
 
 import jax
-
-from gossip_jax.runner.util.files import brief
-
-_errors: list[str] = []
-
-
-def hold_errors() -> None:
-    """Keeps a plugin's error for `failure`, where JAX would print its traceback and continue."""
-    logging.getLogger("jax._src.xla_bridge").addFilter(_hold)
-
-
-def _hold(record: logging.LogRecord) -> bool:
-    if not (record.exc_info and record.exc_info[1] and "plugin" in record.getMessage()):
-        return True
-    _errors.append(brief(record.exc_info[1]))
-    return False
-
-
-def failure() -> str | None:
-    """Returns the first error that a plugin raised while it was loaded."""
-    return next(iter(_errors), None)
 
 
 def installed() -> list[str]:
@@ -45,8 +23,7 @@ def fallback() -> str | None:
     platforms = jax.config.values["jax_platforms"] or ""
     if jax.default_backend() != "cpu" or platforms.startswith("cpu") or not (names := installed()):
         return None
-    why = f"did not start ({failure()})" if failure() else "found no device"
     return (
-        f"JAX runs on the CPU: its accelerator plugin {', '.join(names)} is installed, but {why}. "
-        f"Check the driver, or set JAX_PLATFORMS=cpu if the CPU is what you want"
+        f"JAX runs on the CPU: its accelerator plugin {', '.join(names)} is installed, but has no "
+        f"device. Check the driver, or set JAX_PLATFORMS=cpu if the CPU is what you want"
     )
