@@ -21,7 +21,6 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.typing import DTypeLike
 from jaxtyping import PyTree
 
-from gossip_jax._base.axis import is_on_cpu
 from gossip_jax.finetune import attention, loops, nf4, rope
 from gossip_jax.finetune.architecture import Architecture, LayerType
 from gossip_jax.finetune.linear import times_transpose
@@ -128,18 +127,6 @@ class Llama(nn.Module):
         shape = self.architecture
         size = (shape.num_hidden_layers, batch_size, length, shape.num_key_value_heads, shape.head_dim)
         return jnp.zeros(size, self.dtype), jnp.zeros(size, self.dtype)
-
-
-def compute_type(name: str) -> str:
-    """Resolves "auto": bfloat16, but float32 on CPUs and on NVIDIA GPUs older than Ampere."""
-    if name != "auto":
-        return name
-    # Of all local devices, since they run one program. AMD's have names such as gfx90a.
-    majors = [
-        str(getattr(one, "compute_capability", "")).partition(".")[0] for one in jax.local_devices()
-    ]
-    is_old = any(major.isdigit() and int(major) < 8 for major in majors)
-    return "float32" if is_old or is_on_cpu() else "bfloat16"
 
 
 def cast(weight: Array, dtype: DTypeLike) -> Array:

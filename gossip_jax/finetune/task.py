@@ -42,7 +42,7 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util import memory, progress
+from gossip_jax.runner.util import memory, numerics, progress
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.spelling import flag
 
@@ -271,7 +271,7 @@ class Finetuning:
 
     def loss(self, params: Any, batch: Array | Packed, frozen: Any) -> Array:
         """The mean loss per counted token of sequences [B, context + 1], in the compute type."""
-        dtype, recomputes = llama.compute_type(self.config.dtype), self.config.remat
+        dtype, recomputes = numerics.compute_type(self.config.dtype), self.config.remat
         if recomputes is None:
             tokens = batch.tokens if isinstance(batch, Packed) else batch
             stored = remat.activation_bytes(self.base.architecture, tokens.size, dtype)

@@ -9,6 +9,7 @@ import pytest
 from gossip_jax.finetune import architecture, attention, llama, loss, sampling
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
+from gossip_jax.runner.util import numerics
 from tests.support import tiny_llama
 
 TOKENS = (np.arange(48, dtype=np.int32).reshape(2, 24) * 37 + 5) % 320
@@ -149,5 +150,5 @@ def test_the_default_type_follows_the_compute_capability(monkeypatch, backend, c
     ]
     monkeypatch.setattr(jax, "default_backend", lambda: backend)
     monkeypatch.setattr(jax, "local_devices", lambda: devices)
-    assert llama.compute_type("auto") == expected
-    assert llama.compute_type("bfloat16") == "bfloat16"
+    assert numerics.compute_type("auto") == expected
+    assert numerics.compute_type("bfloat16") == "bfloat16"

@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.finetune.llama import compute_type
 from gossip_jax.runner.trainer.group import ProcessGroup
+from gossip_jax.runner.util.numerics import compute_type
 
 KERNELS = ("matrix product", "convolution")
 TOLERANCE = 0.02  # relative to the largest entry; bfloat16 has 8 significant bits

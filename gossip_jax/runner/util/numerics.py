@@ -1,11 +1,14 @@
-"""JAX settings that affect numerical results and can be changed by environment variables.
+"""What affects numerical results: the compute type, and the JAX settings of environment variables.
 
-They are stored with a run, and compared on resuming and between processes. None affects the rounds.
+The settings are stored with a run, and compared on resuming and between processes. None affects the
+rounds.
 """
 
 from typing import Any
 
 import jax
+
+from gossip_jax._base.axis import is_on_cpu
 
 STANDARD: dict[str, Any] = {
     "jax_enable_x64": False,
@@ -44,3 +47,15 @@ def require_same(kept: dict[str, Any], where: str) -> None:
                 f"{name} is {value}, but was {before} in {where}, and it changes the result: {remedy} "
                 f"in the environment to resume"
             )
+
+
+def compute_type(name: str) -> str:
+    """Resolves "auto": bfloat16, but float32 on CPUs and on NVIDIA GPUs older than Ampere."""
+    if name != "auto":
+        return name
+    # Of all local devices, since they run one program. AMD's have names such as gfx90a.
+    majors = [
+        str(getattr(one, "compute_capability", "")).partition(".")[0] for one in jax.local_devices()
+    ]
+    is_old = any(major.isdigit() and int(major) < 8 for major in majors)
+    return "float32" if is_old or is_on_cpu() else "bfloat16"
