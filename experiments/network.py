@@ -19,7 +19,7 @@ from experiments.links.namespaces import UNLIMITED, bits_per_second, require_too
 from experiments.links.worker import Job
 from gossip_jax.cluster import launcher
 from gossip_jax.cluster.straggler import check_slowdown
-from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName
+from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName, Resolved, resolve
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
@@ -105,7 +105,7 @@ class Options:
                 raise ValueError(f"network: --dataset must be scored by accuracy; got {dataset}")
 
     @functools.cached_property
-    def runs(self) -> dict[str, Config]:
+    def runs(self) -> dict[str, Resolved]:
         """The runs to do at each rate, by name.
 
         Raises:
@@ -124,17 +124,19 @@ class Options:
             return {f"{table.name}-{row.label}".replace("/", "_"): row.config for row in rows}
         found = {}
         for protocol in self.protocols:
-            config = Config(
-                dataset=self.dataset,
-                protocol=protocol,
-                workers=self.workers,
-                width=self.width,
-                batch_size=self.batch_size,
-            ).checked()
+            config = resolve(
+                Config(
+                    dataset=self.dataset,
+                    protocol=protocol,
+                    workers=self.workers,
+                    width=self.width,
+                    batch_size=self.batch_size,
+                )
+            )
             for p in self.p if config.depends_on_p else (None,):
                 size = f"W{self.workers}-width{self.width}"
                 name = f"{protocol}-{size}" if p is None else f"{protocol}-p{p}-{size}"
-                found[name] = config if p is None else dataclasses.replace(config, p=p).checked()
+                found[name] = config if p is None else resolve(dataclasses.replace(config, p=p))
         return found
 
     def _chosen(self, table: Table) -> list[Row]:
@@ -172,7 +174,7 @@ def main() -> None:
     console.print(f"next: python -m experiments.report --results {where}", soft_wrap=True)
 
 
-def _missing(options: Options, rate: str) -> dict[str, Config]:
+def _missing(options: Options, rate: str) -> dict[str, Resolved]:
     """Returns the runs whose record is missing or too short, by the record's path.
 
     Raises:
@@ -194,7 +196,7 @@ def _missing(options: Options, rate: str) -> dict[str, Config]:
     return missing
 
 
-def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
+def _job(options: Options, rate: str, runs: dict[str, Resolved]) -> Job:
     """Returns the workers' job for one rate."""
     first = next(iter(options.runs.values()))
     return Job(
@@ -210,7 +212,7 @@ def _job(options: Options, rate: str, runs: dict[str, Config]) -> Job:
     )
 
 
-def _run(options: Options, rate: str, runs: dict[str, Config]) -> None:
+def _run(options: Options, rate: str, runs: dict[str, Resolved]) -> None:
     cache.use()  # the dataset is decoded once here, and not by each worker
     next(iter(runs.values())).replace(data_dir=options.data_dir).load()
     job = _job(options, rate, runs)

@@ -14,7 +14,7 @@ import pictures
 import runs
 from gossip_jax.graphs import measures
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.config.schedules import GraphName, make_graph
 from gossip_jax.spec import Option, Spec
@@ -103,8 +103,8 @@ def _source(first: str) -> str:
     return f"; the protocol is from {author.rstrip(', ')}, <https://{address.partition(')')[0]}>"
 
 
-def _settings(spec: Spec, p: float) -> Config:
-    return Config(workers=runs.WORKERS, **at_frequency(spec.name, p)).checked()
+def _settings(spec: Spec, p: float) -> Resolved:
+    return resolve(Config(workers=runs.WORKERS, **at_frequency(spec.name, p)))
 
 
 def _state(spec: Spec) -> str:
@@ -131,7 +131,7 @@ def _traffic(spec: Spec) -> str:
     for p in (1.0, 1 / 8, 1 / 32):
         config = _settings(spec, p)
         if spec.rounds == "graph":  # on the one that is the default, as the others
-            config = Config(protocol=spec.name, workers=runs.WORKERS, period=round(1 / p)).checked()
+            config = resolve(Config(protocol=spec.name, workers=runs.WORKERS, period=round(1 / p)))
         draw, key = config.draw, gj.keys.run_key(0)
         rounds = jax.vmap(draw, (None, 0))(key, jnp.arange(1, _UPDATES + 1))
         sent = spec.count(rounds, _REPLICA, **config.protocol_options).busiest

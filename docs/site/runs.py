@@ -9,7 +9,7 @@ import numpy as np
 import optax
 
 import gossip_jax as gj
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.presets import at_frequency
 
 WORKERS = 8
@@ -22,10 +22,10 @@ _COMMUNICATES = 1 / 8  # fraction of steps that communicate, on protocol pages
 _CHANGED: dict[str, dict[str, Any]] = {"post_local_sgd": {"start": 20}, "choco": {"fraction": 0.5}}
 
 
-def settings_of(protocol: str) -> Config:
+def settings_of(protocol: str) -> Resolved:
     """Returns the settings with which a protocol is shown: W = 8, p or 1/τ of 1/8."""
     changed = _CHANGED.get(protocol, {})
-    return Config(workers=WORKERS, **at_frequency(protocol, _COMMUNICATES), **changed).checked()
+    return resolve(Config(workers=WORKERS, **at_frequency(protocol, _COMMUNICATES), **changed))
 
 
 @functools.cache

@@ -11,6 +11,7 @@ import numpy as np
 from gossip_jax import runner
 from gossip_jax.runner import Config, FinishedRun
 from gossip_jax.runner.asynchronous.driver import COUNTERS
+from gossip_jax.runner.config import Resolved, resolve
 from gossip_jax.runner.trainer.program import make_learner
 
 _SLOWDOWN = 5
@@ -38,10 +39,10 @@ def measure(
             with tempfile.TemporaryDirectory() as folder:
                 config = base.replace(seed=seed, out=Path(folder), **METHODS[method])
                 run = runner.train(config=config, quiet=True)
-                yield {"method": method, "seed": seed} | _summary(config.checked(), run, target)
+                yield {"method": method, "seed": seed} | _summary(resolve(config), run, target)
 
 
-def _summary(config: Config, run: FinishedRun, target: float) -> dict[str, Any]:
+def _summary(config: Resolved, run: FinishedRun, target: float) -> dict[str, Any]:
     result, provenance = run.record.result, run.record.provenance[-1]
     summary = {name: run.scores[name] for name in ("aggregate_accuracy", "rank0_accuracy")}
     summary["exchanges"] = result.exchanges
@@ -60,7 +61,7 @@ def _summary(config: Config, run: FinishedRun, target: float) -> dict[str, Any]:
     return summary
 
 
-def _accuracy_by_class(config: Config, run: FinishedRun, classes: int) -> np.ndarray:
+def _accuracy_by_class(config: Resolved, run: FinishedRun, classes: int) -> np.ndarray:
     """Returns the mean replica's accuracy on the test examples of each class."""
     dataset, params, task = config.load(), runner.load_model(run)["params"], config.task
     assert task.labels is not None

@@ -13,7 +13,7 @@ import optax
 import gossip_jax as gj
 from experiments.bench import floor, steps
 from experiments.bench.timing import in_turn, ratio
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.presets import at_frequency
 
 _SCALING_FREQUENCY = 1 / 8  # of communication, for the protocols that have a period or a probability
@@ -138,15 +138,15 @@ def scaling(protocol: str, workers: gj.Placement, width: int, num_steps: int, re
     )
 
 
-def _configured(protocol: str, workers: gj.Placement, frequency: float) -> Config:
+def _configured(protocol: str, workers: gj.Placement, frequency: float) -> Resolved:
     """The command line's defaults for a protocol, at a frequency of communication."""
     settings = at_frequency(protocol, frequency)
     if gj.protocols.SPECS[protocol].has("start"):  # skip post-local SGD's all-reduce phase
         settings["start"] = 1
-    return Config(workers=workers.num_workers, batch_size=workers.num_workers, **settings).checked()
+    return resolve(Config(workers=workers.num_workers, batch_size=workers.num_workers, **settings))
 
 
-def _optimizer(config: Config) -> Any:
+def _optimizer(config: Resolved) -> Any:
     protocol = config.spec.build(**config.protocol_options)
     return gj.decentralise(_SGD, protocol, config.draw if config.spec.needs_schedule else None)
 

@@ -18,7 +18,7 @@ import gossip_jax as gj
 from experiments.bench import floor, steps, torch_group
 from experiments.bench.timing import in_turn, ratio
 from experiments.bench.torch_worker import DDP, DECENT_DP
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 
 NUM_WORKERS = 4
 _P = 1 / 32
@@ -80,7 +80,7 @@ def measure(
     ]
 
 
-def _loop(config: Config, backend: Any, width: int, num_steps: int) -> Callable[[], Any]:
+def _loop(config: Resolved, backend: Any, width: int, num_steps: int) -> Callable[[], Any]:
     """Returns a function that trains as the README does: one call a step, and plain matrix products."""
     workers = gj.place(NUM_WORKERS, backend, devices=jax.devices()[:NUM_WORKERS])
     optimizer = gj.decentralise(

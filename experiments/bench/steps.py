@@ -17,7 +17,7 @@ from experiments.bench.limits import Rates
 from experiments.bench.timing import in_turn, ratio
 from gossip_jax._base import keys
 from gossip_jax._training import training
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer.loop import Loop
@@ -135,19 +135,23 @@ def measure(
     ]
 
 
-def configured(protocol: str, num_workers: int, backend: Any, width: int, updates: int = 32) -> Config:
+def configured(
+    protocol: str, num_workers: int, backend: Any, width: int, updates: int = 32
+) -> Resolved:
     """The thesis's MNIST settings, but with 32 examples per worker for any W.
 
     Periodic protocols synchronise once in `updates` steps.
     """
-    return Config(
-        workers=num_workers,
-        backend=backend,
-        width=width,
-        batch_size=num_workers * BATCH,
-        validation_examples=1,
-        **at_frequency(protocol, 1 / updates),
-    ).checked()
+    return resolve(
+        Config(
+            workers=num_workers,
+            backend=backend,
+            width=width,
+            batch_size=num_workers * BATCH,
+            validation_examples=1,
+            **at_frequency(protocol, 1 / updates),
+        )
+    )
 
 
 def floor_program(
@@ -177,7 +181,7 @@ def floor_program(
     return Program([compiled], state, lambda state, _: compiled(state, shards, key), seconds)
 
 
-def protocol_program(config: Config, dataset: Dataset) -> Program:
+def protocol_program(config: Resolved, dataset: Dataset) -> Program:
     """An epoch with these settings, as `gossip-jax train` runs it."""
     setup = set_up(config, dataset)
     epoch = -(-_STEPS_BEFORE // setup.updates_per_epoch)

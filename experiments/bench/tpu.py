@@ -16,7 +16,7 @@ import gossip_jax as gj
 from gossip_jax import graphs
 from gossip_jax._base import keys
 from gossip_jax._training import training
-from gossip_jax.runner.config import Config, ProtocolName
+from gossip_jax.runner.config import Config, ProtocolName, resolve
 
 TOPOLOGIES = {4: "2x2", 8: "2x4", 16: "4x4", 32: "4x8", 64: "8x8"}  # of v5e, by number of workers
 _LEAVES, _WIDTH, _BATCH = 4, 1024, 32  # of an MLP
@@ -74,7 +74,7 @@ def measure(num_workers: int, protocols: Sequence[ProtocolName] = ()) -> list[Co
         for name, (protocol, draw) in cases.items()
     ]
     for name in protocols if num_workers == 8 else ():
-        config = Config(protocol=name, workers=num_workers, batch_size=num_workers).checked()
+        config = resolve(Config(protocol=name, workers=num_workers, batch_size=num_workers))
         optimizer = config.spec.join(sgd, **config.protocol_options)
         found.append(_compiled(name, devices, optimizer, config.draw))
     return found

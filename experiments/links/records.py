@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Resolved, completed
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
 from gossip_jax.runner.storage.records import require_equal
 from gossip_jax.runner.util import numerics, strict_json
@@ -56,7 +56,7 @@ class LinkRecord:
         return updates, seconds
 
 
-def settings(config: Config, rate: str, accuracy: float, straggler: float) -> dict[str, Any]:
+def settings(config: Resolved, rate: str, accuracy: float, straggler: float) -> dict[str, Any]:
     """Returns all that determines a record. The run's length counts only with a cosine schedule."""
     of_run = _timed(config.settings()) | numerics.unusual()
     del of_run["validate_every"]

@@ -13,7 +13,7 @@ from experiments.links import records as link_records
 from experiments.links.namespaces import UNLIMITED, bits_per_second
 from experiments.links.records import LinkRecord
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config, names_of, typed
+from gossip_jax.runner.config import Resolved, names_of, typed
 from gossip_jax.runner.report.charts import Axis, Chart, Figure, Panel, Series, chart, graded_colors
 from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.labels import frequency, partition
@@ -115,7 +115,7 @@ def measured(records: Sequence[LinkRecord], title: str) -> Grid:
 
 
 def _title(settings: dict[str, Any]) -> str:
-    shards = partition(Config(**{name: settings[name] for name in ("shards", "dirichlet_alpha")}))
+    shards = partition(Resolved(**{name: settings[name] for name in ("shards", "dirichlet_alpha")}))
     size, model = f"W = {settings['workers']}", settings["model"]
     model = f"MLP of width {settings['width']:,}" if model == "mlp" else model
     straggler = settings["straggler"]
@@ -186,7 +186,9 @@ def label(record: LinkRecord, records: Sequence[LinkRecord]) -> str:
 @functools.cache
 def _name(settings: str) -> str:
     found = json.loads(settings)
-    config = Config(**{name: typed(name, found[name]) for name in names_of("result") if name in found})
+    config = Resolved(
+        **{name: typed(name, found[name]) for name in names_of("result") if name in found}
+    )
     return " ".join([config.communication.protocol, *frequency(config)])
 
 

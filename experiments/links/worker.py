@@ -25,7 +25,7 @@ from experiments.links.records import LinkRecord
 from gossip_jax._training import training
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.config import Config, typed
+from gossip_jax.runner.config import Config, Resolved, resolve, typed
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.trainer import evaluation, loop
@@ -97,13 +97,13 @@ def _run_all(job: Job, group: ProcessGroup) -> None:
                 print(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s", flush=True)
 
 
-def _config(job: Job, settings: dict[str, Any]) -> Config:
+def _config(job: Job, settings: dict[str, Any]) -> Resolved:
     given = {name: typed(name, value) for name, value in settings.items()}
     data_dir = Path(job.data_dir) if job.data_dir else None
-    return Config(**given, backend="shard_map", data_dir=data_dir).checked()
+    return resolve(Config(**given, backend="shard_map", data_dir=data_dir))
 
 
-def measure(job: Job, config: Config, setup: Setup) -> LinkRecord:
+def measure(job: Job, config: Resolved, setup: Setup) -> LinkRecord:
     """Trains until the time is over or, in a race, the accuracy is reached."""
     few = jax.tree.map(lambda leaf: leaf[:_VALIDATION_EXAMPLES], setup.validation)
     # Not earlier, because the learning-rate schedule may depend on the number of epochs.
@@ -120,7 +120,7 @@ def measure(job: Job, config: Config, setup: Setup) -> LinkRecord:
 class _Measure:
     """Measures every interval of a run, and says when the job has enough."""
 
-    def __init__(self, job: Job, config: Config, setup: Setup):
+    def __init__(self, job: Job, config: Resolved, setup: Setup):
         self._job, self._config, self._setup = job, config, setup
         self._began = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         self._intervals: list[tuple[Traffic, float, np.ndarray, np.ndarray]] = []
@@ -179,7 +179,7 @@ def _counters() -> np.ndarray:
     return np.array([sent, queues[0].get("bytes", 0)])
 
 
-def _interval_steps(job: Job, config: Config, setup: Setup) -> int:
+def _interval_steps(job: Job, config: Resolved, setup: Setup) -> int:
     """Returns the steps of an interval, such that a measurement has several intervals.
 
     If workers synchronise every τ steps, an interval ends at such a step: in between they drift apart.

@@ -11,7 +11,7 @@ from experiments.race.data import WORKERS, Data, Examples
 from experiments.race.entrants import COMMON, LINKS, Settings
 from experiments.race.records import Course, Trial
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks import data, shards
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
@@ -53,7 +53,7 @@ def trial(settings: Settings, file: Path, target: float, earlier: Sequence[Trial
     every = settings.get("period", _CHECK_EVERY)
     length = {"steps": MAX_STEPS, "eval_every": every, "validate_every": MAX_STEPS}
     config = Config(**COMMON, **settings, **length, task_args=(f"file={file}",), backend="vmap")
-    setup, scorer, best = set_up(config, config.checked().load()), Data.load(file), 0.0
+    setup, scorer, best = set_up(config := resolve(config), config.load()), Data.load(file), 0.0
     for progress, _ in loop.epochs_of_one(setup, initial_progress(setup)):
         mean = jax.device_get(evaluation.mean_replica(setup, progress).params)
         best = max(best, scorer.accuracy(mean, scorer.validation))

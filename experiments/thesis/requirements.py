@@ -12,6 +12,7 @@ import numpy as np
 
 from experiments.links import records as link_records
 from experiments.links.records import LinkRecord
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.report.intervals import Interval, contrast
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.sweep.table import Table
@@ -232,7 +233,7 @@ class SlowLink(Requirement):
 
 def _over_slow_link(runs: RowRuns, links: Sequence[LinkRecord]) -> dict[int, float]:
     """Returns a row's steps a second by seed, at 100 Mbit/s and with workers of equal speed."""
-    row = link_records.settings(runs.config.checked(), "100mbit", accuracy=0, straggler=1)
+    row = link_records.settings(resolve(runs.config), "100mbit", accuracy=0, straggler=1)
     for free in ("accuracy", "seed", "validation_examples"):
         del row[free]
     matching = (link for link in links if row.items() <= link.settings.items())

@@ -9,7 +9,7 @@ import tyro
 from matplotlib.figure import Figure
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config, ProtocolName
+from gossip_jax.runner.config import Config, ProtocolName, Resolved, resolve
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.console.display import result_grid
@@ -64,8 +64,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if not options.protocols:
             raise ValueError("demo: --protocols needs a name; leave it out for the usual ones")
         common = SETTINGS.replace(epochs=options.epochs, seed=options.seed)
-        configs = {name: common.replace(**_settings_of(name)).checked() for name in options.protocols}
-        dataset = SETTINGS.load()
+        configs = {name: resolve(common.replace(**_settings_of(name))) for name in options.protocols}
+        dataset = configs[options.protocols[0]].load()
         RunDirectory(out).make()
     records = {}
     # A terminal shows a bar while a protocol trains. Elsewhere, progress would be many lines.
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             compiler.shutdown(cancel_futures=True)
         plot(records).savefig(out / "accuracy.png", dpi=150)
     results = {name: record.result for name, record in records.items()}
-    console.print(result_grid(results, SETTINGS.task.metric).rich(console.width))
+    console.print(result_grid(results, resolve(SETTINGS).task.metric).rich(console.width))
     console.print(f"plot: {out / 'accuracy.png'}", soft_wrap=True)
 
 
@@ -92,7 +92,7 @@ def _settings_of(protocol: str) -> dict[str, object]:
     return {**spec.defaults, **at_frequency(protocol, 1 if spec.is_of_every_update else _FREQUENCY)}
 
 
-def _warm_up(config: Config, dataset: Dataset) -> Setup:
+def _warm_up(config: Resolved, dataset: Dataset) -> Setup:
     """Sets up a run and compiles its programs, by training one epoch that is discarded."""
     setup = set_up(config, dataset)
     next(loop.epochs_of_one(setup, initial_progress(setup)))

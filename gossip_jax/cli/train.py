@@ -2,7 +2,6 @@
 
 import contextlib
 import dataclasses
-import functools
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -19,15 +18,14 @@ from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.cluster.supervisor import Rescue
 from gossip_jax.runner.asynchronous import pool
-from gossip_jax.runner.config import Config, portable
-from gossip_jax.runner.config.defaults import describe, undescribed
+from gossip_jax.runner.config import Config, Resolved, portable
 from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.provenance import versions
 from gossip_jax.runner.storage.recovery import snapshots
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
-from gossip_jax.runner.tasks.loading import UserCodeError, in_child
+from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics, xla
 from gossip_jax.runner.util.cli import (
@@ -93,7 +91,7 @@ def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
 
 
 def run(
-    config: Config,
+    given: Config,
     processes: ProcessOptions,
     is_scheduled: bool,
     largest_kept: int = memory.LARGEST_KEPT,
@@ -107,12 +105,10 @@ def run(
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        if processes.is_distributed:
-            config = _described(config)
-        else:
-            frontend.make_devices(config)
+        if not processes.is_distributed:
+            frontend.make_devices(given)
         console = make_console(quiet=bool(processes.process_id))
-        config = frontend.configure(config, console)
+        config = frontend.configure(given, console, may_use_jax=not processes.is_distributed)
         if frontend.finished(config, console, may_use_jax=not processes.is_distributed):
             if export.is_missing(config) and not processes.process_id:
                 _export_alone(config, frontend.directory_of(config))
@@ -160,12 +156,12 @@ def run(
         _export_alone(config, Path(finished))
 
 
-def _export_alone(config: Config, out: Path) -> None:
+def _export_alone(config: Resolved, out: Path) -> None:
     jax.config.update("jax_platforms", "cpu")  # a TPU would wait for the other hosts of its slice
     _export(config, out)
 
 
-def _export(config: Config, out: Path) -> None:
+def _export(config: Resolved, out: Path) -> None:
     assert config.output.export is not None
     with reported(ValueError, OSError, kept=out):
         announce(export.write(TrainedModel(out), config.output.export))
@@ -184,14 +180,6 @@ def workers_per_process(config: Config, processes: ProcessOptions) -> tuple[int,
             f"that add up to --workers {settings.workers}; got {' '.join(map(str, given))}"
         )
     return division.of_workers(processes, settings.workers, settings.devices_per_worker)
-
-
-def _described(config: Config) -> Config:
-    """Describes a user's code without importing it: it may use JAX, which a supervisor must not."""
-    for name in undescribed(config):
-        ask = functools.partial(describe, config, name)
-        config = config.replace(**in_child(ask, f"--{name} {config[name]}"))
-    return config
 
 
 def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, object]:
@@ -215,7 +203,7 @@ def _shared_settings(config: Config, processes: ProcessOptions) -> dict[str, obj
     }
 
 
-def _train(config: Config, out: Path, group: ProcessGroup, flags: str, defers_export: bool) -> bool:
+def _train(config: Resolved, out: Path, group: ProcessGroup, flags: str, defers_export: bool) -> bool:
     """Trains into a directory, and returns whether this process has yet to export.
 
     `flags` are those of the processes, for the command that resumes.

@@ -15,7 +15,7 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.run_directory import SET_ASIDE, RunDirectory
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.util import strict_json
@@ -165,14 +165,14 @@ def _consensus(last: EpochMetrics) -> str:
     return f"{distance} at step {step}" if step else "not measured"
 
 
-def _progress(config: Config, epoch: int, step: int) -> str:
+def _progress(config: Resolved, epoch: int, step: int) -> str:
     training = config.training
     if training.steps is None:
         return f"epoch {epoch}/{training.epochs}"
     return f"step {step}/{training.steps}"
 
 
-def _running_state(config: Config, last: EpochMetrics, idle: float) -> str:
+def _running_state(config: Resolved, last: EpochMetrics, idle: float) -> str:
     training, per_epoch = config.training, last.seconds / last.epoch
     remaining = per_epoch * (training.epochs - last.epoch)
     if training.steps is not None:

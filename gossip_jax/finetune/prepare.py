@@ -11,7 +11,7 @@ from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.request import Request
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.finetune.task import Finetuning, with_template_text
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.groups import OutputConfig
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.tasks import paths
@@ -90,7 +90,7 @@ def _read(request: Request, must_fit: bool = False) -> tuple[Finetuning, passes.
     """Checks the settings, and reads and shows the data. With `must_fit`, no record may be too long."""
     own, config = lora.pinned(request.finetuning), request.config(request.training.steps)
     finetuning = Finetuning(Pretrained(request.model, own.revision or None), own)
-    config.replace(task="finetune", task_object=finetuning.task()).checked()
+    resolve(config.replace(task="finetune", task_object=finetuning.task()))
     reading = _show_data(finetuning, config, request, must_fit)
     is_auto = request.finetuning.context == "auto"
     return finetuning, reading if is_auto else reading._replace(context_is="fixed")

@@ -153,10 +153,10 @@ def _with_auto_workers(config: Config, console: Console) -> Config:
 
 
 def _train(
-    config: Config, console: Console, callback: frontend.Callback | None, trust_network: bool
+    given: Config, console: Console, callback: frontend.Callback | None, trust_network: bool
 ) -> FinishedRun:
-    frontend.make_devices(config)
-    config = frontend.configure(config, console)
+    frontend.make_devices(given)
+    config = frontend.configure(given, console)
     caller.start_devices(console)
     out = frontend.directory_of(config)
     with contextlib.ExitStack() as held:

@@ -17,7 +17,7 @@ from gossip_jax.cli import finetune, train
 from gossip_jax.cluster import discovery, hardware, survey, transport
 from gossip_jax.cluster.messages import Devices, Inventory
 from gossip_jax.cluster.options import ProcessOptions
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.trainer import capacity, fsdp, layout
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import reported
@@ -78,7 +78,7 @@ def test_auto_is_a_worker_for_each_device(flags, devices, workers, monkeypatch):
     with_devices(monkeypatch, devices)
     monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", "2,3")  # only several processes read it
     options = train._parse(flags.split(), train.Options())
-    assert options.run.checked().training.workers == workers
+    assert resolve(options.run).training.workers == workers
 
 
 @pytest.mark.slow_but_one
@@ -165,7 +165,7 @@ def check_memory(config: Config, held: int, temporary: int, placement: gj.Placem
     """Checks a program with these bytes on each device, and 100 bytes of parameters."""
     state = SimpleNamespace(params=jax.ShapeDtypeStruct((len(placement.devices), 25), "float32"))
     with reported():
-        capacity.require_steps_fit(capacity.Memory(held, temporary), state, placement, config.checked())
+        capacity.require_steps_fit(capacity.Memory(held, temporary), state, placement, resolve(config))
 
 
 @pytest.mark.parametrize(

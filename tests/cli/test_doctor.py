@@ -10,6 +10,7 @@ import tyro
 
 from gossip_jax.cli import doctor, train
 from gossip_jax.cluster.exit_codes import PEER_LOST
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
 from gossip_jax.runner.doctor.agreement import Steps
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS
@@ -149,7 +150,7 @@ def suggested(speeds, step_seconds, direct=None):
     link = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.5, latency=0.5)
     lines = suggestion.flags(link, speeds, [1, 1], 10**6, step_seconds, direct)
     return [
-        tyro.cli(train.Options, args=one.replace("auto", "2").split()).run.checked() for one in lines
+        resolve(tyro.cli(train.Options, args=one.replace("auto", "2").split()).run) for one in lines
     ]
 
 

@@ -14,6 +14,7 @@ from safetensors.numpy import load_file
 from gossip_jax import runner
 from gossip_jax._training.training import WorkerState
 from gossip_jax.cli import export
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import trust
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
@@ -291,7 +292,7 @@ def test_a_run_without_checkpoints_is_refused(run, called):
 
 def test_a_built_in_model_needs_no_dataset_and_has_flax_collections(run, exported):
     config = json.loads((run / "config.json").read_text())
-    built_in = runner.Config(dataset="cifar10", model="resnet18", data_dir="/missing").checked()
+    built_in = resolve(runner.Config(dataset="cifar10", model="resnet18", data_dir="/missing"))
     edit_config(run, **built_in.settings() | {"epochs": config["epochs"]}, data_dir="/missing")
     (run / "result.json").unlink()
     checkpoints, values = RunDirectory(run).checkpoints, np.arange(8.0, dtype=np.float32).reshape(4, 2)

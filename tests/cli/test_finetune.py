@@ -19,7 +19,7 @@ from gossip_jax.cluster.messages import Data, Inventory
 from gossip_jax.finetune import llama, loss, passes, stopping, token_cache, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner import load_model
-from gossip_jax.runner.config import portable
+from gossip_jax.runner.config import portable, resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
@@ -262,7 +262,7 @@ def passes_in(printed):
 
 def store(config, run, **provenance):
     run.mkdir()
-    (run / "config.json").write_text(json.dumps(to_stored(config.checked()) | provenance))
+    (run / "config.json").write_text(json.dumps(to_stored(resolve(config)) | provenance))
 
 
 @pytest.mark.slow
@@ -282,7 +282,7 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
     assert {*read} == {*range(size)}
     assert passes_in(printed) == round(len(read) / size, 2)
 
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(config.checked().settings())))
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(config).settings())))
     assert configured(*ONE_PASS, *SECOND_OF_TWO)[0] == config
     store(config, tmp_path / "run")
     for epochs in (1, 4):
@@ -332,14 +332,14 @@ def test_the_same_command_continues_or_joins_a_run_with_the_defaults_of_its_rele
     earlier = ["--context", 32, "--steps", 1000, "--eval-sequences", 16]
     begun = as_in_0_8_0(configured(*DEFAULTS, *earlier)[0])
     store(begun, tmp_path / "run")
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(begun.checked().settings())))
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings())))
     config, _ = configured(
         *DEFAULTS, *["--out", "run", "--if-exists", "resume"] if is_stored else SECOND_OF_TWO
     )
     names = ("task", "task_args", "steps", "eval_every", "warmup")
-    assert portable(config.checked().select(names)) == portable(begun.checked().select(names))
+    assert portable(resolve(config).select(names)) == portable(resolve(begun).select(names))
     assert config.load().about == begun.load().about
-    assert resume.located(config.checked(), config)["shuffle_intervals"] == is_stored
+    assert resume.located(resolve(config), config)["shuffle_intervals"] == is_stored
 
 
 @pytest.mark.slow
@@ -347,7 +347,7 @@ def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unas
     configured, command, monkeypatch
 ):
     begun = configured(*DEFAULTS, "--context", 21)[0]
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(begun.checked().settings())))
+    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings())))
     code, _, error = command(*DEFAULTS, *SECOND_OF_TWO)
     assert (code, "give --context 21 to leave them out" in error) == (2, True)
 
@@ -527,7 +527,7 @@ def test_muon_scales_by_outputs_over_inputs_but_a_run_of_0_6_0_keeps_its_own(con
         """Of weights whose first axis is nine times as long as their second."""
         weight = np.eye(18, 2, dtype=np.float32)
         params = {"embed_tokens": weight, "layers": weight[None], "lm_head": weight}
-        made = local_optimizer(config.checked(), 1.0)
+        made = local_optimizer(resolve(config), 1.0)
         with jax.numpy_rank_promotion("allow"):
             step, _ = jax.jit(lambda one: made.update(one, made.init(one), one))(params)
         return [float(abs(leaf).max() / abs(step["embed_tokens"]).max()) for leaf in step.values()]
@@ -542,7 +542,7 @@ def test_a_stale_quantization_config_is_ignored_but_not_in_a_run_of_0_6_0(config
     tiny_llama.write(tmp_path / "stale", quantization_config=NF4)
     config, printed = configured("stale", "--text-file", "text.txt", *SMALL, "--base-bits", 4)
     assert re.search("warning: .*quantization_config", printed)
-    assert "codes" in config.checked().task.frozen()["layers"]["mlp"]["up_proj"]
+    assert "codes" in resolve(config).task.frozen()["layers"]["mlp"]["up_proj"]
     resumed = as_in_0_6_0(config, configured, tmp_path)
     assert "weight" in resumed.task.frozen()["layers"]["mlp"]["up_proj"]
     assert "--base-bits has had no effect" in capsys.readouterr().err

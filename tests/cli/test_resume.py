@@ -26,10 +26,10 @@ from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
 from tests.support.commands import stop_train, wait_for
+from tests.support.trainer import set_up
 
 SMALL = Config(width=8, epochs=4, p=0.5, backend="vmap", checkpoint_every=1)
 FLAGS = ["--width", "8", "--epochs", "4", "--p", "0.5", "--backend", "vmap"]

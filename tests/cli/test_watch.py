@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import watch
-from gossip_jax.runner.config import Config, to_stored
+from gossip_jax.runner.config import Config, resolve, to_stored
 from gossip_jax.runner.trainer.results import EpochMetrics
 
 FUTURE = (2**33, 2**33)  # no time has passed since a file with this date was written
@@ -35,7 +35,7 @@ def line(epoch, **changes):
 
 def make_run(metrics="", name="a", **settings):
     (path := Path("runs", name)).mkdir(parents=True)
-    (path / "config.json").write_text(json.dumps(to_stored(Config(epochs=3, **settings).checked())))
+    (path / "config.json").write_text(json.dumps(to_stored(resolve(Config(epochs=3, **settings)))))
     (path / "metrics.jsonl").write_text(metrics)
     os.utime(path / "metrics.jsonl", FUTURE)
     return path

@@ -29,7 +29,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images import models
 from gossip_jax.runner.tasks.images.models import MLP
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.address import free_port
 from gossip_jax.runner.util.snapshots import SnapshotStore
@@ -37,6 +37,7 @@ from tests.support import shallow
 from tests.support.commands import PATIENCE, ROOT, wait_for
 from tests.support.forked import Forked
 from tests.support.stored import state_at
+from tests.support.trainer import set_up
 from tools.repeat_faults import distance_from_isolated
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]

@@ -10,6 +10,7 @@ import pytest
 import tyro
 
 from gossip_jax.cli import train
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.util.address import Address, free_port
 from tests.support.commands import PATIENCE, ROOT
 
@@ -59,7 +60,7 @@ def submit(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_tasks_train_with_a_coordinator_that_runs_outside_srun(submit):
     options = submit()
-    processes, config = options.processes.checked(), options.run.checked()
+    processes, config = options.processes.checked(), resolve(options.run)
     assert (processes.process_id, processes.num_processes) == (3, 8)
     assert (config.training.workers, config.output.out) == (8, Path("runs/gossip"))
     assert config.output.if_exists == "resume"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossip_jax.runner.config import Config, completed, from_stored, to_stored
+from gossip_jax.runner.config import Config, completed, from_stored, resolve, to_stored
 from gossip_jax.runner.storage.migrations import defaults
 
 
@@ -20,9 +20,9 @@ from gossip_jax.runner.storage.migrations import defaults
     ],
 )
 def test_the_same_settings_continue_as_they_began(given, stored, earlier):
-    config = Config(**given).checked()
+    config = resolve(Config(**given))
     old = to_stored(config) | stored
     del old["shuffle_intervals"]
     expected = stored | earlier
-    assert from_stored(old).checked().select(expected) == expected
+    assert resolve(from_stored(old)).select(expected) == expected
     assert config.replace(**defaults.kept(config, completed(old))).select(expected) == expected

@@ -14,10 +14,10 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import program
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.position import Position
 from tests.compat.conftest import ARCHIVES
 from tests.support.stored import state_at
+from tests.support.trainer import set_up
 from tools.make_stored_runs import OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES, train_on_two_hosts
 
 
@@ -65,7 +65,7 @@ def test_every_protocol_of_0_2_0_is_stored():
 def test_a_stored_state_loads(version, name, stored):
     directory = RunDirectory(stored(version, name))
     config = directory.read_config()
-    setup = set_up(config, config.load())
+    setup = set_up(config)
     progress = state_at(setup, directory.checkpoints, 1)
     like = jax.eval_shape(setup.program.init, setup.key, setup.traced)
     assert jax.tree.structure(progress.state) == jax.tree.structure(like)

@@ -3,6 +3,7 @@
 import pytest
 
 from experiments import fedavg_mnist
+from gossip_jax.runner.config import resolve
 from tests.support.commands import ROOT
 
 RECORDS = ROOT / "results" / "fedavg_mnist.jsonl"
@@ -19,5 +20,5 @@ def test_gossip_gets_the_bytes_of_fedavg_to_the_nearest_exchange():
     runs = {(one.shards, one.seed, one.participation): one for one in fedavg_mnist.read(RECORDS)}
     for gossip in (one for one in runs.values() if one.protocol == "elastic_gossip"):
         fedavg = runs[gossip.shards, gossip.seed, 0.1]
-        assert fedavg_mnist.gossip(fedavg).checked()["steps"] == gossip.steps
+        assert resolve(fedavg_mnist.gossip(fedavg))["steps"] == gossip.steps
         assert gossip.bytes_needed == pytest.approx(fedavg.bytes_needed, abs=4 * 199_210)

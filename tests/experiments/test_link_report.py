@@ -20,7 +20,7 @@ from experiments.thesis.hypotheses import HYPOTHESES, findings
 from experiments.thesis.requirements import Evidence, Verdict
 from gossip_jax._training.training import draw_rounds
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
 from gossip_jax.schedules.traffic import Traffic
@@ -29,7 +29,7 @@ from tests.support.fabricated import write_choices, write_run
 
 def record(rate: str, protocol: Any, updates_per_second: float, **changes: Any) -> LinkRecord:
     """100 seconds over a link, in which a worker sent 10% more than was counted."""
-    config = Config(dataset="mnist", protocol=protocol, p=1 / 32).checked()
+    config = resolve(Config(dataset="mnist", protocol=protocol, p=1 / 32))
     made = LinkRecord(
         settings=link_records.settings(config, rate, 0.9, straggler=1),
         updates=round(100 * updates_per_second),
@@ -250,7 +250,7 @@ def test_a_protocol_runs_once_per_p_only_if_its_rounds_depend_on_p(protocol):
     runs = all_runs(protocols=(protocol,), p=(0.5, 0.25))
     key = gj.keys.run_key(0)
     drawn = {
-        p: draw_rounds(Config(protocol=protocol, p=p).checked().draw, key, 1, 500) for p in (0.5, 0.25)
+        p: draw_rounds(resolve(Config(protocol=protocol, p=p)).draw, key, 1, 500) for p in (0.5, 0.25)
     }
     alike = jax.tree.map(np.array_equal, drawn[0.5], drawn[0.25])
     assert len(runs) == (1 if all(jax.tree.leaves(alike)) else 2)
@@ -269,7 +269,7 @@ def test_a_protocol_runs_once_per_p_only_if_its_rounds_depend_on_p(protocol):
     ids=str,
 )
 def test_a_measurement_is_named_by_p_only_if_p_matters(settings, depends):
-    config = Config(p=1 / 32, **settings).checked()
+    config = resolve(Config(p=1 / 32, **settings))
     one = record("100mbit", "all_reduce", 1, settings=link_records.settings(config, "100mbit", 0.9, 1))
     protocol = settings["protocol"]
     assert link_report.label(one, [one]) == (f"{protocol} p = 1/32" if depends else protocol)

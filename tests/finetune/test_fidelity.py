@@ -11,7 +11,7 @@ import safetensors.numpy
 
 from gossip_jax.finetune import rendering, settings, stopping, summary
 from gossip_jax.finetune.examples import Tally
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Config, completed, resolve
 from gossip_jax.runner.tasks.records import reader
 from tests.finetune.test_examples import counted_parts, encoded, examples_in, finetuning
 from tests.support import chats
@@ -131,7 +131,7 @@ def test_a_template_that_writes_calls_only_without_content_gets_none(tmp_path):
 
 
 def test_a_run_of_0_4_that_named_the_task_itself_keeps_its_reader():
-    stored = Config().checked().settings() | {"task": settings.TASK, "task_args": ["model=a/b"]}
+    stored = resolve(Config()).settings() | {"task": settings.TASK, "task_args": ["model=a/b"]}
     assert completed(stored)["task_args"] == ["model=a/b"]
     del stored["overlap"]
     assert settings.from_task_args(completed(completed(stored))["task_args"])[1].literal_reader

@@ -14,11 +14,12 @@ from gossip_jax._base import wire
 from gossip_jax.cli import demo
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop, program
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.schedules import traffic
 from tests.support import oracles
 from tests.support.cases import BACKENDS, telling_peers
 from tests.support.hlo import collectives, computations
+from tests.support.trainer import set_up
 
 NARROWER = [name for name in ("float8_e4m3fn", "float8_e8m0fnu", "float4_e2m1fn") if hasattr(jnp, name)]
 PROTOCOLS = {

@@ -15,6 +15,7 @@ import safetensors
 from gossip_jax import runner
 from gossip_jax.cli import export
 from gossip_jax.runner import Config
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.sweep.sweep import Sweep
 from gossip_jax.runner.tasks import hashing, loading
@@ -228,7 +229,7 @@ def parts_of(text, run, as_objects=False):
             settings[name] = names.get(settings[name], f"{path}:{settings[name]}")
     if as_objects:
         settings |= {"task": "task", "task_object": settings["task"]}
-    config = Config(**settings, batch_size=8).checked()
+    config = resolve(Config(**settings, batch_size=8))
     loading.forget_tasks()
     return Identity(config, config.load(), config.task.frozen).parts(2)
 

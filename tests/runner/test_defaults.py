@@ -12,6 +12,7 @@ import safetensors
 from gossip_jax import runner
 from gossip_jax.cli import export, report
 from gossip_jax.runner import Config, Dataset, Metric, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.sweep import table_file
@@ -116,7 +117,7 @@ def test_a_test_set_selects_neither_the_best_model_nor_a_tuned_value():
 def test_the_first_metric_must_say_which_way_is_better():
     def checked(*metrics):
         task = dataclasses.replace(CENTRE, metrics=metrics)
-        return Config(task="task", task_object=task).checked().task.metrics
+        return resolve(Config(task="task", task_object=task)).task.metrics
 
     with pytest.raises(ValueError, match=r"Metric\(name='r2', is_higher_better=True\)"):
         checked(Metric(name="r2"))

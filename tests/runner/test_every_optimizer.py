@@ -11,7 +11,8 @@ from optax import contrib
 
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.trainer import loop
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support.trainer import set_up
 
 STEPS = 6
 X = np.random.default_rng(0).integers(-4, 5, (4, 2)).astype(np.float32) / 4
@@ -145,7 +146,7 @@ def by_the_trainer(name, params, workers):
     protocol = {"protocol": "all_reduce"} if workers > 1 else {}
     sizes = {"workers": workers, "batch_size": 4, "steps": STEPS, "eval_every": STEPS}
     config = Config(task="task", task_object=task, backend="vmap", **protocol, **sizes)
-    setup = set_up(config, config.load())
+    setup = set_up(config)
     return loop.train_to(setup, initial_progress(setup), STEPS).state.params
 
 

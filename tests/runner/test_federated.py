@@ -10,12 +10,13 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.trainer import program
 from gossip_jax.runner.trainer.options.participation import Cohorts, sampled
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.trainer.steps import workload
+from tests.support.trainer import set_up
 
 SIZES, KEY = np.array([3, 40, 7, 1, 12, 9, 25, 5, 2, 8, 30, 4]), gj.keys.run_key(0)
 SITES = np.repeat(np.arange(12.0, dtype=np.float32), SIZES)
@@ -51,14 +52,14 @@ def test_a_run_equals_fedavg_in_numpy(devices, is_heavy, tmp_path, monkeypatch):
 
 
 def test_each_period_samples_evenly():
-    config = runner.Config(workers=10, period=1, participation=0.3)
+    config = Resolved(workers=10, period=1, participation=0.3)
     found = sampled(config, range(10), np.arange(1, 1001))
     assert {*found.sum(axis=1)} == {3}
     np.testing.assert_allclose(found.mean(axis=0), 0.3, atol=0.05)
 
 
 def test_lost_workers_change_the_sample_of_the_others_only_if_none_of_it_is_left():
-    config, steps = runner.Config(workers=10, period=1, participation=0.3), np.arange(1, 201)
+    config, steps = Resolved(workers=10, period=1, participation=0.3), np.arange(1, 201)
     before, after = sampled(config, range(10), steps)[:, :5], sampled(config, range(5), steps)
     is_left = before.any(axis=1)
     np.testing.assert_array_equal(after[is_left, :5], before[is_left])
@@ -79,7 +80,7 @@ def sites_of(sizes, loss=lambda w, batch: w * batch["x"].mean(), dtype=object, *
     config = runner.Config(
         task=task.name, task_object=task, shards="by_group", backend="vmap", **settings
     )
-    return set_up(config, config.load())
+    return set_up(config)
 
 
 @pytest.mark.parametrize("dtype", [object, str, bytes, "T"])
@@ -121,7 +122,7 @@ def test_a_graph_that_weights_sites_unequally_gets_a_warning(protocol, last_row,
 def test_a_schedule_that_lags_on_resting_workers_gets_a_warning():
     task = dataclasses.replace(TASK, optimizer=optax.sgd(optax.linear_schedule(0.1, 0, 9)))
     config = runner.Config(task=task.name, task_object=task, protocol="local_sgd", participation=0.5)
-    assert any("lags" in one for one in advice.warnings(set_up(config, config.load())))
+    assert any("lags" in one for one in advice.warnings(set_up(config)))
 
 
 def test_one_device_computes_only_the_participants():

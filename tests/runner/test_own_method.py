@@ -20,9 +20,9 @@ from gossip_jax.runner.report import comparison, static_charts
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks import loading
-from gossip_jax.runner.trainer.setup import set_up
 from tests.support import own_methods
 from tests.support.commands import ROOT
+from tests.support.trainer import set_up
 
 SMALL = Config(dataset="quadratic", shards="by_label", epochs=1, backend="vmap", cache=False, out="run")
 X = np.ones(403, np.float32)
@@ -170,7 +170,7 @@ def test_what_would_be_silently_wrong_gets_a_warning(parts, settings, warning):
     config = Config(
         task="task", task_object=dataclasses.replace(TASK, **parts), backend="vmap", **settings
     )
-    assert warning in "".join(advice.warnings(set_up(config, config.load())))
+    assert warning in "".join(advice.warnings(set_up(config)))
 
 
 @pytest.mark.slow

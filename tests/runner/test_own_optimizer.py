@@ -13,6 +13,7 @@ from optax import contrib
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer import setup as setups
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.steps import workload
@@ -170,9 +171,9 @@ def test_what_a_protocol_would_spoil_is_refused_in_the_terms_of_a_task(task, set
 )
 def test_rates_share_a_program_unless_the_optimizer_needs_a_number(optimizer, num_programs):
     config = configured(task="task", task_object=changed(optimizer=optimizer), steps=1)
-    programs, used = Programs(dataset := config.load()), set()
+    programs, used = Programs(dataset := resolve(config).load()), set()
     for rate in (0.25, 0.5):
-        setup = setups.set_up(config.replace(learning_rate=rate, p=0.0), dataset, programs)
+        setup = setups.set_up(resolve(config.replace(learning_rate=rate, p=0.0)), dataset, programs)
         assert_close(trained(setup).progress.state.params[:, 0], 0.5 - rate * (0.5 - TARGETS))
         used.add(setup.program)
     assert len(used) == num_programs

@@ -12,10 +12,12 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Metric, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.inputs.partition import ShardStream
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support.trainer import set_up
 
 TASK_FILE = """
 import jax.numpy as jnp, numpy as np
@@ -75,8 +77,8 @@ def task_file(tmp_path) -> Path:
 
 
 def trained_params(task, config):
-    config = config.replace(task="task", task_object=task).checked()
-    setup = set_up(config, config.load())
+    config = resolve(config.replace(task="task", task_object=task))
+    setup = set_up(config)
     *_, (progress, _) = loop.epochs_of_one(setup, initial_progress(setup))
     return setup, progress
 

@@ -14,12 +14,13 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Config, Metric
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from tests.runner.test_own_task import LINE, SMALL, Y
 from tests.support.commands import PATIENCE
+from tests.support.trainer import set_up as set_up_run
 
 USES_JAX = """
 import jax, jax.numpy as jnp
@@ -52,8 +53,8 @@ def command_with_task(folder, text, *command):
 
 
 def set_up(task):
-    config = SMALL.replace(task="task", task_object=task).checked()
-    return set_up_run(config, config.load())
+    config = resolve(SMALL.replace(task="task", task_object=task))
+    return set_up_run(config)
 
 
 @pytest.mark.slow
@@ -78,7 +79,7 @@ def test_one_of_several_processes_reports_a_task_that_cannot_be_imported(text, m
 @pytest.mark.parametrize("name", ["schedule", "shards", "peers", "routes", "on_nan", "compressor"])
 def test_a_misspelt_choice_is_refused(name):
     with pytest.raises(ValueError, match=f"--{name.replace('_', '-')} must be one of .*; got typo"):
-        Config(**{name: "typo"}).checked()
+        resolve(Config(**{name: "typo"}))
 
 
 def test_a_task_object_takes_no_arguments():
@@ -88,8 +89,8 @@ def test_a_task_object_takes_no_arguments():
 
 def test_quasi_global_momentum_replaces_the_default_momentum_of_a_task():
     config = Config(task="task", task_object=LINE)
-    assert config.checked()["momentum"] == 0.5
-    assert config.replace(protocol="quasi_global_momentum").checked()["momentum"] == 0
+    assert resolve(config)["momentum"] == 0.5
+    assert resolve(config.replace(protocol="quasi_global_momentum"))["momentum"] == 0
 
 
 @pytest.mark.slow

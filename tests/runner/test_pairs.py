@@ -14,7 +14,7 @@ import safetensors.numpy
 from gossip_jax import runner
 from gossip_jax._base import axis, keys
 from gossip_jax.runner import Config, Dataset, Task
-from gossip_jax.runner.config import to_stored
+from gossip_jax.runner.config import resolve, to_stored
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -108,7 +108,7 @@ class Life:
     """A run that meets its signals and its NaN, and is resumed as its messages say."""
 
     def __init__(self, settings, monkeypatch):
-        config = configured(settings).checked()
+        config = resolve(configured(settings))
         self.data = partition(config, config.load(), keys.run_key(config["seed"]))
         of_first = [self.examples_of(0, 1 + epoch * EPOCH) for epoch in range(EPOCHS)]
         self.config = configured(settings, of_first if "on_nan" in settings else ())
@@ -271,7 +271,7 @@ def test_a_pair_that_does_not_fit_is_refused_before_training_by_both_names(pair)
     )
     if "EXTENDED_AFTER" in settings:
         RUN.mkdir()
-        (RUN / "config.json").write_text(json.dumps(to_stored(config.checked())))
+        (RUN / "config.json").write_text(json.dumps(to_stored(resolve(config))))
         config = Config(resume=RUN, epochs=99, task_object=config["task_object"])
     words = {
         "protocol": config["protocol"].rpartition(":")[2],

@@ -7,7 +7,7 @@ import numpy as np
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.setup import set_up as set_up_run
+from tests.support.trainer import set_up as set_up_run
 
 X = np.random.default_rng(0).normal(size=(96, 6)).astype(np.float32)
 
@@ -32,7 +32,7 @@ def configured(**settings):
 
 def set_up(task=TASK, **settings):
     config = configured(task="task", task_object=task, **settings)
-    return set_up_run(config, config.load())
+    return set_up_run(config)
 
 
 def trained(setup):

@@ -23,7 +23,7 @@ from gossip_jax.finetune import llama, nf4
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import LORA_TARGETS, FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer import capacity, fsdp
@@ -204,7 +204,7 @@ def _epoch(
     frozen: PyTree = None,
     is_evaluation: bool = False,
 ) -> Built:
-    config, key = config.checked(), keys.run_key(0)
+    config, key = resolve(config), keys.run_key(0)
     length = _STEPS if frozen else len(shard.label) * placement.num_workers // config["batch_size"]
     program = Program(config.compiled(), length, dataset, placement, frozen)
     rounds = jax.eval_shape(lambda: training.draw_rounds(config.draw, key, 1, length))

@@ -18,7 +18,7 @@ from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
 from gossip_jax.runner.asynchronous import resources
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.worker import Worker
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.spelling import flag
@@ -46,7 +46,7 @@ class Pool(Protocol):
         ...
 
 
-def connect(config: Config, trust_network: bool = False) -> None:
+def connect(config: Resolved, trust_network: bool = False) -> None:
     """Connects this process to the cluster of `--ray`.
 
     Raises:
@@ -206,7 +206,7 @@ def _exit_without_ray() -> None:
 
 
 def _load(
-    config: Config, about: dict[str, Any], needed: resources.Resources, trust_network: bool
+    config: Resolved, about: dict[str, Any], needed: resources.Resources, trust_network: bool
 ) -> LocalTraining:
     """Sets up an actor's process like that of the command, and loads the task."""
     if not trust_network:  # its node may have joined since `connect`

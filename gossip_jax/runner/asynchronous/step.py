@@ -12,7 +12,7 @@ from gossip_jax._base import keys
 from gossip_jax._base._typing import Jitted
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks.data import batch_shapes
 from gossip_jax.runner.tasks.spec import Learner
@@ -32,7 +32,7 @@ _STEPS_PER_READ = 32
 class LocalTraining(NamedTuple):
     """The task as a worker sees it."""
 
-    config: Config
+    config: Resolved
     step: Jitted[[WorkerState, Any, Any, int, int, int], tuple[WorkerState, Array]]
     """(state, frozen, batch, worker, the worker's step, the schedule's step) -> (state, measured),
     as `Step.on_batch` returns them"""
@@ -52,7 +52,7 @@ class LocalTraining(NamedTuple):
         return cls(setup.config, step, program.frozen, stream)
 
     @classmethod
-    def load(cls, config: Config, about: dict[str, Any]) -> "LocalTraining":
+    def load(cls, config: Resolved, about: dict[str, Any]) -> "LocalTraining":
         """Loads the task on this machine.
 
         Args:
@@ -102,7 +102,7 @@ class LocalTraining(NamedTuple):
 
 
 def _make_validation(
-    config: Config, learner: Callable[[Any], Learner], examples: Any
+    config: Resolved, learner: Callable[[Any], Learner], examples: Any
 ) -> Callable[[WorkerState, Any], tuple[dict[str, float], float]]:
     score = jax.jit(lambda frozen, *arguments: scoring.score_batch(learner(frozen), *arguments))
 

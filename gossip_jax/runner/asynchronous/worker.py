@@ -17,7 +17,7 @@ import numpy as np
 from gossip_jax._training.training import WorkerState
 from gossip_jax.asynchronous import Event, Group, Peer
 from gossip_jax.runner.asynchronous.step import LocalTraining
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.tasks.loading import UserCodeError
@@ -206,7 +206,7 @@ class Worker:
 
         return step
 
-    def _join(self, config: Config, params: Any) -> Peer:
+    def _join(self, config: Resolved, params: Any) -> Peer:
         return self._group.join(
             params,
             config["p"],

@@ -16,6 +16,8 @@ from gossip_jax.runner.config.groups import (
 )
 from gossip_jax.runner.config.places import moved_task_args, portable, public
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
+from gossip_jax.runner.config.resolution import resolve
+from gossip_jax.runner.config.resolved import Resolved
 from gossip_jax.runner.config.stored import KINDS, completed, from_stored, to_stored, typed
 
 __all__ = [
@@ -33,6 +35,7 @@ __all__ = [
     "OutputConfig",
     "ProtocolName",
     "ProtocolOptions",
+    "Resolved",
     "TrainingConfig",
     "completed",
     "from_stored",
@@ -41,6 +44,7 @@ __all__ = [
     "names_that_may_change",
     "portable",
     "public",
+    "resolve",
     "to_stored",
     "typed",
 ]

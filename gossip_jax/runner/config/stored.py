@@ -11,6 +11,7 @@ from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.places import earlier_task_args
+from gossip_jax.runner.config.resolved import Resolved
 from gossip_jax.runner.config.validation import BUILT_IN
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.util import numerics
@@ -33,7 +34,7 @@ def to_stored(config: Config) -> dict[str, Any]:
     return {name: as_json(config[name]) for name in _STORED}
 
 
-def from_stored(settings: dict[str, Any]) -> Config:
+def from_stored(settings: dict[str, Any]) -> Resolved:
     """Returns the unchecked config of a `config.json` or of a record's settings, of any release.
 
     Raises:
@@ -47,7 +48,7 @@ def from_stored(settings: dict[str, Any]) -> Config:
     if "backend" in settings and found["text_file"] is not None and found["task"] is None:
         found.setdefault("legacy_reader", True)  # likewise for one of 0.3.0
     names = [name for name in _STORED if name in found or "result" in FIELDS[name].metadata["of"]]
-    return Config(**{name: typed(name, found[name]) for name in names})
+    return Resolved(**{name: typed(name, found[name]) for name in names})
 
 
 def typed(key: str, value: Any) -> Any:

@@ -3,22 +3,20 @@
 import dataclasses
 import functools
 import math
-from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin, get_type_hints
+from collections.abc import Iterable
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from gossip_jax._base import checks
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config import optimizers, own, values
-from gossip_jax.runner.config.defaults import DEPENDS_ON, FALLBACKS
+from gossip_jax.runner.config.config import GROUPS, Config
 from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
+from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import GraphName
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.spelling import flag
-
-if TYPE_CHECKING:
-    from gossip_jax.runner.config.config import Config
 
 LIMITS = {
     "workers": 1024,
@@ -62,7 +60,7 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
 }
 
 
-def check_ranges(config: "Config") -> None:
+def check_ranges(config: Config) -> None:
     """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
     for group in dataclasses.fields(config):
         values.require_types(getattr(config, group.name))
@@ -82,7 +80,7 @@ def check_ranges(config: "Config") -> None:
         is_known = config[name] in choices or own.is_own(config[name])
         allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
         _require(is_known, name, allowed, config[name])
-    for name, choices in _choices(type(config)).items():
+    for name, choices in _choices().items():
         if config[name] not in choices:  # the command line has checked these, but Python has not
             _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
     if config.communication.p is not None:
@@ -105,7 +103,7 @@ def check_steps_per_launch(command: str, value: object) -> None:
         )
 
 
-def check_compatible(config: "Config") -> None:
+def check_compatible(config: Resolved) -> None:
     """Raises ValueError if settings contradict each other. Defaults must be filled in."""
     _check_task(config)
     _check_asynchronous(config)
@@ -150,8 +148,9 @@ def check_compatible(config: "Config") -> None:
     _check_optimizer(config.optimization)
 
 
-def check_dependencies(config: "Config", without_effect: Collection[str]) -> None:
-    """Raises ValueError if one of these settings has no effect because of one that it depends on."""
+def require_effect(config: Resolved) -> None:
+    """Raises ValueError if a setting was given without the one that it depends on."""
+    without_effect = config.without_effect(config)
     bits, spec = config.options.wire_bits, config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
     _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
@@ -182,10 +181,10 @@ def check_dependencies(config: "Config", without_effect: Collection[str]) -> Non
 
 
 @functools.cache
-def _choices(config_type: type) -> dict[str, tuple[Any, ...]]:
+def _choices() -> dict[str, tuple[Any, ...]]:
     """Returns the values of each setting that is declared as a `Literal`, with None if optional."""
     found = {}
-    for group in get_type_hints(config_type).values():
+    for group in GROUPS.values():
         for name, kind in get_type_hints(group).items():
             if get_origin(kind) is Literal:
                 found[name] = get_args(kind)
@@ -195,7 +194,7 @@ def _choices(config_type: type) -> dict[str, tuple[Any, ...]]:
     return found
 
 
-def _check_task(config: "Config") -> None:
+def _check_task(config: Resolved) -> None:
     data, task, model = config.data, config.task, config.architecture.model
     named = (
         (f"with {flag('dataset', data.dataset)}")
@@ -226,7 +225,7 @@ def _check_task(config: "Config") -> None:
     _require(model in (None, *task.models), "model", f"{allowed} {named}", model)
 
 
-def _check_asynchronous(config: "Config") -> None:
+def _check_asynchronous(config: Resolved) -> None:
     settings = config.asynchrony
     slowdown, timeout = settings.straggler, settings.exchange_timeout
     _require(1 <= slowdown <= 1000, "straggler", "from 1 to 1000", slowdown)
@@ -252,7 +251,7 @@ def _check_asynchronous(config: "Config") -> None:
         )
 
 
-def _check_exchanges_apart(config: "Config") -> None:
+def _check_exchanges_apart(config: Resolved) -> None:
     settings, workers = config.communication, config.training.workers
     _require(0 <= settings.overlap < 2**31, "overlap", "0 or more, and below 2^31", settings.overlap)
     is_valid = len(settings.shares) in (0, workers) and all(0 < one < 2**31 for one in settings.shares)

@@ -12,7 +12,7 @@ from jax import Array
 from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training import training
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer import loop
@@ -115,7 +115,8 @@ def _set_up(
         steps_per_launch={Steps.SINGLE: 1, Steps.MANY: many, Steps.LIGHT: "auto"}[steps],
         **{"epochs": 1} | settings,
     )
-    return set_up(config, config.load(), group=group)
+    resolved = resolve(config)
+    return set_up(resolved, resolved.load(), group=group)
 
 
 def _target(examples: _Examples) -> _Examples:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from matplotlib.colors import to_hex, to_rgb
 
-from gossip_jax.runner.config import Config, names_of, own
+from gossip_jax.runner.config import Resolved, names_of, own
 from gossip_jax.runner.report.charts import distinct_colors
 from gossip_jax.runner.report.results import RowRuns
 from gossip_jax.runner.sweep.table import Row, Table
@@ -70,7 +70,7 @@ def _methods(table: Table) -> list[list[Row]]:
     return [*methods.values()]
 
 
-def _hues(configs: list[Config]) -> list[str]:
+def _hues(configs: list[Resolved]) -> list[str]:
     """Returns each protocol's usual colour or, if that is taken, the most distinct one left."""
     hues = dict[int, str]()
     for number, config in sorted(enumerate(configs), key=lambda item: own.is_own(item[1]["protocol"])):

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report import volumes
 from gossip_jax.runner.report.intervals import contrast
 from gossip_jax.runner.report.results import Results, RowRuns, grouped
@@ -278,7 +278,7 @@ def _data_warnings(rows: Sequence[RowRuns]) -> str:
     return "".join(f" Warning: {different}." for different in found if different)
 
 
-def _setting(config: Config, name: str) -> str:
+def _setting(config: Resolved, name: str) -> str:
     """Formats a setting; empty if the row does not use it."""
     value = config[name]
     is_every_step = name == "period" and value == 1 and not config.spec.needs_schedule

@@ -8,7 +8,7 @@ from jaxtyping import Float64
 
 import gossip_jax as gj
 from gossip_jax.graphs import measures
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart, distinct_colors
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
@@ -92,18 +92,18 @@ def grid(graphs: Sequence[Mixing]) -> Grid:
     )
 
 
-def _has_fixed_graph(config: Config) -> bool:
+def _has_fixed_graph(config: Resolved) -> bool:
     if config.has_own_graph:  # a report runs none of a user's code
         return False
     is_on_graph = config.spec.needs_schedule and config.communication.peers == "graph"
     return is_on_graph and 1 < config.training.workers <= _MAX_WORKERS and not config.depends_on_p
 
 
-def _key(config: Config) -> tuple[str, int, bool]:
+def _key(config: Resolved) -> tuple[str, int, bool]:
     return config.communication.graph, config.training.workers, config.communication.routes == "in_turn"
 
 
-def _simulate(config: Config) -> Mixing:
+def _simulate(config: Resolved) -> Mixing:
     graph = config.draw.graph
     in_turn = config.communication.routes == "in_turn"
     matrices = measures.mixing_matrices(graph, in_turn)

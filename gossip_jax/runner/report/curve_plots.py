@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report import colors, labels, volumes
 from gossip_jax.runner.report.charts import Axis, Chart, Numbers, Panel, Series, chart
 from gossip_jax.runner.report.outliers import score_chart, without_outliers
@@ -96,7 +96,7 @@ def distance_over_steps(rows: Sequence[RowRuns]) -> Chart | None:
     return chart(Axis("steps"), y, _panels(apart, curve))
 
 
-def contact_rate(config: Config) -> float:
+def contact_rate(config: Resolved) -> float:
     """Returns how often a worker starts an exchange: p, or 1 / τ with a fixed period."""
     return config["p"] / config["period"]
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
-from gossip_jax.runner.config import Config, names_of, public
+from gossip_jax.runner.config import Resolved, names_of, public
 from gossip_jax.runner.report import colors
 from gossip_jax.runner.report.results import RowRuns, grouped
 from gossip_jax.runner.sweep.table import Table
@@ -14,7 +14,7 @@ _CODE = re.compile(r"[A-Z]{2}(-.*)?")
 _SYMBOLS = {"workers": "W", "period": "τ", "alpha": "α", "dirichlet_alpha": "Dirichlet α"}
 
 
-def partition(config: Config) -> str:
+def partition(config: Resolved) -> str:
     """Names a non-IID partition of the data; empty for an IID one."""
     if config.data.shards == "dirichlet":
         return f"Dirichlet {config.data.dirichlet_alpha:g}"
@@ -23,7 +23,7 @@ def partition(config: Config) -> str:
     return "" if config.data.shards == "iid" else config.data.shards.replace("_", " ")
 
 
-def topology(config: Config) -> str:
+def topology(config: Resolved) -> str:
     """Names the graph and its schedule; empty if the protocol uses no graph."""
     if not config.spec.needs_schedule or config.communication.peers != "graph":
         return ""
@@ -31,7 +31,7 @@ def topology(config: Config) -> str:
     return graph if routes in (None, "every") else f"{graph}, {routes.replace('_', ' ')}"
 
 
-def frequency(config: Config) -> list[str]:
+def frequency(config: Resolved) -> list[str]:
     """Returns "τ = 4" and "p = 1/32", or those of the two that affect the rounds."""
     period = [f"τ = {config['period']}"] if config["period"] > 1 else []
     return [*period, f"p = {fraction(config['p'])}"] if config.depends_on_p else period
@@ -98,7 +98,9 @@ def values_of(rows: Iterable[RowRuns], name: str) -> set[Any]:
     }
 
 
-def lines_of(rows: Sequence[RowRuns], kind: Callable[[Config], Any]) -> list[tuple[Any, list[RowRuns]]]:
+def lines_of(
+    rows: Sequence[RowRuns], kind: Callable[[Resolved], Any]
+) -> list[tuple[Any, list[RowRuns]]]:
     """Returns the groups of rows that a line may connect, each with its kind.
 
     Such rows differ only in the number of workers, in how much they communicate, and in tuned settings.

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from gossip_jax.runner.config import defaults, names_of
+from gossip_jax.runner.config import names_of
 from gossip_jax.runner.report.results import Results
 
 Lines = list[dict[str, Any]]
@@ -19,7 +19,7 @@ def lines(results: Results) -> tuple[Lines, Lines]:
     for row in results.of(*results.tables):
         mean = f"mean_worker_{row.table.metric.name}"
         unused = dict.fromkeys(
-            (row.config.unused | defaults.idle(row.config)) & {*names_of("result")} - {"epochs"}
+            (row.config.unused | row.config.idle) & {*names_of("result")} - {"epochs"}
         )
         for record, score in zip(row.records, row.scores("mean"), strict=True):
             key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, from_stored, public
+from gossip_jax.runner.config import Config, Resolved, from_stored, public
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import table_file, tuning
@@ -31,7 +31,7 @@ class RowRuns:
     """The validation score of each choice that was run. `row` and `records` are of the best one."""
 
     @property
-    def config(self) -> Config:
+    def config(self) -> Resolved:
         """The settings of the row."""
         return self.row.config
 
@@ -237,9 +237,9 @@ class Results:
 
     def _candidates_of(
         self, group: str, protocol: str, length: Length
-    ) -> dict[str, list[tuple[Table, Row, Config, str]]]:
+    ) -> dict[str, list[tuple[Table, Row, Resolved, str]]]:
         """Returns the possible runs of a protocol and length, with their present names, by any name."""
-        found: dict[str, list[tuple[Table, Row, Config, str]]] = {}
+        found: dict[str, list[tuple[Table, Row, Resolved, str]]] = {}
         for table in self.tables:
             for row in table.rows if table.group == group else ():
                 can_have_length = length.steps or not row.config.training.steps

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report import colors, labels, volumes
 from gossip_jax.runner.report.charts import DASHES, MARKERS, Axis, Chart, Panel, Series
 from gossip_jax.runner.report.curve_plots import contact_rate
@@ -48,7 +48,7 @@ def score_against_alpha(rows: Sequence[RowRuns]) -> Chart | None:
     if len(labels.values_of(rows, "alpha")) < 2:
         return None
 
-    def line_name(config: Config) -> str:
+    def line_name(config: Resolved) -> str:
         return ", ".join(
             [config.spec.label, f"W = {config.training.workers}", *labels.frequency(config)]
         )
@@ -121,7 +121,7 @@ def _line_color(line: Sequence[RowRuns]) -> str:
 
 
 def _lines_over_p(rows: Sequence[RowRuns]) -> list[tuple[str, list[RowRuns]]]:
-    def name(config: Config) -> str:
+    def name(config: Resolved) -> str:
         fixed = ", fixed period τ" if config["period"] > 1 else ""
         return f"{config.spec.label}, W = {config.training.workers}{fixed}"
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, names_of, public
+from gossip_jax.runner.config import Config, Resolved, names_of, public, resolve
 from gossip_jax.runner.report import comparison, plots, provenance
 from gossip_jax.runner.report.document import Document, Page
 from gossip_jax.runner.report.results import Results, RowRuns
@@ -46,7 +46,7 @@ def build(rows: Sequence[RowRuns]) -> Document:
 def _settings(rows: Sequence[RowRuns]) -> Grid:
     """Returns a column for each run. The settings in which they differ come first."""
     configs, lines = [runs.config for runs in rows], []
-    defaults = [Config(**config.select(_BASIC)).checked() for config in configs]
+    defaults = [resolve(Config(**config.select(_BASIC))) for config in configs]
     for name in names_of("result"):
         values = [_shown(config, name) for config in configs]
         is_default = values == [_shown(default, name) for default in defaults]
@@ -62,7 +62,7 @@ def _settings(rows: Sequence[RowRuns]) -> Grid:
     )
 
 
-def _shown(config: Config, name: str) -> str:
+def _shown(config: Resolved, name: str) -> str:
     replaced_by = {"dataset": "task", "epochs": "steps"}.get(name)
     value = public(config.settings())[name]
     if name.endswith("_info") or value is None or (replaced_by and config[replaced_by]):

@@ -14,9 +14,9 @@ import numpy as np
 from rich.console import Console
 from rich.filesize import decimal
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.groups import AsynchronousConfig
-from gossip_jax.runner.config.validation import check_ranges
+from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.run.console import advice, estimates
 from gossip_jax.runner.run.console.display import EpochProgress, format_rate, result_grid
@@ -51,11 +51,11 @@ MIN_WORKERS = 2
 """Of `--workers auto`. A single one would have nobody to communicate with."""
 
 
-def configure(given: Config, console: Console) -> Config:
+def configure(given: Config, console: Console, may_use_jax: bool = True) -> Resolved:
     """Validates the settings, warns of those without effect, turns on the cache, and finds the run."""
-    config = given.checked()
+    config = resolve(given, may_use_jax)
     if config.output.resume is None:
-        config.require_effect()
+        require_effect(config)
         if unused := ", ".join(map(flag, config.without_effect(given))):
             console.print(f"warning: without an effect in this run: {unused}", soft_wrap=True)
         for warning in config.not_passed(given.given()):
@@ -108,14 +108,14 @@ def with_workers(config: Config, workers: int, rounds_batch: bool, say: Say) -> 
     return config.replace(workers=workers, batch_size=size)
 
 
-def directory_of(config: Config) -> Path:
+def directory_of(config: Resolved) -> Path:
     """Returns the run directory: the one given, or a new name below `runs/`."""
     name = re.sub(r"[^\w.-]+", "_", Path(config.task.name).name)
     return config.output.resume or config.output.out or new_path(f"{name}-{config.spec.name}")
 
 
 def prepare(
-    config: Config,
+    config: Resolved,
     out: Path,
     console: Console,
     held: contextlib.ExitStack,
@@ -264,7 +264,7 @@ def train(
     return record
 
 
-def finished(config: Config, console: Console, may_use_jax: bool = True) -> Record | None:
+def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Record | None:
     """Shows and returns the record of a finished run that `--if-exists resume` has found, if any.
 
     Raises:
@@ -283,7 +283,7 @@ def finished(config: Config, console: Console, may_use_jax: bool = True) -> Reco
     return record
 
 
-def _compare_finished(config: Config, directory: RunDirectory) -> Changes:
+def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
     """Returns and records the changes since a run finished. ValueError unless they are accepted."""
     record, now = directory.read_result(), None
     try:
@@ -302,7 +302,7 @@ def _compare_finished(config: Config, directory: RunDirectory) -> Changes:
     return found
 
 
-def show_result(config: Config, record: Record, out: Path, console: Console) -> None:
+def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
     """Prints the table of a finished run."""
     result = record.result
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)

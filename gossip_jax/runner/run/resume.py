@@ -10,11 +10,13 @@ from gossip_jax.runner.config import (
     DEFAULTS,
     Config,
     OutputConfig,
+    Resolved,
     moved_task_args,
     names_of,
     names_that_may_change,
     own,
     portable,
+    resolve,
 )
 from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -24,7 +26,7 @@ _KEPT_UNLESS_GIVEN = ("legacy_reader", "workers_per_process")
 """Their defaults depend on the release or on the devices with which a run began."""
 
 
-def stored_config(path: Path) -> Config:
+def stored_config(path: Path) -> Resolved:
     """Returns the settings of the run in a directory, for resuming it."""
     return RunDirectory(path).read_config().replace(resume=path)
 
@@ -35,7 +37,7 @@ def stored_run(output: OutputConfig) -> Path | None:
     return output.resume or (output.out if may_exist else None)
 
 
-def located(config: Config, given: Config) -> Config:
+def located(config: Resolved, given: Config) -> Resolved:
     """Returns the settings with `resume` at the directory of the run that continues, if one does.
 
     With both `resume` and `out`, this copies the run.
@@ -63,7 +65,7 @@ def located(config: Config, given: Config) -> Config:
     kept |= defaults.kept(config.replace(**given.given()), stored.settings())
     if config.training.steps is not None:  # they were derived from the steps
         kept["epochs"] = stored.training.epochs
-    return checked(stored, config.replace(resume=out, out=None, **kept)).checked()
+    return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))
 
 
 def _copy(source: Path, out: Path, may_exist: bool) -> None:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import jax
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.storage.migrations import starts as earlier
 from gossip_jax.runner.storage.records import Record
@@ -105,10 +105,10 @@ def differences(start: Start, stored: Parts, now: Parts) -> Changes:
     return Changes((*changed,), (*unknown,))
 
 
-def load(config: Config) -> Dataset | None:
+def load(config: Resolved) -> Dataset | None:
     """Loads the data of a finished run. None for a published dataset that is not on this machine."""
     try:
-        return config.replace(download=False).load()
+        return config.load(may_download=False)
     except ValueError:
         if registry.is_published(config.data.task, config.data.dataset, config.data.text_file):
             return None

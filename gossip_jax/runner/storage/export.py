@@ -14,8 +14,7 @@ import xxhash
 from rich import filesize
 
 import gossip_jax
-from gossip_jax.runner.config import Config, public
-from gossip_jax.runner.config.defaults import idle
+from gossip_jax.runner.config import Resolved, public
 from gossip_jax.runner.storage import staging
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks import custom
@@ -38,7 +37,7 @@ def is_file(task: Task | None, path: Path | None) -> bool:
     return task is None or task.export is None or (path is not None and path.suffix == SUFFIX)
 
 
-def require_free(config: Config) -> None:
+def require_free(config: Resolved) -> None:
     """Raises ValueError or OSError, before a run trains, if its `--export` could not be written."""
     data, path = config.data, config.output.export
     assert path is not None
@@ -60,7 +59,7 @@ def require_free(config: Config) -> None:
         require_renames(path.resolve().parent, flag("export", path))
 
 
-def is_missing(config: Config) -> bool:
+def is_missing(config: Resolved) -> bool:
     """Returns whether the `--export` of a finished run has yet to be written. A file is replaced."""
     path = config.output.export
     return path is not None and not (path.is_dir() and any(path.iterdir()))
@@ -184,7 +183,7 @@ def write_folder(
 
 def metadata(model: TrainedModel) -> dict[str, str]:
     """Returns the origin and the scores of a model, as the strings that safetensors stores."""
-    settings, unread = public(model.config.settings()), model.config.unused | idle(model.config)
+    settings, unread = public(model.config.settings()), model.config.unused | model.config.idle
     values = {
         _WRITER: gossip_jax.__version__,
         "replica": "mean" if model.worker is None else f"worker {model.worker}",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, LogName, from_stored, to_stored
+from gossip_jax.runner.config import LogName, Resolved, from_stored, resolve, to_stored
 from gossip_jax.runner.storage import records, trust
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.parts import run_of
@@ -149,7 +149,7 @@ class RunDirectory:
             self.read_config(), strict_json.read(self.path / "config.json").get(trust.KEY)
         )
 
-    def read_config(self) -> Config:
+    def read_config(self) -> Resolved:
         """Returns the run's settings.
 
         Raises:
@@ -162,7 +162,7 @@ class RunDirectory:
             config = from_stored(self._with_given_shares(strict_json.read(path)))
             if config.data.task is not None and config.data.task_info is None:
                 raise KeyError("task_info")  # without it, checking would run the task's code
-            return config.checked()
+            return resolve(config)
         except (FileNotFoundError, NotADirectoryError) as error:
             raise ValueError(f"{self.path} holds no run: {reason(error)}") from error
         except OSError as error:

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip_jax._training.metrics import mean_replica
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config, moved_task_args
+from gossip_jax.runner.config import Resolved, moved_task_args
 from gossip_jax.runner.storage import changes, leaves, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
@@ -382,7 +382,7 @@ def _is_being_saved(saved: Saved, previous: Position, checkpoints: Checkpoints) 
     return not saved.first.is_whole and saved.mean is None and bool(before - now - lost)
 
 
-def _task_source(config: Config, task: Task | str | None, task_dir: Path | None) -> Source | None:
+def _task_source(config: Resolved, task: Task | str | None, task_dir: Path | None) -> Source | None:
     """Returns the source of a user's task, or None if there is none or it cannot be imported."""
     data = config.data
     if data.task is None:

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.sweep import claims, preflight, table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.events import Entry, Failure, Note, Report, is_bad_input
@@ -51,9 +51,9 @@ class Backlog:
         self._known, self._unchecked = set[Key](), set[Key]()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
         self._collected: set[Download] = set()
-        self._unreadable: dict[object, Exception] = {}  # by `Config.source`
+        self._unreadable: dict[object, Exception] = {}  # by `Resolved.source`
         self._warned: set[str] = set()
-        self._compiled: dict[Key, Config] = {}
+        self._compiled: dict[Key, Resolved] = {}
 
     def __len__(self) -> int:
         return len(self.missing)
@@ -165,7 +165,7 @@ class Backlog:
     def free_programs(self, runs: Iterable[PlannedRun]) -> None:
         """Drops the compiled programs of these runs, unless a run that is yet to train shares them."""
 
-        def compiled(run: PlannedRun) -> Config:
+        def compiled(run: PlannedRun) -> Resolved:
             if run.key not in self._compiled:
                 self._compiled[run.key] = run.config.compiled()
             return self._compiled[run.key]
@@ -197,7 +197,7 @@ class Backlog:
                 self._warned.add(warning)
                 self._report(Note(f"warning: {warning}", is_common=True))
 
-    def _read(self, config: Config) -> None:
+    def _read(self, config: Resolved) -> None:
         """Reads a dataset, notes why that fails, or starts its download."""
         download = self._downloads.get(_place(config))
         is_known = config.source in self.datasets or config.source in self._unreadable
@@ -208,7 +208,7 @@ class Backlog:
             return
         self._report(Note(f"reading {config.task.name}", is_common=True))
         try:
-            dataset = (config if download else config.replace(download=False)).load()
+            dataset = config.load(may_download=bool(download))
             self.datasets[config.source] = dataset, Programs(dataset)
         except Exception as error:
             if download or not (config.data.download and isinstance(error, ValueError)):
@@ -227,5 +227,5 @@ class Backlog:
                 self.give_up(runs, failure._replace(is_final=is_bad_input(error)))
 
 
-def _place(config: Config) -> tuple[str, Path | None]:
+def _place(config: Resolved) -> tuple[str, Path | None]:
     return config.data.dataset, config.data.data_dir

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Sequence
 import jax
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Dataset
@@ -45,10 +45,10 @@ def largest(runs: Sequence[PlannedRun], seeds_at_once: int = 1) -> int:
     return _PROCESS + most + _DATASETS * sum(getattr(array, "nbytes", 0) for array in arrays)
 
 
-def _load(config: Config) -> Dataset:
+def _load(config: Resolved) -> Dataset:
     """Reads a dataset, or returns blank examples for one that has yet to be downloaded."""
     try:
-        return config.replace(download=False).load()
+        return config.load(may_download=False)
     except ValueError:
         if not config.data.download:
             raise

@@ -9,7 +9,7 @@ import tyro
 
 from gossip_jax._base import checks
 from gossip_jax._training.workers import Backend
-from gossip_jax.runner.config import Config, OnNan
+from gossip_jax.runner.config import OnNan, Resolved, resolve
 from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.sweep import tuning
@@ -144,7 +144,7 @@ class SweepOptions:
             escaping.one_line(row.label),
             table.group,
             name,
-            self.placed(config.replace(**dict(row.kept))),
+            resolve(self.placed(config.replace(**dict(row.kept)))),
             "".join(
                 f" {name} = {value}"
                 for name, value in row.tuned_values(row.choice_of(config.settings())).items()
@@ -152,11 +152,11 @@ class SweepOptions:
             tuple(old_names),
         )
 
-    def config_of(self, row: Row, seed: int = 0) -> Config:
+    def config_of(self, row: Row, seed: int = 0) -> Resolved:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
         return row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
 
-    def placed(self, config: Config) -> Config:
+    def placed(self, config: Resolved) -> Resolved:
         """Returns the settings with those flags that change no result."""
         return config.replace(
             backend=self.backend,

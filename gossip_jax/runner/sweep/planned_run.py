@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Resolved, completed
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations import defaults
@@ -25,7 +25,7 @@ class PlannedRun(NamedTuple):
     label: str  # of its row
     group: str  # of its table
     name: str  # the folder of its record, shared by all seeds
-    config: Config
+    config: Resolved
     choice: str = ""  # the values from the grid, for progress messages
     old_names: tuple[str, ...] = ()  # folders in which an earlier release kept its record
 
@@ -83,7 +83,7 @@ def last_notes(checkpoints: Checkpoints) -> dict[str, Any] | None:
     return None
 
 
-def expected_settings(config: Config, record: Record) -> dict[str, Any]:
+def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:
     """Returns the settings that a record must have to count as a run of `config`.
 
     It may differ in `on_nan`, which the report marks, in settings that the run does not read, and in

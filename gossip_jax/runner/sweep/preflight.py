@@ -20,7 +20,7 @@ from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import set_up
 
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
-"""Each dataset with the programs compiled for it, by `Config.source`."""
+"""Each dataset with the programs compiled for it, by `Resolved.source`."""
 
 
 Errors = list[tuple[list[PlannedRun], Exception]]

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from gossip_jax.runner.config import DEFAULTS, Config, defaults, names_of, typed
+from gossip_jax.runner.config import DEFAULTS, Resolved, names_of, typed
 from gossip_jax.runner.config.own import is_own
 from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
 from gossip_jax.runner.sweep.table import Row
@@ -51,13 +51,13 @@ def with_warnings(rows: Sequence[Row], shared: Settings, given: Mapping[str, Set
     return found
 
 
-def _ignored(config: Config, settings: Settings) -> set[str]:
+def _ignored(config: Resolved, settings: Settings) -> set[str]:
     is_tuned = isinstance(settings.get("compressor"), list)  # `config` has only the first
-    names = config.unused if is_tuned else config.unused | defaults.idle(config)
+    names = config.unused if is_tuned else config.unused | config.idle
     return {name for name in names & settings.keys() if settings[name] != DEFAULTS[name]}
 
 
-def _warnings(config: Config, shared: Settings, own: Settings, ignored: set[str]) -> Iterator[str]:
+def _warnings(config: Resolved, shared: Settings, own: Settings, ignored: set[str]) -> Iterator[str]:
     names = ignored & own.keys()
     if is_own(config["protocol"]):
         names |= ignored & _OF_PROTOCOLS

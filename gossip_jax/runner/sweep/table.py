@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Config, OnNan, own
+from gossip_jax.runner.config import OnNan, Resolved, own, resolve
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
@@ -36,7 +36,7 @@ class Length(NamedTuple):
     steps: int | None = None
 
     @classmethod
-    def of(cls, settings: Config | Mapping[str, Any]) -> "Length":
+    def of(cls, settings: Resolved | Mapping[str, Any]) -> "Length":
         """Returns the length in a config, or in the settings of a record."""
         steps = settings["steps"]
         return cls(None if steps else settings["epochs"], settings["train_examples"], steps)
@@ -62,7 +62,7 @@ class Row:
     """One experiment of a table. It is run once for each seed."""
 
     label: str
-    config: Config  # at full length, with seed 0
+    config: Resolved  # at full length, with seed 0
     published: Published = Published()
     own_settings: tuple[str, ...] = ()
     """The settings that the row sets itself, or that validation chose. They name its folder."""
@@ -88,7 +88,7 @@ class Row:
         train_examples: int | None = None,
         steps: int | None = None,
         on_nan: OnNan | None = None,
-    ) -> Config:
+    ) -> Resolved:
         """Returns the settings of one run of this row.
 
         An argument that is None keeps the table's value, and so does an `on_nan` that the protocol does
@@ -109,16 +109,18 @@ class Row:
             # Validation should not take longer than training on so few examples.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
         is_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
-        return config.replace(
-            seed=seed,
-            on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
-            epochs=epochs,
-            steps=steps,
-            eval_every=self.eval_every,
-            train_examples=train_examples,
-            validation_examples=validation_examples,
-            validate_every=1 if steps else max(1, epochs // _POINTS_PER_CURVE),
-        ).checked()
+        return resolve(
+            config.replace(
+                seed=seed,
+                on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
+                epochs=epochs,
+                steps=steps,
+                eval_every=self.eval_every,
+                train_examples=train_examples,
+                validation_examples=validation_examples,
+                validate_every=1 if steps else max(1, epochs // _POINTS_PER_CURVE),
+            )
+        )
 
     @property
     def choices(self) -> list[Choice]:
@@ -149,7 +151,7 @@ class Row:
             self, config=self.config.replace(**chosen), own_settings=(*self.own_settings, *chosen)
         )
 
-    def name(self, config: Config) -> str:
+    def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
         parts = [config.spec.name, f"W{config.training.workers}"]
         if own.is_own(config.communication.protocol):  # another file may use the same name
@@ -171,7 +173,7 @@ class Row:
         name = "-".join(parts)
         return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
 
-    def names(self, config: Config) -> tuple[str, ...]:
+    def names(self, config: Resolved) -> tuple[str, ...]:
         """Returns `name(config)`, followed by the name that release 0.1.0 used if it differs."""
         if self.unused_period in (None, 1):
             return (self.name(config),)

@@ -12,9 +12,9 @@ from typing import Any
 
 import tomli_w
 
-from gossip_jax.runner.config import DEFAULTS, KINDS, Config, names_of, typed
+from gossip_jax.runner.config import DEFAULTS, KINDS, Config, names_of, resolve, typed
 from gossip_jax.runner.config.own import Given, is_from_python, is_own
-from gossip_jax.runner.config.validation import LIMITS
+from gossip_jax.runner.config.validation import LIMITS, require_effect
 from gossip_jax.runner.sweep import row_settings, thesis, toml_file
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Published, Row, Table, digest, slug
 from gossip_jax.runner.tasks.metric import Metric
@@ -213,7 +213,7 @@ class Source:
         for row in rows:
             with _prefixed(f"{self._where}, row {row.label}"):
                 for choice in row.choices[1:]:
-                    row.at(choice).config.checked()
+                    resolve(row.at(choice).config)
         return row_settings.with_warnings(rows, shared, given) if import_tasks else rows
 
     def _copy(self, rows: list[Row]) -> str:
@@ -320,12 +320,12 @@ def _row(label: str, shared: dict[str, Any], row: Any, place: dict[str, Any]) ->
     text_file, directory = given.get("text_file"), place["task_dir"]
     if text_file and directory and text_file.exists() and not (directory / text_file).exists():
         given["task_dir"] = Path.cwd()  # where release 0.2.0 looked for it
-    offered = Config(**given).checked()
+    offered = resolve(Config(**given))
     # A protocol with a momentum of its own would otherwise have two.
     spared = offered.unused | ({"momentum"} if offered.spec.defaults.get("momentum") == 0 else set())
     unused = {name: given.pop(name, None) for name in spared - {*own}}
-    config = Config(**given).checked()
-    config.require_effect()
+    config = resolve(Config(**given))
+    require_effect(config)
     return Row(
         label,
         config,

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints
@@ -38,7 +38,7 @@ _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
 class _Stored(NamedTuple):
     """A finished or unfinished run in one of a row's folders."""
 
-    config: Config  # the row's present settings, with this run's choice and earlier defaults
+    config: Resolved  # the row's present settings, with this run's choice and earlier defaults
     kept: dict[str, Any]  # those defaults
     settings: Mapping[str, Any]
     provenance: Sequence[changes.Start]
@@ -147,7 +147,7 @@ class Matcher:
         except (ValueError, OSError) as error:
             return changes.unreadable(error)
 
-    def _identity(self, config: Config) -> Identity | None:
+    def _identity(self, config: Resolved) -> Identity | None:
         """Returns None for a published dataset that is not here. Raises ValueError or OSError."""
         if (source := config.source) not in self.datasets:
             if source in self._absent:
@@ -161,7 +161,7 @@ class Matcher:
         frozen = self._frozen.setdefault(source, functools.cache(config.task.frozen))
         return Identity(config, dataset, frozen, programs.digests)
 
-    def _identity_or_none(self, config: Config) -> Identity | None:
+    def _identity_or_none(self, config: Resolved) -> Identity | None:
         """Also None if the task fails. Its runs will report that, and spare those of other rows."""
         try:
             if now := self._identity(config):

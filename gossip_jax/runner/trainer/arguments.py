@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.config import Config, own, typed
+from gossip_jax.runner.config import Resolved, own, typed
 from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
 from gossip_jax.runner.trainer.optimizer import learning_rate, offered
 from gossip_jax.runner.util.spelling import flag
@@ -15,7 +15,7 @@ class _Named(str):
     """Stands for a value that has no short text."""
 
 
-def of(config: Config) -> dict[str, dict[str, str]]:
+def of(config: Resolved) -> dict[str, dict[str, str]]:
     """Returns each argument of a user's factories as text, by setting. This imports them."""
     found: dict[str, dict[str, object]] = {}
     if isinstance(spec := config.spec, OwnSpec):
@@ -36,7 +36,7 @@ def of(config: Config) -> dict[str, dict[str, str]]:
     }
 
 
-def describe(config: Config) -> Iterator[str]:
+def describe(config: Resolved) -> Iterator[str]:
     """Yields a line for each of a user's factories."""
     for setting, arguments in of(config).items():
         line = f"{setting} {config[setting]}({_listed(arguments)})"
@@ -47,7 +47,7 @@ def describe(config: Config) -> Iterator[str]:
         yield line
 
 
-def warnings(config: Config) -> Iterator[str]:
+def warnings(config: Resolved) -> Iterator[str]:
     """Yields a warning wherever a user's factory may not get what the user means."""
     if config.has_own_compressor:
         given, _ = config.sizes
@@ -67,10 +67,10 @@ def warnings(config: Config) -> Iterator[str]:
         )
 
 
-def require_same(config: Config, settings: Mapping[str, Any], path: Path) -> None:
+def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> None:
     """Raises ValueError if a user's factories got other arguments in a stored run with these settings.
 
-    This compares what `Config.left_to_factories` leaves open.
+    This compares what `Resolved.left_to_factories` leaves open.
     """
     stored = config.replace(**{name: typed(name, settings[name]) for name in config.left_to_factories})
     if stored == config:

@@ -13,7 +13,7 @@ from rich.filesize import decimal
 
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import memory
@@ -81,7 +81,7 @@ def host_share(group: ProcessGroup, num_workers: int) -> float:
     )
 
 
-def states_on_host(config: Config, group: ProcessGroup) -> int:
+def states_on_host(config: Resolved, group: ProcessGroup) -> int:
     """Returns how many workers' states this process copies, for its snapshot and its checkpoints."""
     if group.snapshots is None and config.output.checkpoint_every == 0:
         return 0
@@ -172,7 +172,7 @@ def _on_host(host: Host) -> str:
 
 
 def require_steps_fit(
-    needed: Memory, state: WorkerState, placement: gj.Placement, config: Config, host: Host = UNSHARED
+    needed: Memory, state: WorkerState, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
 ) -> None:
     """Raises ValueError, naming the flag to change, if the compiler's figure exceeds the memory.
 
@@ -219,7 +219,7 @@ def require_steps_fit(
 
 
 def require_evaluation_fit(
-    held: int, needed: Evaluation, placement: gj.Placement, config: Config, host: Host = UNSHARED
+    held: int, needed: Evaluation, placement: gj.Placement, config: Resolved, host: Host = UNSHARED
 ) -> None:
     """Like `require_steps_fit`, for an evaluation while each device holds `held` bytes."""
     sharing, copied, available = _room(placement, host)
@@ -240,7 +240,7 @@ def require_evaluation_fit(
     )
 
 
-def _has_context(config: Config) -> bool:
+def _has_context(config: Resolved) -> bool:
     return "context" in {
         *config.task.options,
         *(one.partition("=")[0] for one in config.data.task_args),

@@ -17,7 +17,7 @@ from jax import Array
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks import custom, data, hashing, registry, strings
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.loading import user_code
@@ -61,7 +61,7 @@ class Identity:
 
     def __init__(
         self,
-        config: Config,
+        config: Resolved,
         dataset: Dataset,
         frozen: Callable[[], PyTree],
         known: dict[Hashable, Any] | None = None,

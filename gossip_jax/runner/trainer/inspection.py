@@ -10,7 +10,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import randomness, scoring
@@ -39,7 +39,7 @@ class _Effects(NamedTuple):
     streams: frozenset[str] = frozenset()
 
 
-def inspect(config: Config, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
+def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
     """Traces the task's functions for a micro-batch's shapes, and for those of the scored batches.
 
     Raises:
@@ -133,7 +133,7 @@ def _effects(program: Program, model: scoring.Model, batch: PyTree) -> _Effects:
     )
 
 
-def _as_score(config: Config, effects: _Effects) -> list[str]:
+def _as_score(config: Resolved, effects: _Effects) -> list[str]:
     """Refuses a loss in training mode as the score. Returns a warning if it may be in that mode."""
     if effects.collects_statistics:
         does = "collects statistics that it does not use, as batch norm does in training"

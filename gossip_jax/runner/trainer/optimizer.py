@@ -13,7 +13,7 @@ from jax.core import Tracer
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.runner.config import Config, optimizers
+from gossip_jax.runner.config import Resolved, optimizers
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.spec import Protocol, _accumulation
@@ -50,7 +50,7 @@ GRADIENTS_ONLY = Usage()
 
 
 def make_optimizer(
-    compiled: Config,
+    compiled: Resolved,
     traced: Mapping[str, Array],
     updates_per_epoch: int,
     key: Array | None = None,
@@ -78,7 +78,7 @@ def make_optimizer(
 
 
 def make_parts(
-    compiled: Config,
+    compiled: Resolved,
     traced: Mapping[str, Array],
     updates_per_epoch: int,
     key: Array | None = None,
@@ -91,14 +91,16 @@ def make_parts(
     return rate, compiled.spec.build(**offered(compiled, rate, key) | options)
 
 
-def decentralised(config: Config, local: optax.GradientTransformation, protocol: Protocol) -> Optimizer:
+def decentralised(
+    config: Resolved, local: optax.GradientTransformation, protocol: Protocol
+) -> Optimizer:
     """Combines both. A worker that is alone may use the optimizers that `decentralise` refuses."""
     if is_alone(config):
         return protocol.join(local)
     return gj.decentralise(local, protocol, explicit_rounds=True)
 
 
-def is_alone(config: Config) -> bool:
+def is_alone(config: Resolved) -> bool:
     """Returns whether only a worker's own optimizer changes its parameters."""
     needs_others = config.spec.needs_schedule or config.spec.averages_gradients
     return config["protocol"] == "no_communication" or (config["workers"] == 1 and needs_others)
@@ -115,7 +117,7 @@ def has_float64() -> bool:
     return jnp.result_type(float) == jnp.float64
 
 
-def offered(config: Config, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
+def offered(config: Resolved, rate: optax.ScalarOrSchedule, key: Array | None) -> dict[str, Any]:
     """Returns the options of `Spec.build`, with the run's key and learning rate if it takes them."""
     spec, options, info = config.spec, config.protocol_options, config.communication.protocol_info
     if spec.needs_key:
@@ -128,7 +130,7 @@ def offered(config: Config, rate: optax.ScalarOrSchedule, key: Array | None) -> 
     return options
 
 
-def learning_rate(config: Config, peak: Any, updates_per_epoch: int) -> optax.ScalarOrSchedule:
+def learning_rate(config: Resolved, peak: Any, updates_per_epoch: int) -> optax.ScalarOrSchedule:
     """Returns `peak` if the learning rate is constant, else a function of the steps done."""
     settings, length = config.optimization, config.training
     if settings.schedule == OWN:
@@ -147,7 +149,7 @@ def learning_rate(config: Config, peak: Any, updates_per_epoch: int) -> optax.Sc
 
 
 def local_optimizer(
-    config: Config, rate: Any, usage: Usage = GRADIENTS_ONLY, inputs: Inputs = MappingProxyType({})
+    config: Resolved, rate: Any, usage: Usage = GRADIENTS_ONLY, inputs: Inputs = MappingProxyType({})
 ) -> Optimizer:
     """Returns one worker's optimizer, without the protocol and the wrapper."""
     name, arguments, momentum, clip = config.select(
@@ -181,7 +183,7 @@ def local_optimizer(
 
 
 def wrapped(
-    config: Config, rate: Any, usage: Usage, inner: Callable[[Inputs], Optimizer], inputs: Inputs
+    config: Resolved, rate: Any, usage: Usage, inner: Callable[[Inputs], Optimizer], inputs: Inputs
 ) -> Optimizer:
     """Returns `inner(inputs)` in the task's wrapper, if it has one."""
     if (accepted := usage.accepted_by_wrapper) is None:
@@ -228,7 +230,7 @@ def nodes_of(state: PyTree, is_wanted: Callable[[PyTree], bool]) -> list[PyTree]
     return [*filter(is_wanted, jax.tree.leaves(state, is_leaf=is_wanted))]
 
 
-def eval_params(config: Config, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
+def eval_params(config: Resolved, usage: Usage, params: PyTree, state: PyTree) -> PyTree:
     """Returns the parameters that are scored and exported, given those that are trained."""
     if not usage.is_around:
         state = nodes_of(state, lambda node: jax.tree.structure(node) == usage.evaluated)[0]

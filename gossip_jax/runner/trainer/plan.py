@@ -71,7 +71,7 @@ def draw(setup: Setup, first_step: int, num_steps: int) -> gj.Round:
     starts = range(first_step, first_step + num_steps, length)
     config, schedule, p = setup.config, setup.draw, None
     if config["peers"] != "graph" and schedule is config.draw:  # one program serves every p
-        schedule, p = config.replace(p=1.0).draw, np.float32(config["p"])
+        schedule, p = config.schedule(1.0, config["period"]), np.float32(config["p"])
     parts = jax.device_get([_draw_rounds(schedule, p, setup.key, one, length) for one in starts])
     return jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *parts)
 

@@ -13,7 +13,7 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config, TrainingConfig
+from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, finite, fsdp, layout
@@ -32,12 +32,12 @@ class Programs:
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
         self.digests: dict[Hashable, Any] = {}  # of `Identity`
-        self._programs: dict[tuple[Config, int, Usage, tuple[str, ...]], Program] = {}
+        self._programs: dict[tuple[Resolved, int, Usage, tuple[str, ...]], Program] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
     def __call__(
         self,
-        config: Config,
+        config: Resolved,
         updates_per_epoch: int,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
@@ -59,7 +59,7 @@ class Programs:
             )
         return self._programs[key]
 
-    def drop(self, config: Config) -> None:
+    def drop(self, config: Resolved) -> None:
         """Forgets the programs for these settings, and frozen parameters that no other one reads."""
         compiled = config.compiled()
         self._programs = {key: one for key, one in self._programs.items() if key[0] != compiled}
@@ -72,7 +72,7 @@ class Program:
 
     def __init__(
         self,
-        compiled: Config,
+        compiled: Resolved,
         updates_per_epoch: int,
         dataset: Dataset,
         placement: gj.Placement,
@@ -84,7 +84,7 @@ class Program:
         """Builds the functions.
 
         Args:
-          compiled: the result of `Config.compiled`.
+          compiled: the result of `Resolved.compiled`.
           updates_per_epoch: the length of an epoch, for the learning-rate schedule.
           dataset: the task's data.
           placement: where the workers run.
@@ -222,13 +222,13 @@ def signature(tree: PyTree) -> Hashable:
     return structure, *((leaf.shape, leaf.dtype) for leaf in leaves)
 
 
-def make_learner(config: Config, dataset: Dataset | None, frozen: Any = None) -> Learner:
+def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) -> Learner:
     """Returns the functions of a run's task. A task with frozen parameters does not read `dataset`."""
     options = config.select(config.task.options)
     return config.task.make(dataset, **options, **({} if frozen is None else {"frozen": frozen}))
 
 
-def _is_uniform(config: Config, placement: gj.Placement, group: ProcessGroup) -> bool:
+def _is_uniform(config: Resolved, placement: gj.Placement, group: ProcessGroup) -> bool:
     """A task may choose dtypes and kernels by the device, and rematerialise to suit its memory."""
     if group.size == 1:
         return True

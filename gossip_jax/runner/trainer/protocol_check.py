@@ -8,20 +8,20 @@ from jax import Array
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 
 
-def own_flags(config: Config) -> str:
+def own_flags(config: Resolved) -> str:
     """Returns the flags that put a user's code into the protocol; empty if there are none."""
     return " ".join(
         f"--{one} {config[one]}" for one in ("protocol", "compressor") if own.is_own(config[one])
     )
 
 
-def check_options(config: Config, key: Array) -> None:
+def check_options(config: Resolved, key: Array) -> None:
     """Raises ValueError if the protocol refuses its options or its rounds."""
     round = jax.eval_shape(config.draw, key, 1)
     config.spec.check(round, **config.protocol_options)  # in the program, α is traced
@@ -29,7 +29,7 @@ def check_options(config: Config, key: Array) -> None:
         _trace(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
 
 
-def check_own(config: Config, key: Array, params: PyTree) -> None:
+def check_own(config: Resolved, key: Array, params: PyTree) -> None:
     """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
     what, silent = own_flags(config), silent_round(config.training.workers, 1)
     rounds = [config.draw(key, 1), silent] if config.spec.needs_schedule else [silent]
@@ -57,7 +57,7 @@ def check_own(config: Config, key: Array, params: PyTree) -> None:
             )
 
 
-def _trace(config: Config, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
+def _trace(config: Resolved, params: PyTree, round: gj.Round) -> tuple[PyTree, PyTree]:
     """Returns the shapes of the parameters and the state, before and after a step."""
     protocol = config.spec.join(optax.identity(), **config.protocol_options)
 

@@ -14,7 +14,7 @@ import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Config, TrainingConfig
+from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
@@ -53,7 +53,7 @@ class Setup(NamedTuple):
     With `--steps`, an epoch is the interval between two evaluations, and its data comes from `stream`.
     """
 
-    config: Config
+    config: Resolved
     workers: tuple[int, ...]
     """The present workers: all W, unless processes were lost. State and scores have a row for
     each, in this order; rounds, traffic and `Progress.isolated` cover all W."""
@@ -182,7 +182,7 @@ class Setup(NamedTuple):
 
 
 def set_up(
-    config: Config,
+    config: Resolved,
     dataset: Dataset,
     programs: Programs | None = None,
     workers: Sequence[int] | None = None,
@@ -198,15 +198,13 @@ def set_up(
       group: the processes that train the run.
 
     Raises:
-      ValueError: the settings do not fit each other, the dataset, the devices or the memory.
+      ValueError: the settings do not fit the dataset, the devices or the memory.
     """
-    config = config.checked()
     settings, key = config.training, keys.run_key(config.training.seed)
     protocol_check.check_options(config, key)
     parts = partition(config, dataset, key)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
-    local_batch = settings.batch_size // settings.workers
-    present = config.replace(workers=len(workers), batch_size=local_batch * len(workers))
+    present = config.of_workers(len(workers))
     programs, first = programs or Programs(dataset, group), group.local_workers(settings.workers)[0]
     program_for = functools.partial(programs, present, parts.updates_per_epoch)
     program = program_for()

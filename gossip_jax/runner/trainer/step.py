@@ -21,7 +21,7 @@ from gossip_jax._training import training
 from gossip_jax._training.absence import skip_inactive
 from gossip_jax._training.training import WorkerState
 from gossip_jax.protocols._outer import equal_starts
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import accumulation, layers, optimizer, usage
@@ -95,7 +95,7 @@ class Step:
       values: the names of the further values that the loss returns, sorted.
     """
 
-    config: Config
+    config: Resolved
     learner: Callable[[PyTree], Learner]
     updates_per_epoch: int
     usage: Usage = GRADIENTS_ONLY

@@ -14,7 +14,7 @@ from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
@@ -44,7 +44,7 @@ class _Trace(NamedTuple):
     calls: tuple[str, ...]
 
 
-def find(config: Config, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct) -> Usage:
+def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct) -> Usage:
     """Returns how to call the optimizer of a user's task, given the shapes of its parameters and loss.
 
     Raises:
@@ -106,7 +106,7 @@ def stand_ins(value: Array, calls: list[str] | None = None) -> Inputs:
 
 
 def _trace(
-    config: Config, updates_per_epoch: int, loss: jax.ShapeDtypeStruct, params: PyTree, usage: Usage
+    config: Resolved, updates_per_epoch: int, loss: jax.ShapeDtypeStruct, params: PyTree, usage: Usage
 ) -> _Trace:
     calls = list[str]()
 
@@ -128,7 +128,7 @@ def _trace(
 
 
 def _of_optimizer(
-    config: Config, usage: Usage, trace: Callable[[Usage], _Trace]
+    config: Resolved, usage: Usage, trace: Callable[[Usage], _Trace]
 ) -> tuple[Usage, _Trace]:
     """Gives the optimizer a schedule as such, or else its value, as `optax.inject_hyperparams` does."""
     may_skip = config.skips_steps or config["balance"] or config["participation"] < 1
@@ -183,7 +183,7 @@ def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before:
         )
 
 
-def _require_supported(config: Config, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
+def _require_supported(config: Resolved, updates_per_epoch: int, usage: Usage, params: PyTree) -> None:
     """Raises ValueError if the protocol or an option would change what the optimizer does."""
     protocol = flag("protocol", config["protocol"])
     if usage.accepted_by_wrapper is not None or usage.evaluated is not None:
@@ -240,7 +240,7 @@ def _reworded(what: str, remedy: str) -> Iterator[None]:
         raise ValueError(f"{what}: {reason}. {remedy}") from error
 
 
-def inside_wrapper(config: Config, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
+def inside_wrapper(config: Resolved, rate: optax.ScalarOrSchedule, params: PyTree) -> PyTree:
     """Returns the shapes of what the task's wrapper passes on, such as float32 master weights."""
     seen = list[PyTree]()
 
@@ -255,7 +255,7 @@ def inside_wrapper(config: Config, rate: optax.ScalarOrSchedule, params: PyTree)
     return seen[0]
 
 
-def _require_wrapper_fits(config: Config, state: PyTree, inner: PyTree, is_periodic: bool) -> None:
+def _require_wrapper_fits(config: Resolved, state: PyTree, inner: PyTree, is_periodic: bool) -> None:
     def has(is_wanted: Callable[[PyTree], bool]) -> bool:
         def is_inner(node: PyTree) -> bool:
             return jax.tree.structure(node) == jax.tree.structure(inner)

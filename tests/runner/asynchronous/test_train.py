@@ -15,9 +15,11 @@ from gossip_jax.runner import Config
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.timeline import timeline
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.config import resolve
+from gossip_jax.runner.trainer.setup import initial_progress
 from tests.runner.asynchronous import line
 from tests.support.commands import PATIENCE, wait_for
+from tests.support.trainer import set_up
 
 TASK = f"{Path(line.__file__)}:task"
 FLAGS = ("--asynchronous", "--task", TASK, "--workers", 2, "--batch-size", 8, "--p", 0.25)
@@ -82,7 +84,7 @@ def test_the_log_of_a_run_replays_to_its_replicas(tmp_path, monkeypatch):
     finished = runner.train(config=config.replace(out=out), quiet=True)
     assert finished.record.result.exchanges > 20
 
-    setup = set_up(config, config.checked().load())
+    setup = set_up(config)
     local = LocalTraining.of_setup(setup)
     workers = {f"worker-{i}": i for i in range(3)}
     states = {name: first_state(setup) for name in workers}
@@ -119,7 +121,7 @@ def test_wire_bits_reach_the_peers(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_learning_rate_follows_the_total_and_batches_the_workers_own_steps():
     config = Config(asynchronous=True, task=TASK, workers=2, batch_size=8, steps=100, warmup=10)
-    setup = set_up(config.replace(backend="vmap"), config.checked().load())
+    setup = set_up(config.replace(backend="vmap"), resolve(config).load())
     local = LocalTraining.of_setup(setup)
     batches = local.batches(1, 0)
     first_70 = [next(batches) for _ in range(70)]
@@ -179,7 +181,7 @@ def test_a_worker_that_diverges_stops_the_run(train_cli):
 )
 def test_settings_that_do_not_fit_are_refused_by_name(settings, named):
     with pytest.raises(ValueError, match=named):
-        Config(**settings).checked()
+        resolve(Config(**settings))
 
 
 def test_the_timeline_joins_each_snapshot_to_the_partners_correction():

@@ -16,7 +16,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli, runner
 from gossip_jax.runner import Config
-from gossip_jax.runner.config import from_stored, to_stored
+from gossip_jax.runner.config import from_stored, resolve, to_stored
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.starts import edited
 from gossip_jax.runner.sweep import table_file
@@ -54,7 +54,7 @@ def half(fraction=0.5):
 
 
 def got(setting="protocol", **settings):
-    return arguments.of(Config(**settings).checked())[setting]
+    return arguments.of(resolve(Config(**settings)))[setting]
 
 
 def rows(text):
@@ -84,14 +84,14 @@ def test_a_given_setting_reaches_the_factory_and_no_default_of_ours_does(setting
 def test_a_flag_reaches_the_factory_also_with_our_default_value():
     parsed = Config(protocol=mixing, nesterov=False)
     for flags, right in ((["--p", "1"], "True"), (["--no-nesterov"], "False")):
-        assert arguments.of(parsed.as_typed(flags).checked())["protocol"]["nesterov"] == right
+        assert arguments.of(resolve(parsed.as_typed(flags)))["protocol"]["nesterov"] == right
 
 
 @pytest.mark.parametrize("protocol", ["choco", "diloco", "sparse_loco", gj.diloco])
 def test_a_compressor_keeps_its_default_also_when_stored(protocol):
     assert got("compressor", protocol=protocol, compressor=half, fraction=0.2) == {"fraction": "0.2"}
-    config = Config(protocol=protocol, compressor=f"{HERE}:half").checked()
-    for one in (config, from_stored(to_stored(config)).checked()):
+    config = resolve(Config(protocol=protocol, compressor=f"{HERE}:half"))
+    for one in (config, resolve(from_stored(to_stored(config)))):
         assert one.protocol_options["compressor"].name == half().name
 
 
@@ -102,8 +102,8 @@ def test_a_compressor_without_a_default_gets_that_of_the_protocol():
 
 
 def test_a_run_of_release_0_6_keeps_what_its_factory_got():
-    stored = as_release_0_6_stored(Config(protocol=f"{HERE}:mixing", period=5).checked())
-    config = from_stored(stored).checked()
+    stored = as_release_0_6_stored(resolve(Config(protocol=f"{HERE}:mixing", period=5)))
+    config = resolve(from_stored(stored))
     assert arguments.of(config)["protocol"]["period"] == "3"
     assert to_stored(config) == stored
 
@@ -117,7 +117,7 @@ def test_only_a_numeric_default_keeps_the_runs_learning_rate_from_a_factory(defa
 
     rates, is_numeric = [], default.get("learning_rate") is not None
     protocol = functools.partial(factory, **default)
-    config = Config(protocol=protocol, learning_rate=0.25, warmup=warmup).checked()
+    config = resolve(Config(protocol=protocol, learning_rate=0.25, warmup=warmup))
     make_parts(config.compiled(), config.traced, 10)
     assert rates[-1] == (0.7 if is_numeric else 0.25)
     stored = dataclasses.replace(config["protocol_info"], keeps_learning_rate=False)  # as before 0.9.0
@@ -132,32 +132,30 @@ def test_a_factorys_key_follows_the_seed_also_in_init():
     def factory(key):
         return gj.Protocol(lambda params: key, lambda updates, state, *_, **__: (updates, state))
 
-    config = Config(protocol=factory, seed=2**31 + 1).checked()
+    config = resolve(Config(protocol=factory, seed=2**31 + 1))
     state = make_parts(config.compiled(), config.traced, 10)[1].init(None)
     assert state == gj.keys.run_key(2**31 + 1)
 
 
 @pytest.mark.parametrize("protocol", [server_sgd, Spec(factory=server_sgd)], ids=["plain", "spec"])
 def test_what_a_protocol_can_do_follows_from_it_with_or_without_a_spec(protocol):
-    config = Config(
-        protocol=protocol, participation=0.5, worker_weights="examples", overlap=1
-    ).checked()
+    config = resolve(Config(protocol=protocol, participation=0.5, worker_weights="examples", overlap=1))
     assert (config.sync_period, config.spec.needs_schedule) == (2, False)
     for name, value in {"drop_rate": 0.3, "pace": (1, 1, 1, 2), "on_nan": "isolate"}.items():
         with pytest.raises(ValueError, match=name.replace("_", "-")):
-            Config(protocol=protocol, **{name: value}).checked()
+            resolve(Config(protocol=protocol, **{name: value}))
 
 
 def test_a_protocol_that_acts_between_synchronisations_cannot_claim_to_sample():
     wrapped = Spec(factory=lambda: gj.Protocol(*gj.local_sgd(2)), can_overlap=True, can_sample=True)
     with pytest.raises(ValueError, match="--participation"):
-        Config(protocol=wrapped, participation=0.5).checked()
+        resolve(Config(protocol=wrapped, participation=0.5))
 
 
 @pytest.mark.parametrize("allows_dropout", [False, True])
 def test_dropout_gets_a_warning_unless_the_spec_allows_it(allows_dropout):
     config = Config(protocol=Spec(factory=mixing, allows_dropout=allows_dropout), drop_rate=0.1)
-    assert ("--drop-rate" in "".join(arguments.warnings(config.checked()))) != allows_dropout
+    assert ("--drop-rate" in "".join(arguments.warnings(resolve(config)))) != allows_dropout
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax.runner.config import Config, from_stored, optimizers, to_stored
+from gossip_jax.runner.config import Config, from_stored, optimizers, resolve, to_stored
 
 RANDOM = np.random.default_rng(0)
 LAYERS = (RANDOM.normal(size=(2, 4, 3)) * [[[1]], [[9]]]).astype(np.float32)
@@ -41,6 +41,6 @@ def test_muon_moves_a_weight_alike_whichever_axis_holds_its_outputs(is_stacked):
 
 
 def test_an_earlier_run_keeps_its_optimizer():
-    stored = to_stored(Config(optimizer="muon").checked())
+    stored = to_stored(resolve(Config(optimizer="muon")))
     assert stored.pop("layerwise") is True
-    assert from_stored(stored).checked()["layerwise"] is False
+    assert resolve(from_stored(stored))["layerwise"] is False

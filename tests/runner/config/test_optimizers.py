@@ -12,12 +12,13 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.runner.config import Config, completed, optimizers, typed
+from gossip_jax.runner.config import Config, completed, optimizers, resolve, typed
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.schedules.rounds import silent_round
+from tests.support.trainer import set_up
 
 PARAMS = {"weight": jnp.arange(1.0, 5.0).reshape(2, 2)}
 GRADS = {"weight": jnp.full((2, 2), 3.0)}
@@ -42,7 +43,7 @@ def moves(optimizer: Any, updates: int = 3) -> np.ndarray:
 
 def local(**settings: Any) -> Any:
     """The optimizer built from settings, with a protocol that does not communicate."""
-    config = Config(protocol="no_communication", workers=1, **settings).checked()
+    config = resolve(Config(protocol="no_communication", workers=1, **settings))
     return make_optimizer(config.compiled(), config.traced, updates_per_epoch=10)
 
 
@@ -61,7 +62,7 @@ def moves_in_axis(optimizer: Any, round: Any) -> jax.Array:
 @pytest.mark.slow
 def test_a_protocols_own_randomness_depends_on_the_seed():
     choice = {"protocol": "choco", "compressor": "random_k", "fraction": 0.5, "gamma": 0.5}
-    config = Config(**choice, workers=2).checked()
+    config = resolve(Config(**choice, workers=2))
 
     @jax.jit
     def first_update(seed: jax.Array) -> jax.Array:
@@ -79,9 +80,9 @@ def test_a_protocols_own_randomness_depends_on_the_seed():
 @pytest.mark.slow
 def test_slow_momentum_follows_a_decaying_learning_rate():
     settings = Config(protocol="slowmo", workers=1, period=2, learning_rate=0.1, tenth_after=(1,))
-    made = make_optimizer(settings.checked().compiled(), settings.checked().traced, updates_per_epoch=4)
+    made = make_optimizer(resolve(settings).compiled(), resolve(settings).traced, updates_per_epoch=4)
     rate = optax.piecewise_constant_schedule(0.1, {4: 0.1})
-    momentum = settings.checked().optimization.momentum
+    momentum = resolve(settings).optimization.momentum
     expected = gj.decentralise(
         optax.sgd(rate, momentum, nesterov=True), gj.slowmo(2, learning_rate=rate)
     )
@@ -112,7 +113,7 @@ def test_the_default_optimizer_is_sgd_with_nesterov_momentum():
     np.testing.assert_array_equal(
         moves(optimizers.make("sgd", (), 0.001, momentum=0.99)), moves(expected)
     )
-    assert Config().checked().optimization.optimizer == "sgd"
+    assert resolve(Config()).optimization.optimizer == "sgd"
 
 
 def test_arguments_reach_optax():
@@ -147,7 +148,7 @@ def test_every_optimizer_accepts_a_learning_rate_schedule(name):
 
 def test_a_state_initialised_from_the_learning_rate_uses_that_of_the_run():
     settings: dict[str, Any] = {"dataset": "quadratic", "protocol": "no_communication"}
-    programs = Programs(Config(**settings).load())
+    programs = Programs(resolve(Config(**settings)).load())
     for rate in (0.5, 0.25):
         config = Config(**settings, optimizer="rprop", learning_rate=rate, backend="vmap")
         state = initial_progress(set_up(config, programs._dataset, programs)).state
@@ -166,7 +167,7 @@ def test_the_learning_rate_warms_up_and_decays_to_a_tenth():
 
 @pytest.mark.slow
 def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
-    falls, stays = (Config(schedule=kind, epochs=3).checked() for kind in ("cosine", "constant"))
+    falls, stays = (resolve(Config(schedule=kind, epochs=3)) for kind in ("cosine", "constant"))
     assert falls.compiled().training.epochs == 3
     assert stays.compiled() == dataclasses.replace(stays, epochs=9).compiled()
     made = local(schedule="cosine", epochs=3)  # of ten steps each
@@ -203,7 +204,7 @@ def test_the_program_depends_on_the_run_length_only_with_a_decay_schedule():
 )
 def test_invalid_optimizer_settings_are_refused(settings, said):
     with pytest.raises(ValueError, match=said):
-        Config(**settings).checked()
+        resolve(Config(**settings))
 
 
 @pytest.mark.slow
@@ -221,7 +222,7 @@ def test_a_resumed_run_keeps_its_optimizer_and_cannot_extend_a_decay_schedule(sh
 
 
 def test_records_without_an_optimizer_default_to_sgd():
-    now = Config().checked().settings()
+    now = resolve(Config()).settings()
     names = ("optimizer", "optimizer_args", "schedule", "warmup", "clip")
     assert completed({key: value for key, value in now.items() if key not in names}) == now
 

@@ -8,6 +8,7 @@ from gossip_jax import runner
 from gossip_jax.cli import demo
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.tasks.custom import TaskInfo
 
 QG = "quasi_global_momentum"
@@ -31,19 +32,19 @@ TASK = {"task": "own.py:task", "task_info": _INFO}
     ],
 )
 def test_a_protocols_momentum_and_rate_are_a_pair_for_sgd(given, momentum, rate):
-    config = Config(**given).checked()
+    config = resolve(Config(**given))
     assert (config["momentum"], config["learning_rate"]) == (momentum, rate)
 
 
 def test_adam_adds_no_second_momentum_unless_it_is_given():
     config = Config(protocol=QG, dataset="text")
-    assert config.checked().checked()["optimizer_args"] == ("b1=0.0",)
-    assert config.replace(optimizer_args=("b1=0.5",)).checked()["optimizer_args"] == ("b1=0.5",)
+    assert resolve(resolve(config))["optimizer_args"] == ("b1=0.0",)
+    assert resolve(config.replace(optimizer_args=("b1=0.5",)))["optimizer_args"] == ("b1=0.5",)
 
 
 @pytest.mark.parametrize("given", [{"peers": "pairing"}, {"routes": "at_random"}])
 def test_a_protocol_that_needs_every_step_communicates_at_every_step(given):
-    assert Config(protocol="gradient_tracking", **given).checked()["p"] == 1
+    assert resolve(Config(protocol="gradient_tracking", **given))["p"] == 1
 
 
 @pytest.mark.slow

@@ -19,12 +19,15 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import (
     DEFAULTS,
     Config,
+    Resolved,
     TrainingConfig,
     completed,
     names_of,
     names_that_may_change,
+    resolve,
     typed,
 )
+from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.schedules import traffic
@@ -81,7 +84,7 @@ def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, m
         options=(moving_rate(0.5), communication_period()),
     )
     monkeypatch.setitem(SPECS, "patient", spec)
-    config = Config(protocol="patient", backend="vmap").checked()
+    config = resolve(Config(protocol="patient", backend="vmap"))
     often, seldom = (programs(dataclasses.replace(config, period=period), 9) for period in (1, 8))
     assert often is not seldom
     assert programs(dataclasses.replace(config, period=8, alpha=0.1), 9) is seldom  # α is traced
@@ -90,10 +93,10 @@ def test_a_protocol_with_a_static_period_is_compiled_for_each_period(programs, m
 
 
 def test_the_compiled_config_holds_only_settings_that_affect_the_program(programs):
-    config = Config(p=0.5, seed=3, alpha=0.1, period=8, backend="vmap")
-    assert config.compiled() == Config(backend="vmap")
+    config = Resolved(p=0.5, seed=3, alpha=0.1, period=8, backend="vmap")
+    assert config.compiled() == Resolved(backend="vmap")
     easgd = dataclasses.replace(config, protocol="elastic_averaging")
-    assert easgd.compiled() == Config(backend="vmap", protocol="elastic_averaging", period=8)
+    assert easgd.compiled() == Resolved(backend="vmap", protocol="elastic_averaging", period=8)
 
 
 def test_protocols_that_need_all_workers_refuse_dropout_and_nan_recovery():
@@ -102,14 +105,14 @@ def test_protocols_that_need_all_workers_refuse_dropout_and_nan_recovery():
             config = dataclasses.replace(config, protocol=name)
             if not spec.tolerates_dropout:
                 with pytest.raises(ValueError, match=name):
-                    config.checked()
+                    resolve(config)
             else:
-                config.checked()
+                resolve(config)
 
 
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
 def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(spec):
-    config = Config(protocol=spec.name).checked()
+    config = resolve(Config(protocol=spec.name))
     for option in spec.options:
         assert option.name in names_of("protocol")
         assert config[option.name] == option.default_for(config.training.workers)
@@ -147,7 +150,7 @@ def test_settings_are_given_flat_or_in_groups():
 )
 def test_unused_settings_are_detected(given, unused):
     config = Config(**given)
-    assert config.checked().without_effect(config) == unused
+    assert resolve(config).without_effect(config) == unused
 
 
 @pytest.mark.parametrize(
@@ -200,7 +203,7 @@ RING = gj.graphs.ring(4)
     ids=str,
 )
 def test_the_rounds_of_a_run_follow_its_settings(given, draw):
-    config = Config(protocol="dpsgd", p=0.5, period=3, batch_size=120, **given).checked()
+    config = resolve(Config(protocol="dpsgd", p=0.5, period=3, batch_size=120, **given))
     assert config.draw.graph == draw.graph
     jax.tree.map(np.testing.assert_array_equal, drawn(config.draw, 30), drawn(draw, 30))
 
@@ -208,11 +211,11 @@ def test_the_rounds_of_a_run_follow_its_settings(given, draw):
 BEFORE_DEVICES = """
 import jax
 from experiments import tables
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.optimizers import OPTIMIZERS
 tables.load_all()
 for name in OPTIMIZERS:
-    Config(optimizer=name).checked()
+    resolve(Config(optimizer=name))
 jax.config.update("jax_num_cpu_devices", 3)
 assert len(jax.devices("cpu")) == 3
 """
@@ -228,6 +231,6 @@ def test_settings_are_checked_before_jax_initialises_its_devices():
 
 
 def test_wire_bits_are_refused_with_a_protocol_that_would_ignore_them():
-    Config(protocol="elastic_gossip", wire_bits=4).checked().require_effect()
+    require_effect(resolve(Config(protocol="elastic_gossip", wire_bits=4)))
     with pytest.raises(ValueError, match="--wire-bits must be left out with diloco"):
-        Config(protocol="diloco", wire_bits=4).checked().require_effect()
+        require_effect(resolve(Config(protocol="diloco", wire_bits=4)))

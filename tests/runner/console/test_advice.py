@@ -14,8 +14,8 @@ from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.schedules.rounds import initiated
+from tests.support.trainer import set_up
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
 pytestmark = pytest.mark.usefixtures("compiled_once")

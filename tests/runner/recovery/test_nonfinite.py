@@ -19,7 +19,7 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax._training import health, training
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.console.display import EpochProgress
 from gossip_jax.runner.run.run import Run
@@ -33,10 +33,11 @@ from gossip_jax.runner.trainer import loop, program
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at
+from tests.support.trainer import set_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
@@ -417,10 +418,10 @@ def test_a_healthy_run_has_no_checks_in_its_program(digits, monkeypatch):
     nonfinite.watched_epoch(setup, initial_progress(setup))
     plain, watched = (opcodes(one.programs["steps"]) for one in setup.program.steps.values())
 
-    task = program.make_learner(CONFIG.checked(), digits)
+    task = program.make_learner(resolve(CONFIG), digits)
 
     def epoch(state: Any, shard: Any, rounds: Any, key: Any, traced: Any) -> Any:
-        optimizer = make_optimizer(CONFIG.checked(), traced, setup.updates_per_epoch)
+        optimizer = make_optimizer(resolve(CONFIG), traced, setup.updates_per_epoch)
         return training.train_epoch(task.loss, optimizer, 32)(state, shard, rounds, key)
 
     placed: Any = setup.program.placement.map(epoch, (0, 0, None, None, None), donate_argnums=(0,))
@@ -468,8 +469,8 @@ def test_a_worker_takes_only_the_steps_of_its_pace(poison, digits, tmp_path):
 def test_drop_rate_and_isolation_are_not_for_protocols_that_need_all_workers():
     for protocol in ("all_reduce", "elastic_averaging", "gradient_tracking"):
         with pytest.raises(ValueError, match=f"--drop-rate must be 0 with {protocol}; got 0.1"):
-            Config(protocol=protocol, drop_rate=0.1).checked()
+            resolve(Config(protocol=protocol, drop_rate=0.1))
         with pytest.raises(ValueError, match=f"--pace must be left out with {protocol}; got"):
-            Config(protocol=protocol, pace=(1, 1, 1, 2)).checked()
+            resolve(Config(protocol=protocol, pace=(1, 1, 1, 2)))
         with pytest.raises(ValueError, match=f"--on-nan must be stop or continue with {protocol}"):
-            Config(protocol=protocol, on_nan="isolate").checked()
+            resolve(Config(protocol=protocol, on_nan="isolate"))

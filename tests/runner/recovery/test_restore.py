@@ -14,15 +14,15 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.trainer.options.exchange_state import InFlight
 from gossip_jax.runner.trainer.options.shares import Shares
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.trainer.state import EpochLoss
 from gossip_jax.runner.util.position import Position
+from tests.support.trainer import set_up
 
 
 @pytest.fixture(scope="module")
 def setup():
     config = Config(dataset="quadratic", workers=2, backend="vmap")
-    return set_up(config, config.load())
+    return set_up(config)
 
 
 @pytest.fixture

@@ -11,15 +11,16 @@ import gossip_jax as gj
 from gossip_jax import mixing
 from gossip_jax._training import absence, training
 from gossip_jax.protocols._pushing import PushState
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.schedules import make_graph
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.setup import count_traffic, initial_progress, set_up
+from gossip_jax.runner.trainer.setup import count_traffic, initial_progress
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import initiated
 from tests.support.cases import of_type
+from tests.support.trainer import set_up
 
 pytestmark = pytest.mark.usefixtures("shallow_mlp")
 
@@ -80,7 +81,7 @@ def digits():
 )
 def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits):
     """The replicas of all others, after an epoch of four and two of three workers."""
-    config = Config(width=8, epochs=3, backend="vmap", **settings).checked()
+    config = resolve(Config(width=8, epochs=3, backend="vmap", **settings))
     programs = Programs(digits)
     whole = set_up(config, digits, programs)
     (first, _) = next(loop.epochs_of_one(whole, initial_progress(whole)))
@@ -120,7 +121,7 @@ def test_a_run_without_a_worker_is_one_in_which_it_is_isolated(settings, digits)
 def test_an_outer_step_protocol_continues_like_a_run_that_has_only_the_survivors(protocol, digits):
     """The third of three workers is lost in the middle of a period."""
     settings = {"protocol": protocol, "period": 8, "width": 8, "epochs": 2, "backend": "vmap"}
-    config = Config(workers=3, batch_size=96, **settings).checked()
+    config = resolve(Config(workers=3, batch_size=96, **settings))
     assert config.spec.survives_process_loss
     three, survivors = (set_up(config, digits, workers=these) for these in ([0, 1, 2], [0, 1]))
     assert three.updates_per_epoch % 8

@@ -8,7 +8,7 @@ import pytest
 
 from gossip_jax import place
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import provenance, records
 from gossip_jax.runner.storage.migrations.starts import is_outdated
 
@@ -16,7 +16,7 @@ RESULTS = Path(__file__).parents[3] / "results"
 
 
 def settings(**given):
-    return Config(**given).checked().settings()
+    return resolve(Config(**given)).settings()
 
 
 def test_the_xla_flags_are_recorded(monkeypatch):

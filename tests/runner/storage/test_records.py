@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Config, completed, resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
@@ -25,7 +25,7 @@ def of_workers(mean: float, low: float, high: float) -> dict[str, float]:
 
 
 def record(**changes: Any) -> Record:
-    config = dataclasses.replace(Config(halve_after=(1, 2)), **changes).checked()
+    config = resolve(dataclasses.replace(Config(halve_after=(1, 2)), **changes))
     metrics = [
         EpochMetrics(1, 9, 2.25, of_workers(0.5, 0.25, 0.75), 0.1, 3, 1e6 / 3, 0.5),
         EpochMetrics(2, 18, NAN, of_workers(0.1, 0.1, 0.1), NAN, 6, 2e6 / 3, 1.0),
@@ -192,7 +192,7 @@ def test_a_record_from_before_a_setting_existed_is_refused(path):
 @pytest.mark.parametrize("kept", [{}, {"gamma": None}])
 def test_options_may_be_added_and_removed(kept):
     """A new option gets its default, also if the record held it, unset, for another protocol."""
-    settings = Config(protocol="choco", peers="graph").checked().settings()
+    settings = resolve(Config(protocol="choco", peers="graph")).settings()
     without = {name: value for name, value in settings.items() if name != "gamma"}
     gone: dict[str, Any] = {"patience": None, "is_slow": False}
     assert completed(without | kept | gone) == settings

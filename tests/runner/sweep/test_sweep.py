@@ -32,10 +32,11 @@ from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support.commands import wait_for
+from tests.support.trainer import set_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch", "shallow_mlp")]
 

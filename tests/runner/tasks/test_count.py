@@ -10,13 +10,14 @@ import optax
 import pytest
 
 from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.trainer import accumulation, scoring
 from gossip_jax.runner.trainer.program import make_learner
-from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.trainer.steps import workload
 from tests.runner.test_own_task import SMALL, trained_params
 from tests.support import regression
+from tests.support.trainer import set_up
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(40, 5)).astype(np.float32)
@@ -88,7 +89,7 @@ def one_step_epochs(present=None, **settings):
     task = dataclasses.replace(TASK, data=Dataset(Rows(), TASK.data.test, validation=TASK.data.test))
     config = SMALL.replace(task="task", task_object=task, protocol="all_reduce", batch_size=16)
     config = config.replace(**{"steps": 3, "eval_every": 1, "workers": 4} | settings)
-    setup = set_up(config, config.load(), workers=present)
+    setup = set_up(config, workers=present)
     progress, metrics = regression.trained(setup)
     return progress.state.params[0], metrics.training_loss
 
@@ -116,7 +117,7 @@ def test_workers_that_average_gradients_equal_one_worker_on_their_batches(
 
 @pytest.mark.slow
 def test_a_run_of_an_earlier_release_keeps_equal_weights():
-    stored = to_stored(SMALL.replace(task="task", task_object=TASK).checked())
+    stored = to_stored(resolve(SMALL.replace(task="task", task_object=TASK)))
     del stored["plain_task"]
     _, found = one_step_epochs(plain_task=from_stored(stored)["plain_task"], steps=1)
     parts = zip(X[4:16].reshape(3, -1), MASK[4:16].reshape(3, -1), strict=True)

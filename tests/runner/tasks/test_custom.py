@@ -12,10 +12,11 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks.loading import Source
-from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from tests.runner.test_own_task import LINE, SMALL, X, Y, trained_params
+from tests.support.trainer import set_up as set_up_run
 
 # The gradient is always 1, so the weight is minus the sum of the learning rates.
 SLOPE = Task(
@@ -51,12 +52,12 @@ def test_a_task_brings_its_own_optimizer_and_schedule(parts, settings, moved):
 
 def test_flags_that_a_tasks_own_optimizer_replaces_are_reported_also_without_the_task():
     given = with_task(dataclasses.replace(SLOPE, optimizer=optax.sgd(1.0)), learning_rate=0.1, p=None)
-    stored = from_stored(to_stored(given.checked())).checked()
+    stored = resolve(from_stored(to_stored(resolve(given))))
     assert "learning_rate" in stored.without_effect(given)
     with pytest.raises(ValueError, match="--optimizer must be left out"):
-        given.replace(optimizer="adamw").checked()
+        resolve(given.replace(optimizer="adamw"))
     with pytest.raises(ValueError, match="none of its own"):
-        with_task(SLOPE, schedule="task").checked()
+        resolve(with_task(SLOPE, schedule="task"))
 
 
 @pytest.mark.slow
@@ -74,7 +75,7 @@ def test_a_run_with_its_own_optimizer_resumes_exactly_and_only_on_the_same_array
 def test_the_checksum_follows_the_values_of_every_split_but_not_their_memory_layout():
     def checksum(*splits, **more):
         task = dataclasses.replace(SLOPE, data=Dataset(*splits, **more))
-        return with_task(task).checked().load().about["sha256"]
+        return resolve(with_task(task)).load().about["sha256"]
 
     assert checksum(X, X) == checksum(np.asfortranarray(X), jnp.asarray(X))
     others = checksum(X[::-1], X), checksum(X, X[1:]), checksum(X, X, validation=X)
@@ -88,8 +89,8 @@ def test_frozen_parameters_may_be_arrays_of_another_library():
         def __array__(self, dtype=None, copy=None):
             return X
 
-    config = with_task(dataclasses.replace(SLOPE, frozen=lambda: {"base": Tensor()})).checked()
-    np.testing.assert_array_equal(set_up_run(config, config.load()).program.frozen["base"], X)
+    config = resolve(with_task(dataclasses.replace(SLOPE, frozen=lambda: {"base": Tensor()})))
+    np.testing.assert_array_equal(set_up_run(config).program.frozen["base"], X)
 
 
 def with_state(change):
@@ -143,8 +144,8 @@ def looping(weight, batch):
 )
 def test_a_mistake_is_named_in_one_line_before_training(parts, message):
     def set_up():
-        config = with_task(dataclasses.replace(SLOPE, **parts)).checked()
-        set_up_run(config, config.load())
+        config = resolve(with_task(dataclasses.replace(SLOPE, **parts)))
+        set_up_run(config)
 
     with pytest.raises(ValueError, match=message) as raised:
         set_up()

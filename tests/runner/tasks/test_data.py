@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets
@@ -139,7 +139,7 @@ def test_a_dataset_that_is_missing_says_how_to_get_it(name, tmp_path):
     ],
 )
 def test_an_unknown_dataset_is_refused_when_it_is_loaded(dataset, message):
-    config = Config(dataset=dataset).checked()
+    config = resolve(Config(dataset=dataset))
     with pytest.raises(ValueError, match=f"{dataset}.*{message}"):
         config.load()
 
@@ -155,14 +155,15 @@ def test_an_unknown_dataset_is_refused_when_it_is_loaded(dataset, message):
 )
 def test_data_settings_that_a_dataset_ignores_are_reported(dataset, without_effect):
     given = Config(dataset=dataset, data_dir="somewhere", image_size=8)
-    assert given.checked().without_effect(given) == without_effect
+    assert resolve(given).without_effect(given) == without_effect
 
 
 @pytest.mark.slow
 def test_training_on_digits_and_text_imports_no_optional_package():
     program = (
         "import sys, gossip_jax.cli.train, gossip_jax.cli.demo; from gossip_jax.runner import Config\n"
-        "Config().load(), Config(dataset='text').load()\n"
+        "from gossip_jax.runner.config import resolve\n"
+        "resolve(Config()).load(), resolve(Config(dataset='text')).load()\n"
         "assert not {'tensorflow_datasets', 'sklearn'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", program], check=True)

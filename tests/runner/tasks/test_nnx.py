@@ -12,6 +12,7 @@ from flax import nnx
 from safetensors.numpy import load_file
 
 from gossip_jax import runner
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer.identity import Identity
 from tests.support.commands import ROOT
 
@@ -158,7 +159,7 @@ def test_the_identity_of_a_task_follows_its_model_and_not_its_use():
         return from_nnx(lambda rngs: nnx.Linear(4, width, rngs=rngs))
 
     def parts(task):
-        config = runner.Config(task="task", task_object=task, batch_size=8).checked()
+        config = resolve(runner.Config(task="task", task_object=task, batch_size=8))
         return Identity(config, config.load(), config.task.frozen).parts(2)
 
     used = of_width(4)

@@ -13,7 +13,7 @@ import pytest
 import tensorflow_datasets as tfds
 from PIL import Image
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.tasks.images import arrays, datasets, folder
 from gossip_jax.runner.util import cache
@@ -33,7 +33,7 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 
 def load(dataset, **settings):
-    return Config(dataset=dataset, **settings).checked().load()
+    return resolve(Config(dataset=dataset, **settings)).load()
 
 
 def save(x=GREY, y=LABELS, writer=np.savez, **changes):
@@ -108,7 +108,7 @@ def test_features_of_different_scales_are_standardised_one_by_one(rng):
     np.testing.assert_allclose(normalised.mean(axis=0).ravel(), 0, atol=1e-6)
     np.testing.assert_allclose(normalised.std(axis=0).ravel(), [1, 1, 1, 0], atol=1e-6)
     with pytest.raises(ValueError, match="--augment needs images"):
-        Config(dataset="a.npz").task.make(found, model="mlp", width=8, augment=True)
+        resolve(Config(dataset="a.npz")).task.make(found, model="mlp", width=8, augment=True)
 
 
 def test_floats_that_are_no_bytes_keep_their_values(rng):
@@ -347,16 +347,16 @@ def test_a_missing_extra_is_named_with_its_install_line(monkeypatch):
 
 
 def test_a_relative_path_is_found_from_another_directory(monkeypatch):
-    settings = to_stored(Config(dataset=save()).checked())
+    settings = to_stored(resolve(Config(dataset=save())))
     Path("elsewhere").mkdir()
     monkeypatch.chdir("elsewhere")
     save(COLOUR)
-    assert_holds(from_stored(settings).checked().load(), GREY)
+    assert_holds(resolve(from_stored(settings)).load(), GREY)
 
 
 @pytest.mark.parametrize("dataset", ["/a b/c|d.npz", "..", "plants/small:1.0.0", "x" * 300])
 def test_the_name_of_a_task_is_one_safe_folder_name(dataset):
-    name = Config(dataset=dataset).checked().task.name
+    name = resolve(Config(dataset=dataset)).task.name
     assert name.replace(".", "").replace("_", "").isalnum()
     assert len(name) <= 50
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import tensorflow_datasets
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks import transfer
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets, published
@@ -39,7 +39,7 @@ def test_a_dataset_is_fetched_only_on_request_and_only_once(
     name, mirror, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setattr(progress, "_INTERVAL", 0.0)
-    config = Config(dataset=name, data_dir=tmp_path / "new" / "data")
+    config = resolve(Config(dataset=name, data_dir=tmp_path / "new" / "data"))
     with pytest.raises(ValueError, match="--download"):
         config.load()
     assert not mirror.requested
@@ -203,7 +203,7 @@ def test_simultaneous_downloads_leave_one_whole_file(mirror, tmp_path):
 def test_the_flag_is_reported_where_it_has_no_effect():
     for dataset, without_effect in (("digits", ["download"]), ("a.npz", ["download"]), ("mnist", [])):
         given = Config(dataset=dataset, download=True)
-        assert given.checked().without_effect(given) == without_effect
+        assert resolve(given).without_effect(given) == without_effect
 
 
 @pytest.mark.slow

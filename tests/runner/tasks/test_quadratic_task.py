@@ -3,11 +3,12 @@
 import numpy as np
 import pytest
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks import quadratic
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support.trainer import set_up
 
 pytestmark = pytest.mark.usefixtures("compiled_once")
 DATASET = quadratic.load(None)
@@ -17,7 +18,7 @@ WHOLE = {"dataset": "quadratic", "batch_size": 1024, "backend": "vmap", "momentu
 def distances(**settings) -> np.ndarray:
     """How far each worker ends from the optimum, when all train on the whole of their shards."""
     usual = {"learning_rate": 0.3, "epochs": 400, "validate_every": 100}
-    config = Config(**(WHOLE | usual | settings)).checked()
+    config = resolve(Config(**(WHOLE | usual | settings)))
     setup = set_up(config, DATASET)
     *_, (progress, _) = loop.epochs_of_one(setup, initial_progress(setup))
     return np.array(evaluation.result(setup, progress).scores["worker_distance"])

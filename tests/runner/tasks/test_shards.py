@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Config, completed, resolve
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.setup import set_up as set_up_run
+from tests.support.trainer import set_up as set_up_run
 
 DIGITS = datasets.load("digits")
 KEY = keys.run_key(0)
@@ -122,7 +122,7 @@ def test_a_run_keeps_the_label_counts_of_its_workers_and_plots_them(train_cli):
 
 
 def test_older_records_have_iid_shards():
-    now = Config().checked().settings()
+    now = resolve(Config()).settings()
     before = {key: value for key, value in now.items() if key not in ("shards", "dirichlet_alpha")}
     assert completed(before) == now
 
@@ -136,11 +136,11 @@ def test_older_records_have_iid_shards():
 )
 def test_an_invalid_dirichlet_alpha_is_refused(settings, said):
     with pytest.raises(ValueError, match=said):
-        Config(shards="dirichlet", **settings).checked()
+        resolve(Config(shards="dirichlet", **settings))
 
 
 def test_examples_without_labels_are_divided_at_random_only(monkeypatch):
     monkeypatch.setitem(TASKS, "digits", dataclasses.replace(TASKS["digits"], labels=None))
-    Config().checked()
+    resolve(Config())
     with pytest.raises(ValueError, match="--shards must be iid with --dataset digits; got by_label"):
-        Config(shards="by_label").checked()
+        resolve(Config(shards="by_label"))

@@ -16,16 +16,17 @@ import pytest
 import tensorflow_datasets as tfds
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.stored import from_stored, to_stored
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
 from gossip_jax.runner.tasks.text.transformer import Transformer
-from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import memory
 from tests.support.prepared import write_tfds
+from tests.support.trainer import set_up
 
 LETTERS = b"abcdefghijklmnopqrstuvwxyz" * 2_000
 ALPHABET = corpus.from_bytes("alphabet", LETTERS)
@@ -64,7 +65,7 @@ def test_windows_are_distinct_pieces_of_the_text():
 @pytest.mark.parametrize(("size", "share"), [(12_000, 0.85), (300_000, 0.89), (6_000_000, 0.95)])
 def test_a_users_text_is_used_whole(size, share, tmp_path):
     (tmp_path / "a.txt").write_bytes(b"abcdefghi\n" * (size // 10))
-    found = Config(dataset="text", text_file=tmp_path / "a.txt", context=16).checked().load()
+    found = resolve(Config(dataset="text", text_file=tmp_path / "a.txt", context=16)).load()
     assert len(found.train.text) * 16 > share * size
 
 
@@ -88,7 +89,7 @@ def test_a_text_that_does_not_fit_is_refused_before_its_end(name, tmp_path, monk
     (tmp_path / name).write_bytes(gzip.compress(content, 1)[:-9] if name == "a.gz" else content)
     monkeypatch.setattr(memory, "host_limit", lambda: 10**6)
     with pytest.raises(ValueError, match=r"fit in memory; --text-bytes \d+ trains"):
-        Config(dataset="text", text_file=tmp_path / name).checked().load()
+        resolve(Config(dataset="text", text_file=tmp_path / name)).load()
 
 
 def test_a_part_of_a_text_is_spread_over_all_of_it():
@@ -126,7 +127,8 @@ NUMBERED = "".join(f"línea {number}\n" for number in range(30_000)).encode()
 
 
 def load(path, **settings):
-    return Config(dataset="text", text_file=path, text_bytes=20_000, context=16, **settings).load()
+    config = Config(dataset="text", text_file=path, text_bytes=20_000, context=16, **settings)
+    return resolve(config).load()
 
 
 def test_a_plain_text_gives_the_windows_of_version_0_2_0(tmp_path):
@@ -179,7 +181,7 @@ def test_more_text_than_fits_in_memory_is_refused():
 def test_a_run_of_version_0_2_0_keeps_the_bytes_of_its_file(tmp_path):
     content = NUMBERED.replace(b"\n", b"\r\n")
     (tmp_path / "a.txt").write_bytes(content)
-    settings = to_stored(Config(dataset="text", text_file=tmp_path / "a.txt").checked())
+    settings = to_stored(resolve(Config(dataset="text", text_file=tmp_path / "a.txt")))
     assert from_stored(settings).load().about["sha256"] == hashlib.sha256(NUMBERED).hexdigest()
     del settings["text_encoding"], settings["text_field"]
     assert from_stored(settings).load().about["sha256"] == hashlib.sha256(content).hexdigest()
@@ -187,9 +189,9 @@ def test_a_run_of_version_0_2_0_keeps_the_bytes_of_its_file(tmp_path):
 
 def test_a_relative_text_file_is_found_from_another_directory(file, monkeypatch):
     monkeypatch.chdir(file.parent)
-    settings = to_stored(Config(dataset="text", text_file=file.name).checked())
+    settings = to_stored(resolve(Config(dataset="text", text_file=file.name)))
     monkeypatch.chdir(file.parent.parent)
-    assert from_stored(settings).checked().load().about["bytes"] == len(LETTERS)
+    assert resolve(from_stored(settings)).load().about["bytes"] == len(LETTERS)
 
 
 def test_a_text_that_is_too_short_is_refused():
@@ -201,9 +203,9 @@ def test_a_text_that_is_too_short_is_refused():
 
 def test_a_missing_file_is_named(tmp_path):
     with pytest.raises(OSError, match=r"the text cannot be read: .*none\.txt: No such file"):
-        Config(dataset="text", text_file=tmp_path / "none.txt").load()
+        resolve(Config(dataset="text", text_file=tmp_path / "none.txt")).load()
     with pytest.raises(ValueError, match="--text-file must be left out with --dataset digits"):
-        Config(text_file=Path("a.txt")).checked()
+        resolve(Config(text_file=Path("a.txt")))
 
 
 @pytest.mark.slow
@@ -262,7 +264,7 @@ def test_a_run_learns_the_alphabet_and_resumes_only_with_the_same_text(optimised
 def test_validation_and_test_use_their_own_windows(file):
     """Validation data chooses settings, so it must differ from the test data."""
     config = Config(dataset="text", text_file=file, context=16, features=32, backend="vmap")
-    dataset = config.load()
+    dataset = resolve(config).load()
     setup = set_up(config, dataset)
     assert setup.validation is dataset.validation
     assert setup.test is dataset.test
@@ -285,7 +287,7 @@ def test_unprintable_bytes_are_shown_as_question_marks():
 def test_a_run_of_0_3_continues_on_the_bytes_that_it_read_then(tmp_path):
     content = b"id,text\n" + b"".join(b"%d,the replicas come together\n" % row for row in range(3000))
     (tmp_path / "data.csv").write_bytes(content)
-    table = Config(dataset="text", text_file=tmp_path / "data.csv", context=16).checked()
+    table = resolve(Config(dataset="text", text_file=tmp_path / "data.csv", context=16))
     stored = to_stored(table)
     assert from_stored(stored).load().about["sha256"] != hashlib.sha256(content).hexdigest()
     del stored["legacy_reader"]

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 
 from gossip_jax._training import metrics
-from gossip_jax.runner.config import Config, completed
+from gossip_jax.runner.config import Config, completed, resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import classification, datasets
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.setup import set_up as set_up_run
 from gossip_jax.runner.trainer.state import Progress
+from tests.support.trainer import set_up as set_up_run
 
 
 class Normed(nn.Module):
@@ -79,7 +79,7 @@ def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean
 
 
 def test_the_default_is_the_mean_except_in_earlier_records_and_in_the_thesis():
-    settings = Config().checked().settings()
+    settings = resolve(Config()).settings()
     assert settings.pop("aggregate_statistics") == "mean"
     assert completed(settings)["aggregate_statistics"] == "rank0"
     (row, *_) = table_file.read(Path("thesis:cifar10_protocols")).rows
@@ -87,7 +87,7 @@ def test_the_default_is_the_mean_except_in_earlier_records_and_in_the_thesis():
 
 
 def test_a_record_with_other_statistics_belongs_to_another_run(tmp_path):
-    settings = Config().checked().settings()
-    other = Config(aggregate_statistics="rank0").checked().settings()
+    settings = resolve(Config()).settings()
+    other = resolve(Config(aggregate_statistics="rank0")).settings()
     with pytest.raises(ValueError, match="aggregate_statistics 'mean' there, 'rank0' here"):
         records.require_equal(tmp_path, settings, other)

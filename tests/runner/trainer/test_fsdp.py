@@ -6,8 +6,10 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner import Config, Dataset, Task, train
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer import fsdp
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support.trainer import set_up
 
 X = np.random.default_rng(0).normal(size=(80, 6)).astype(np.float32)
 TASK = Task(
@@ -43,8 +45,8 @@ def test_a_sharded_run_that_is_resumed_equals_an_unsharded_one(tmp_path, protoco
 
 @pytest.mark.slow
 def test_each_device_holds_one_shard_of_state_and_frozen_weights():
-    config = SETTINGS.replace(task="task", task_object=TASK, devices_per_worker=4).checked()
-    setup = set_up(config, config.load())
+    config = resolve(SETTINGS.replace(task="task", task_object=TASK, devices_per_worker=4))
+    setup = set_up(config)
     matrices = [leaf for leaf in jax.tree.leaves(initial_progress(setup).state) if leaf.ndim == 3]
     assert len(matrices) == 3  # the parameter and Adam's moments
     assert {leaf.addressable_data(0).shape for leaf in matrices} == {(1, 2, 3)}
@@ -58,6 +60,6 @@ def test_settings_that_do_not_fit_are_refused():
     with pytest.raises(ValueError, match="needs 16 devices"):
         fsdp.place(2, 8)
     with pytest.raises(ValueError, match="--devices-per-worker must be a divisor"):
-        SETTINGS.replace(devices_per_worker=3).checked()
+        resolve(SETTINGS.replace(devices_per_worker=3))
     with pytest.raises(ValueError, match="--backend must be auto or shard_map"):
-        SETTINGS.replace(devices_per_worker=2, backend="vmap").checked()
+        resolve(SETTINGS.replace(devices_per_worker=2, backend="vmap"))

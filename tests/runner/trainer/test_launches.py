@@ -15,6 +15,7 @@ from gossip_jax import runner
 from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer import capacity, evaluation, loop
 from gossip_jax.runner.trainer.inputs import batches, resident
 from gossip_jax.runner.trainer.loop import Hooks, Loop
@@ -297,4 +298,4 @@ def test_a_setting_that_cannot_take_effect_is_named():
 @pytest.mark.parametrize("value", [0, -1, 2.5, True, "all", 2**31])
 def test_a_bad_number_of_steps_is_refused(value):
     with pytest.raises(ValueError, match="--steps-per-launch must be auto, or a whole number"):
-        runner.Config(steps_per_launch=value).checked()
+        resolve(runner.Config(steps_per_launch=value))

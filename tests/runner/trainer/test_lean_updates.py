@@ -14,14 +14,15 @@ import gossip_jax as gj
 from experiments.bench import steps
 from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.profiling import profile
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.hlo import turns
+from tests.support.trainer import set_up
 
 WIDTH, WORKERS = 416, 4  # a unique width, which gives a state above 4 MiB
 
@@ -122,7 +123,7 @@ def named() -> Iterator[None]:
     ],
 )
 def test_a_profile_names_steps_and_exchanges(settings, exchange, tmp_path):
-    setup = set_up(Config(width=16, **settings).checked(), datasets.load("digits"))
+    setup = set_up(resolve(Config(width=16, **settings)), datasets.load("digits"))
     profile(setup, tmp_path)
     (path,) = tmp_path.rglob("perfetto_trace.json.gz")
     events = json.loads(gzip.decompress(path.read_bytes()))["traceEvents"]

@@ -14,17 +14,18 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.trainer import capacity, evaluation, loop
 from gossip_jax.runner.trainer.loop import Loop
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.util import memory
 from tests.support import regression
+from tests.support.trainer import set_up
 
 
 def small_run(**settings):
-    config = Config(workers=2, backend="vmap", width=8, **settings).checked()
-    return set_up(config, config.load())
+    config = resolve(Config(workers=2, backend="vmap", width=8, **settings))
+    return set_up(config)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax.runner import Dataset, Task
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import loop, plan
 from gossip_jax.runner.trainer.options.balance import Balancer, why_waiting
@@ -114,7 +115,7 @@ def test_late_exchanges_in_four_bits_keep_the_sum_and_shrink_the_distance():
 )
 def test_settings_that_do_not_fit_are_refused(settings, message):
     with pytest.raises(ValueError, match=message):
-        configured(**settings).checked()
+        resolve(configured(**settings))
 
 
 def test_a_delay_that_is_too_long_for_the_outer_momentum_is_warned_of():
@@ -128,7 +129,7 @@ def test_a_delay_that_is_too_long_for_the_outer_momentum_is_warned_of():
 
 
 def two_machines(**settings):
-    config = configured(workers=2, protocol="local_sgd", period=20, **settings).checked()
+    config = resolve(configured(workers=2, protocol="local_sgd", period=20, **settings))
     group = SimpleNamespace(size=2, hosts={0: "a", 1: "b"})
     return SimpleNamespace(config=config, workers=(0, 1), group=group, rank_of=lambda worker: worker)
 

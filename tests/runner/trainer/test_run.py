@@ -16,7 +16,7 @@ import gossip_jax as gj
 from experiments import tables
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.config import Config, ProtocolName
+from gossip_jax.runner.config import Config, ProtocolName, resolve
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import data
@@ -27,8 +27,9 @@ from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.fabricated import accuracy_of
+from tests.support.trainer import set_up
 
 SMALL = Config(width=16, epochs=2, backend="vmap")
 pytestmark = pytest.mark.usefixtures("compiled_once", "shallow_mlp")
@@ -234,9 +235,11 @@ def test_the_variant_and_the_peer_rule_reach_the_protocol(first, second, digits)
     ],
 )
 def test_the_learning_rate_decays_after_the_given_epochs(falls, expected):
-    config = dataclasses.replace(
-        SMALL, protocol="no_communication", learning_rate=1.0, momentum=0.0, **falls
-    ).checked()
+    config = resolve(
+        dataclasses.replace(
+            SMALL, protocol="no_communication", learning_rate=1.0, momentum=0.0, **falls
+        )
+    )
     with jax.numpy_dtype_promotion("standard"):  # which optax's schedule needs
         optimizer = make_optimizer(config, config.traced, updates_per_epoch=2)
         params = jnp.zeros(())
@@ -340,7 +343,7 @@ def test_the_next_batches_are_read_during_an_epoch_and_their_error_waits_for_its
         loss=lambda x, batch: ((x - batch) ** 2).mean(),
     )
     config = Config(task="task", task_object=task, workers=2, steps=6, eval_every=2, backend="vmap")
-    setup = set_up(config, dataset := config.load(), Programs(dataset))
+    setup = set_up(config, dataset := resolve(config).load(), Programs(dataset))
     epochs = loop.epochs_of_one(setup, initial_progress(setup))
     next(epochs)
     assert calls[-1] == (3, threading.current_thread())

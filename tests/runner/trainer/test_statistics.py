@@ -5,12 +5,13 @@ import numpy as np
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.runner.config import from_stored, to_stored
+from gossip_jax.runner.config import from_stored, resolve, to_stored
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.options.participation import sampled
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.trainer.setup import initial_progress, set_up
+from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support.trainer import set_up
 
 SITES = np.repeat(np.arange(4, dtype=np.float32), 8)
 
@@ -61,7 +62,7 @@ def in_numpy(config):
 )
 @pytest.mark.slow
 def test_states_of_every_kind_are_shared_and_their_bytes_counted(settings, seeds):
-    config = configured(**settings).checked()
+    config = resolve(configured(**settings))
     programs, is_shared = Programs(dataset := config.load()), config["share_statistics"]
     setups = [set_up(config.replace(seed=seed), dataset, programs) for seed in range(seeds)]
     (ended,) = loop.epochs(setups, [*map(initial_progress, setups)])
@@ -79,9 +80,9 @@ def test_states_of_every_kind_are_shared_and_their_bytes_counted(settings, seeds
 
 
 def test_a_sampled_run_of_an_earlier_release_continues_without():
-    stored = to_stored(runner.Config(protocol="local_sgd", participation=0.5).checked())
+    stored = to_stored(resolve(runner.Config(protocol="local_sgd", participation=0.5)))
     assert stored.pop("share_statistics") is True
-    assert from_stored(stored).checked()["share_statistics"] is False
+    assert resolve(from_stored(stored))["share_statistics"] is False
 
 
 @pytest.mark.slow_but_one
@@ -95,13 +96,13 @@ def test_a_sampled_run_of_an_earlier_release_continues_without():
 )
 def test_statistics_that_do_not_fit_the_mean_replica_get_a_warning(settings, remedy):
     config = configured(**settings)
-    found = [one for one in advice.warnings(set_up(config, config.load())) if "statistics" in one]
+    found = [one for one in advice.warnings(set_up(config)) if "statistics" in one]
     assert [one.endswith(remedy) for one in found] == [True] * bool(remedy)
 
 
 def test_sharing_without_a_state_gets_a_warning():
     task = runner.Task(data=DATA, init=lambda key: jnp.zeros(()), loss=lambda w, site: w * site.mean())
     config = configured(task, share_statistics=True, shards="iid")
-    assert advice.warnings(set_up(config, config.load())) == [
+    assert advice.warnings(set_up(config)) == [
         "--share-statistics has no effect: the model has no state"
     ]

@@ -293,7 +293,7 @@ def _wasted_bytes(setup: Setup) -> str | None:
         return None
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None
-    rounds = plan.draw(setup._replace(draw=config.replace(period=1).draw), 1, _SAMPLED_ROUNDS)
+    rounds = plan.draw(setup._replace(draw=config.schedule(config["p"], 1)), 1, _SAMPLED_ROUNDS)
     counted = traffic.point_to_point(rounds, np.zeros(1))
     if (sent := counted.bytes_sent.sum()) <= 2 * (needed := counted.bytes_needed.sum()):
         return None

@@ -13,7 +13,7 @@ from jax import Array
 from jax.extend import core
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.tasks import data, strings
 from gossip_jax.runner.tasks.task import Stream, Task
@@ -23,7 +23,7 @@ from gossip_jax.runner.util import keywords
 _WITHOUT_EFFECT = ("debug_callback", "debug_print")  # primitives
 
 
-def digest(config: Config, task: Task, frozen: PyTree) -> str:
+def digest(config: Resolved, task: Task, frozen: PyTree) -> str:
     """Loads the task's data, and digests its model, loss, scores, optimizer and shards."""
     dataset, settings = config.load(), config.training
     examples, division = dataset.train, list[object]([dataset.num_validation, dataset.scores_initial])
@@ -52,7 +52,7 @@ def digest(config: Config, task: Task, frozen: PyTree) -> str:
     return fingerprint.of([hashlib.sha256("\0".join(parts).encode()).hexdigest()[:16], division])
 
 
-def _compute(config: Config, task: Any, described: list[object], *arguments: PyTree) -> PyTree:
+def _compute(config: Resolved, task: Any, described: list[object], *arguments: PyTree) -> PyTree:
     (key, step, frozen, batch, scored), has_state = arguments, keywords.takes(task.loss, "state")
 
     def count(batch: PyTree) -> Array:

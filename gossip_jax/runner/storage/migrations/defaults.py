@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import registry, shards
 
 _BEFORE_0_7_0 = {"layerwise": False, "share_statistics": False}
@@ -19,7 +19,7 @@ BEFORE_0_9_0 = {
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
 
 
-def kept(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
+def kept(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
     """Returns a stored run's earlier defaults, of the settings that `config` leaves to today's."""
     earlier: dict[str, Any] = dict(_BEFORE_0_7_0)
     if stored["shuffle_intervals"]:  # which only such runs have
@@ -45,7 +45,7 @@ def kept(config: Config, stored: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def described(settings: Mapping[str, Any], config: Config) -> str:
+def described(settings: Mapping[str, Any], config: Resolved) -> str:
     """Returns a note about those results of `kept` that can affect the runs, or "" if none can."""
     is_idle = {
         "partial_reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),

@@ -11,7 +11,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax.protocols import SPECS
-from gossip_jax.runner.config import Config, own
+from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.storage.migrations import computation, fingerprint
 from gossip_jax.runner.storage.provenance import identity
@@ -47,7 +47,7 @@ _DIGESTS_OF_REVISION_1 = {
 
 
 def changes(
-    starts: Sequence[Mapping[str, Any]], config: Config, frozen: Callable[[], PyTree]
+    starts: Sequence[Mapping[str, Any]], config: Resolved, frozen: Callable[[], PyTree]
 ) -> tuple[tuple[str, ...], tuple[tuple[str, str], ...]]:
     """Returns the fields of the `Changes` since the last start, as far as its samples can tell."""
     last = starts[-1]
@@ -81,7 +81,7 @@ def with_checksum(stored: Mapping[str, Any], now: Mapping[str, Any]) -> Mapping[
     return now if identity(stored) == identity(plain) else stored
 
 
-def _code(name: str, config: Config, frozen: Callable[[], PyTree]) -> str:
+def _code(name: str, config: Resolved, frozen: Callable[[], PyTree]) -> str:
     value, directory = config[name], config.data.task_dir
     if name == "graph":
         return f"{hash(own.graph(value, directory, config['workers'])):08x}"

@@ -7,7 +7,7 @@ import numpy as np
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Config, TrainingConfig
+from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.tasks import data, strings
 from gossip_jax.runner.tasks import shards as sharding
 from gossip_jax.runner.tasks.data import Dataset
@@ -27,7 +27,7 @@ class Partition(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
+def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     """Holds out the validation set and divides the rest among the workers, or raises ValueError."""
     settings, how = config.training, config.data
     if isinstance(dataset.train, Stream):
@@ -79,7 +79,7 @@ def partition(config: Config, dataset: Dataset, key: Array) -> Partition:
     return Partition(shards, strings.without(validation), counts, stream, steps, (*warnings,))
 
 
-def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
+def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[Any, Any]:
     """Returns the training examples in random order, and the validation examples."""
     settings = config.data
     if dataset.validation is None:
@@ -102,7 +102,7 @@ def _split(config: Config, dataset: Dataset, key: Array) -> tuple[Any, Any]:
 
 
 def _hold_out_sparing_groups(
-    config: Config, examples: PyTree, held_out: int, key: Array
+    config: Resolved, examples: PyTree, held_out: int, key: Array
 ) -> tuple[PyTree, PyTree]:
     """Like `_split`, but leaves an example of every group in the training set."""
     examples = data.shuffled(examples, key)

@@ -17,7 +17,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base.keys import Purpose
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Steps, Wrapper
 
 Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
@@ -28,7 +28,7 @@ def num_sampled(share: float, num_workers: int) -> int:
     return max(math.floor(share * num_workers + 0.5), 1)
 
 
-def sampled(config: Config, present: Sequence[int], steps: np.ndarray) -> np.ndarray:
+def sampled(config: Resolved, present: Sequence[int], steps: np.ndarray) -> np.ndarray:
     """Returns bool [T, W]: who takes part in the period of each step. Steps are counted from 1.
 
     The sample is drawn among all W, so a worker that is lost or joins does not change it for the

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 
 _SHORTEST_PERIOD, _RESOLUTION = 8, 32
 
 
-def full_share(config: Config) -> int:
+def full_share(config: Resolved) -> int:
     """Returns the measured share of the fastest: the steps of a period, unless that is too short."""
     return config["period"] if config["period"] >= _SHORTEST_PERIOD else _RESOLUTION
 
@@ -31,7 +31,7 @@ class Shares:
     weigh_mean: bool = True
 
     @classmethod
-    def initial(cls, config: Config) -> "Shares":
+    def initial(cls, config: Resolved) -> "Shares":
         """Returns those of `--shares`, or equal ones."""
         return cls(((0, config.communication.shares or (full_share(config),) * config["workers"]),))
 

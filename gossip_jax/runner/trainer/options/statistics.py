@@ -15,7 +15,7 @@ from jaxtyping import Float32, PyTree
 import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax._base import axis
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.polls import Polls
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _NO_WEIGHT = 1e-20  # a device whose workers all rest divides by their weights
 
 
-def check(config: Config, turns: Turns | None) -> None:
+def check(config: Resolved, turns: Turns | None) -> None:
     """Raises ValueError unless all workers of a run synchronise at the steps `turns`."""
     if turns is None or config.spec.needs_schedule:
         raise ValueError(

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import gossip_jax as gj
 from gossip_jax._base import axis
-from gossip_jax.runner.config import Config
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.inputs.blocks import Form
 from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.steps import cpu, fused, split
@@ -23,14 +23,14 @@ class Way(NamedTuple):
     length: int | None = 1  # see `Looped`
 
 
-def stays_on_devices(config: Config) -> bool:
+def stays_on_devices(config: Resolved) -> bool:
     """Returns whether a run leaves to its devices all that it can: the loop, and the data."""
     wanted = config.training.steps_per_launch
     return not axis.is_on_cpu() if wanted == "auto" else wanted > 1
 
 
 def choose(
-    config: Config, program: Program, workload: Workload, rounds: gj.Round, has_seeds: bool
+    config: Resolved, program: Program, workload: Workload, rounds: gj.Round, has_seeds: bool
 ) -> list[Way]:
     """Returns the fastest way, and then those to fall back on if it does not fit in memory."""
     wanted, placement = config.training.steps_per_launch, program.cohorts.placement

@@ -1,0 +1,117 @@
+"""`resolve`: describes a user's code, fills in the defaults of the protocol and task, and validates."""
+
+import dataclasses
+import functools
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.runner.config import own, validation
+from gossip_jax.runner.config.config import GROUPS, Config
+from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
+from gossip_jax.runner.tasks.custom import TaskInfo
+from gossip_jax.runner.tasks.loading import in_child
+from gossip_jax.runner.tasks.metric import with_directions
+from gossip_jax.runner.util.spelling import flag
+
+_MAX_DEFAULT_EVAL_EVERY = 500
+_BUILT_IN_TEXT_BYTES = 200_000
+
+
+def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
+    """Returns the complete and valid settings of a run. Resolving them again changes nothing.
+
+    Args:
+      given: the settings as the user gave them, with a number of workers.
+      may_use_jax: if False, as in a supervisor, a user's code is imported in a child process.
+
+    Raises:
+      ValueError: a setting is out of range or incompatible with another, or a user's code fails.
+    """
+    validation.check_ranges(given)
+    config = Resolved(**{group: getattr(given, group) for group in GROUPS})
+    vars(config)["_named"] = vars(given)["_named"]
+    for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
+        is_own = config["task"] is not None if name == "task" else own.is_own(config[name])
+        if is_own and config[f"{name}_info"] is None:
+            ask = functools.partial(describe, config)
+            info = ask() if may_use_jax else in_child(ask, flag(name, config[name]))
+            config = config.replace(**{f"{name}_info": info})
+    config = _filled(config)
+    validation.check_ranges(config)  # a task's own defaults
+    validation.check_compatible(config)
+    vars(config)["_named"] = vars(given)["_named"]
+    return config
+
+
+def _describe_task(config: Resolved) -> TaskInfo:
+    info = TaskInfo.of(config.task)
+    return dataclasses.replace(info, metrics=with_directions(info.metrics))
+
+
+def _filled(config: Resolved) -> Resolved:
+    """Returns the config with a value for each setting that was left to its protocol or task."""
+    spec, task = config.spec, config.task
+    defaults = FALLBACKS | {"model": next(iter(task.models), None)}
+    if spec.rounds in ("graph", "fixed graph"):
+        defaults["peers"] = "graph"
+    elif spec.rounds == "pairs":
+        defaults |= {"peers": "pairing", "p": 1.0}
+    is_drawn = (config["peers"] or "graph") != "graph" or config["routes"] in ("at_random", "matcha")
+    if spec.is_of_every_update and is_drawn:
+        defaults["p"] = 1.0
+    defaults |= {**task.defaults, **_of_protocol(config)}
+    defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
+    if config.has_own_compressor:  # it may have defaults of its own
+        defaults |= dict.fromkeys(own.SIZES)
+    if config.data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS):
+        defaults["task_dir"] = Path.cwd()
+    data = config.data
+    if data.text_file is None:
+        defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
+    if "task_dir" in task.reads or any(
+        p and not p.is_absolute() for p in (data.text_file, data.data_dir)
+    ):
+        defaults["task_dir"] = Path.cwd()
+    if config.data.task_dir is not None:
+        config = config.replace(task_dir=config.data.task_dir.absolute())
+    config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    if _has_second_momentum(config):
+        config = config.replace(optimizer_args=(*config["optimizer_args"], "b1=0.0"))
+    if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
+        config = config.replace(layerwise=True)
+    if config["participation"] < 1 and config["share_statistics"] is None:
+        config = config.replace(share_statistics=True)
+    if config.communication.shares:
+        config = config.replace(balance=True)
+    if config.asynchrony.ray is not None:
+        config = config.replace(asynchronous=True)
+    if (steps := config.training.steps) is None:
+        return config
+    every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
+    return config.replace(eval_every=every, epochs=-(-steps // every))
+
+
+def _of_protocol(config: Resolved) -> dict[str, Any]:
+    """Returns the protocol's defaults that suit this task and optimizer.
+
+    A momentum and a learning rate are a pair for SGD, and leave a task's own values alone. Only a
+    momentum of 0 always holds: the protocol then has one of its own.
+    """
+    found, of_task = dict(config.spec.defaults), config.task.defaults
+    if not found.keys() >= {"momentum", "learning_rate"}:
+        return found
+    momentum, rate = found.pop("momentum"), found.pop("learning_rate")
+    is_sgd = (config["optimizer"] or {**of_task, **found}.get("optimizer", "sgd")) == "sgd"
+    if momentum == 0 or (is_sgd and "momentum" not in of_task):
+        found["momentum"] = momentum
+        if is_sgd and config["momentum"] in (None, momentum) and "learning_rate" not in of_task:
+            found["learning_rate"] = rate
+    return found
+
+
+def _has_second_momentum(config: Resolved) -> bool:
+    """Whether Adam would add its default momentum to that of the protocol."""
+    is_given = any(one.startswith("b1=") for one in config["optimizer_args"])
+    is_adam = config["optimizer"] in ("adam", "adamw")
+    return is_adam and not is_given and config.spec.defaults.get("momentum") == 0
