@@ -75,7 +75,10 @@ def train(*flags: str) -> None:
 
 def train_until_signal(*flags: str) -> None:
     """Like `train`, with a SIGTERM after exactly `STOPPED_AT` steps."""
-    from gossip_jax.runner.trainer.polls import Polls, Wish  # new in 0.5.0
+    from gossip_jax.runner.trainer.group import (
+        Polls,  # new in 0.5.0
+        Wish,  # new in 0.5.0
+    )
 
     def poll(polls: Polls, step: int) -> Wish:
         polls.next = STOPPED_AT

@@ -16,8 +16,7 @@ from gossip_jax._base import checks, keys, limits
 from gossip_jax._base._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import Routes, complete, matchings, of_peers
-from gossip_jax.schedules._schedule import CommunicationSchedule
-from gossip_jax.schedules.rounds import Round, as_int32
+from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32
 
 _MAX_WORKERS_ALL_MATCHINGS = 8  # up to here, `pairing` draws from all perfect matchings by default
 

@@ -3,7 +3,7 @@
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +11,7 @@ import numpy as np
 from jax import Array
 from jax.core import Tracer
 from jax.typing import ArrayLike
-from jaxtyping import Bool, Int32
+from jaxtyping import Bool, Float64, Int32, Key
 
 from gossip_jax._base import axis
 from gossip_jax._base._typing import Values, jitted
@@ -368,3 +368,38 @@ def _check_peers(peer: np.ndarray, graph: Graph) -> None:
         raise ValueError(
             f"Round: peer[{worker}] is {peer[where]}, but {graph.name} has no route from there"
         )
+
+
+class CommunicationSchedule(Protocol):
+    """A pure function from a key and a step to a `Round`.
+
+    Equal keys and steps give bit-identical rounds on every worker, whatever JAX's settings are. Workers
+    that disagreed on a round would deadlock.
+    """
+
+    @property
+    def num_workers(self) -> int:
+        """W, the number of workers."""
+        ...
+
+    @property
+    def period(self) -> int:
+        """τ: workers can communicate only at steps that are multiples of it."""
+        ...
+
+    @property
+    def graph(self) -> Graph:
+        """The graph of its rounds."""
+        ...
+
+    def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
+        """Draws the round of a step (counted from 1) from the key that all workers share."""
+        ...
+
+    def route_probability(self) -> Float64[np.ndarray, " E"]:
+        """The probability that each route is in use, at a multiple of the period."""
+        ...
+
+    def contact_probability(self) -> Float64[np.ndarray, "W W"]:
+        """The probability that workers i and k are in contact, at a multiple of the period."""
+        ...

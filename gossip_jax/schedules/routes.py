@@ -14,8 +14,7 @@ from gossip_jax._base import checks, keys
 from gossip_jax._base._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import supports_all_routes
-from gossip_jax.schedules._schedule import CommunicationSchedule
-from gossip_jax.schedules.rounds import Round, as_int32
+from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

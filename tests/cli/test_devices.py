@@ -18,7 +18,7 @@ from gossip_jax.cluster import discovery, hardware, survey, transport
 from gossip_jax.cluster.messages import Devices, Inventory
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.trainer import capacity, fsdp, layout
+from gossip_jax.runner.trainer import capacity, layout
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import reported
 from tests.support.commands import ENVIRONMENT, PATIENCE, ROOT
@@ -30,7 +30,7 @@ from tests.support.commands import ENVIRONMENT, PATIENCE, ROOT
         (lambda: gj.place(8), "8 workers, 1 on each device"),
         (lambda: gj.place(16), "16 workers, 2 on each device"),
         (lambda: gj.place(3, "vmap"), "3 workers on one device"),
-        (lambda: fsdp.place(2, 4), "2 workers, each sharded over 4 devices"),
+        (lambda: layout.place_sharded(2, 4), "2 workers, each sharded over 4 devices"),
     ],
 )
 def test_a_line_says_how_the_workers_lie_on_the_devices(place, says):

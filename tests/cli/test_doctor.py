@@ -14,7 +14,7 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
 from gossip_jax.runner.doctor.agreement import Steps
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS
-from gossip_jax.runner.trainer.inputs.resident import Rows
+from gossip_jax.runner.trainer.resident import Rows
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.address import free_port
 from gossip_jax.spec import _in_place

@@ -12,9 +12,9 @@ from gossip_jax._base import keys
 from gossip_jax.cli import table
 from gossip_jax.runner.config import from_stored
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.trainer.inputs.partition import partition
-from gossip_jax.runner.trainer.options.participation import sampled
-from gossip_jax.runner.trainer.polls import Polls
+from gossip_jax.runner.trainer.group import Polls
+from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.partition import partition
 from tests.support import clinics
 
 PERIOD, EPOCH, STEPS, BATCH, RATE = 3, 10, 20, 8, 0.1  # an epoch ends within a period

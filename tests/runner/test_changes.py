@@ -19,7 +19,7 @@ from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import changes, provenance
 from gossip_jax.runner.sweep.sweep import Sweep
 from gossip_jax.runner.tasks import hashing, loading
-from gossip_jax.runner.trainer import lowering
+from gossip_jax.runner.trainer import identity
 from gossip_jax.runner.trainer.identity import Identity
 
 pytestmark = pytest.mark.slow
@@ -214,8 +214,8 @@ def _in_the_folder(folder, monkeypatch):
         except Exception as error:
             pytest.fail(f"it would be hashed, not lowered: {error!r}")
 
-    digest = lowering.digest
-    monkeypatch.setattr(lowering, "digest", lowered)
+    digest = identity.digest_program
+    monkeypatch.setattr(identity, "digest_program", lowered)
     monkeypatch.chdir(folder)
 
 

@@ -14,7 +14,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.trainer import program
-from gossip_jax.runner.trainer.options.participation import Cohorts, sampled
+from gossip_jax.runner.trainer.participation import Cohorts, sampled
 from gossip_jax.runner.trainer.steps import workload
 from tests.support.trainer import set_up
 

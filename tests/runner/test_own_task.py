@@ -15,7 +15,7 @@ from gossip_jax.runner import Config, Dataset, Metric, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.inputs.partition import ShardStream
+from gossip_jax.runner.trainer.partition import ShardStream
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.trainer import set_up
 

@@ -20,8 +20,8 @@ from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.trainer import evaluation, setup
-from gossip_jax.runner.trainer.inputs.partition import partition
-from gossip_jax.runner.trainer.polls import Polls
+from gossip_jax.runner.trainer.group import Polls
+from gossip_jax.runner.trainer.partition import partition
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.interrupts import CallersInterrupts

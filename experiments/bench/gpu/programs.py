@@ -26,11 +26,10 @@ from gossip_jax.finetune.task import Finetuning
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
-from gossip_jax.runner.trainer import capacity, fsdp
-from gossip_jax.runner.trainer.inputs.resident import Indexed, Rows
+from gossip_jax.runner.trainer import capacity, compiler, layout
 from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.resident import Indexed, Rows
 from gossip_jax.runner.trainer.step import FROZEN, Shared, Tally
-from gossip_jax.runner.trainer.steps import choice
 from gossip_jax.runner.trainer.steps.interface import Inputs
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import silent_round
@@ -178,8 +177,8 @@ def finetuning(
     placement = gj.place(workers, devices=devices)
     if devices_per_worker > 1:
         grid = np.array(devices).reshape(workers, -1)
-        mesh = Mesh(grid, ("workers", fsdp.AXIS), axis_types=(AxisType.Auto,) * 2)
-        placement = fsdp.ShardedPlacement(**vars(gj.place(workers, mesh=mesh)))
+        mesh = Mesh(grid, ("workers", layout.FSDP_AXIS), axis_types=(AxisType.Auto,) * 2)
+        placement = layout.ShardedPlacement(**vars(gj.place(workers, mesh=mesh)))
     weights = llama.weight_shapes(base.architecture)
     frozen = jax.tree.map(lambda leaf: _on(placement, leaf.shape, jnp.uint16, is_split=True), weights)
     for block in ("self_attn", "mlp") if in_4_bits else ():
@@ -226,7 +225,7 @@ def _epoch(
         return Built.of_one(compiled, traffic.num_bytes(state.params))
     size = config.training.batch_size // placement.num_workers
     batch = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct((size, *leaf.shape[1:]), leaf.dtype), shard)
-    way, *_ = choice.choose(config, program, program.workload(batch), rounds, has_seeds=False)
+    way, *_ = compiler.choose(config, program, program.workload(batch), rounds, has_seeds=False)
     batches = jax.tree.map(lambda leaf: leaf.update(shape=(length, *leaf.shape)), batch)
     if way.form.is_resident:
         rows = jax.eval_shape(lambda examples: Rows.of(examples, 1), shard)
@@ -257,7 +256,7 @@ def _on(
 ) -> jax.ShapeDtypeStruct:
     """An array for each worker or for all, and with `is_split` sharded as FSDP shards it."""
     assert placement.mesh is not None
-    spec = placement._spec(shape) if is_split and isinstance(placement, fsdp.ShardedPlacement) else ()
+    spec = placement._spec(shape) if is_split and isinstance(placement, layout.ShardedPlacement) else ()
     if is_stacked:
         shape, spec = (placement.num_workers, *shape), (placement.mesh_axis, *spec)
     return jax.ShapeDtypeStruct(

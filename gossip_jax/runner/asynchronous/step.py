@@ -18,8 +18,8 @@ from gossip_jax.runner.tasks.data import batch_shapes
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import scoring, usage
-from gossip_jax.runner.trainer.inputs.partition import ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY
+from gossip_jax.runner.trainer.partition import ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import make_learner
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import FROZEN, Step

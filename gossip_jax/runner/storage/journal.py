@@ -16,11 +16,10 @@ from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.loading import digest_of
 from gossip_jax.runner.trainer import arguments, plan
-from gossip_jax.runner.trainer.options.exchange_state import ExchangeState, InFlight, Scheduled
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.exchange_state import ExchangeState, InFlight, Scheduled
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
-from gossip_jax.runner.trainer.state import EpochLoss, Progress
+from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.util import numerics
 from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic

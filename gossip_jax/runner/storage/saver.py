@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.trainer.polls import Wish
+from gossip_jax.runner.trainer.group import Wish
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.position import Position

@@ -3,23 +3,41 @@
 Each process scores its own workers, and only the scores travel. Equal replicas share one score, and
 processes with the same data divide that work. Forming the mean replica sends parameters, so across
 hosts it is left out of an evaluation if it costs too much.
+
+On the accelerators of one process, no replica leaves the devices. On CPUs, NumPy compares them, since
+it reads the same memory and compiles nothing. Several processes compare checksums.
 """
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import numpy as np
+from jax import Array
+from jaxtyping import PyTree
 
-from gossip_jax._base import keys
+import gossip_jax as gj
+from gossip_jax._base import _groups, axis, keys
+from gossip_jax._base._typing import jitted
 from gossip_jax._base.keys import Purpose
+from gossip_jax._training import metrics
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import capacity, fsdp, replicas, reports
-from gossip_jax.runner.trainer.inputs import resident
+from gossip_jax.runner.trainer import capacity, layout, measurements, resident
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, init_arguments
-from gossip_jax.runner.trainer.state import Epoch, EpochLoss, MeanReplica, Progress, Scores
+from gossip_jax.runner.trainer.state import (
+    Epoch,
+    EpochLoss,
+    MeanReplica,
+    Progress,
+    Scores,
+    bytes_of_mean,
+)
+from gossip_jax.runner.util.packing import digest
 from gossip_jax.schedules import traffic
 
 _ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
@@ -44,7 +62,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         return Epoch(progress, None)
     may_skip = setup.config.training.evaluate_mean == "auto"
     may_skip &= progress.epoch < setup.config.training.epochs
-    mean = None if progress.state is None else replicas.mean(setup, progress, may_skip)
+    mean = None if progress.state is None else _form_mean(setup, progress, may_skip)
     if reported is None:
         scored = _score(setup, progress.state, mean, setup.validation)
     else:
@@ -82,15 +100,15 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
 def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, float]:
     """Returns the measurements that are taken at a validation, as means over the active workers."""
     found = dict[str, float]()
-    if progress.state is not None and (parts := reports.reporting(progress.state.opt_state)):
+    if progress.state is not None and (parts := measurements.reporting(progress.state.opt_state)):
         every = setup.group.barrier(
-            "the protocol's values", reports.of_stacked(setup.program.to_local(parts))
+            "the protocol's values", measurements.reported_by_worker(setup.program.to_local(parts))
         )
         for name in every[0]:
             values = np.array([value for of_process in every for value in of_process[name]], float)
             found[name] = float(values[setup.rows(progress.workers)].mean())
     if setup.config["layer_metrics"] and has_mean:
-        found |= replicas.distances_by_layer(setup, progress)
+        found |= _distances_by_layer(setup, progress)
     return found
 
 
@@ -158,7 +176,7 @@ def sample(setup: Setup, progress: Progress) -> bytes | None:
     if not setup.program.can_write:
         return None
     mean, key = mean_replica(setup, progress), keys.derive(setup.key, Purpose.SAMPLE)
-    params, model_state = fsdp.on_local_worker(setup.program.local, mean[:2])
+    params, model_state = layout.on_local_worker(setup.program.local, mean[:2])
     text = setup.program.write(params, model_state, key)
     return text.encode(errors="replace") if isinstance(text, str) else np.asarray(text).tobytes()
 
@@ -179,9 +197,7 @@ def batching_warnings(setup: Setup, progress: Progress) -> list[str]:
     if task.finish or task.score in (None, task.loss) or total <= size:
         return []
     chosen = np.linspace(0, total - 1, min(total, 2 * size)).astype(int)
-    model = replicas.row_of(
-        setup, program.to_local((progress.state.params, progress.state.model_state)), 0
-    )
+    model = _row_of(setup, program.to_local((progress.state.params, progress.state.model_state)), 0)
     one, other = (
         program.scorer.finished(program.scorer.of_one(model, data.take(examples, order)), None)
         for order in (chosen, np.concatenate([chosen[::2], chosen[1::2]]))
@@ -197,7 +213,7 @@ def batching_warnings(setup: Setup, progress: Progress) -> list[str]:
 
 def _of_initial_model(setup: Setup, examples: Any) -> dict[str, float]:
     stacked = setup.program.to_local(setup.program.init_model(*init_arguments(setup)))
-    model = replicas.row_of(setup, stacked, 0)
+    model = _row_of(setup, stacked, 0)
     found = _score(setup, None, MeanReplica(*model, distance=0.0), examples).of_mean
     assert found is not None
     return found
@@ -239,7 +255,7 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
 
 def mean_replica(setup: Setup, progress: Progress) -> MeanReplica:
     """Returns the mean of the active workers, and forms it if necessary. All processes must call it."""
-    mean = progress.mean or replicas.mean(setup, progress, may_skip=False)
+    mean = progress.mean or _form_mean(setup, progress, may_skip=False)
     assert mean is not None
     return mean
 
@@ -276,3 +292,164 @@ def place_validation(setups: Sequence[Setup]) -> None:
             if setup.resident.get(setup.validation) is None:
                 setup.resident.put(program.scorer.place(setup.validation), setup.validation)
             program.memory = capacity.Memory(held + size, temporary), host
+
+
+_PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
+
+
+def _form_mean(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None:
+    """Forms the mean replica; with `may_skip`, only if the run can afford its bytes."""
+    placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
+    common, are_states_equal = (_common_on_host if _uses_host(setup) else _common)(setup, progress)
+    is_first_state = are_states_equal or not setup.config.averages_statistics
+    if setup.group.spans_hosts:
+        cost = bytes_of_mean(
+            setup.worker_state, len(setup.workers), setup.group.size, common is not None
+        )
+        if may_skip and cost and not setup.bill.can_afford(cost, progress.traffic):
+            return None
+        setup.bill.add(cost)
+    model_state, weights = state.model_state, setup.mean_weights(progress)
+    weights = None if weights is None else weights[progress.workers]
+    if placement.has_several_processes:  # in a few messages, however many leaves it has
+        model_state = placement.gather(model_state)
+    if is_first_state:
+        model_state = _row_of(setup, model_state, rows[0])
+    else:
+        model_state = metrics.mean_replica(_select(model_state, rows), weights)
+    model_state = _placed(setup, setup.program.local, model_state)
+    if common is not None:
+        equals = progress.workers if are_states_equal else progress.workers[: int(is_first_state)]
+        return MeanReplica(common, model_state, 0.0, (*equals,))
+    params, distance = _averaged(setup, state.params, rows, weights)
+    return MeanReplica(params, model_state, distance)
+
+
+def _distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
+    """Returns each layer's consensus distance. All processes must call it."""
+    weights, stacked = (
+        setup.mean_weights(progress),
+        setup.config.task.stacked(setup.worker_state.params),
+    )
+    active = _select(progress.state.params, setup.rows(progress.workers))
+    if setup.group.spans_hosts:
+        setup.bill.add(
+            bytes_of_mean(
+                setup.worker_state._replace(model_state={}), len(setup.workers), setup.group.size
+            )
+        )
+    found = {}
+    for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
+        center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
+        found[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))
+    return found
+
+
+def _row_of(setup: Setup, stacked: PyTree, row: int) -> PyTree:
+    """Returns a copy of one row of stacked values, which are this process's or on its host."""
+    if _uses_host(setup):
+        return jax.tree.map(lambda leaf: _on_host(setup, leaf)[row, ...].copy(), stacked)
+    return _row(stacked, row) if jax.tree.leaves(stacked) else stacked
+
+
+def _averaged(
+    setup: Setup, stacked: Any, rows: list[int], weights: np.ndarray | None
+) -> tuple[Any, float]:
+    """Returns the mean of some rows of parameters, and their consensus distance."""
+    leaves, structure = jax.tree.flatten(stacked)
+    needs_mean = setup.group.spans_hosts or weights is not None
+    size = _groups.part_bytes(leaves, _PART_BYTES * len(setup.workers))
+    means, distances = dict[int, jax.Array](), list[float]()
+    for part in map(sorted, _groups.parts(leaves, size)):
+        active = _select([leaves[index] for index in part], rows)
+        mean = jax.block_until_ready(metrics.mean_replica(active, weights))
+        distances.append(float(metrics.consensus_distance(active, mean if needs_mean else None)))
+        means.update(zip(part, _placed(setup, setup.program.placement, mean), strict=True))
+        setup.trim()
+    return structure.unflatten([means[index] for index in range(len(leaves))]), math.hypot(*distances)
+
+
+def _uses_host(setup: Setup) -> bool:
+    return axis.is_on_cpu() or setup.group.size > 1
+
+
+def _placed(setup: Setup, placement: gj.Placement, tree: PyTree) -> PyTree:
+    return (layout.on_local_worker if _uses_host(setup) else layout.for_all_workers)(placement, tree)
+
+
+def _common(setup: Setup, progress: Progress) -> tuple[PyTree, bool]:
+    """Returns the active workers' parameters if all are equal, and whether their model states are."""
+    state, rows = progress.state, (*setup.rows(progress.workers),)
+    is_active = np.isin(np.arange(len(setup.workers)), rows)
+    params, model_state = jax.device_get(
+        _are_equal((state.params, state.model_state), is_active, rows[0])
+    )
+    if not params:
+        return None, False
+    return _placed(setup, setup.program.local, _row(state.params, rows[0])), bool(model_state)
+
+
+@jitted("first")
+def _are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
+    """Like `_equal_rows`, for each tree."""
+
+    def by_row(leaf: Array) -> Array:
+        if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+            return jnp.zeros(len(leaf), bool)
+        return ((leaf == leaf[first][None]) & jnp.isfinite(leaf)).all(axis=range(1, leaf.ndim))
+
+    every = jnp.ones_like(is_active)
+    found = (
+        functools.reduce(jnp.logical_and, map(by_row, jax.tree.leaves(one)), every) for one in trees
+    )
+    return [(is_equal | ~is_active).all() for is_equal in found]
+
+
+@jitted("row")
+def _row(stacked: PyTree, row: int) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[row], stacked)
+
+
+def _common_on_host(setup: Setup, progress: Progress) -> tuple[Any, bool]:
+    """Like `_common`, with NumPy."""
+    state = setup.program.to_local(progress.state._replace(opt_state=None))
+    rows = [row for row, worker in enumerate(setup.local_workers) if worker not in progress.isolated]
+    params, model_state = own = [
+        _equal_rows(setup, tree, rows) for tree in (state.params, state.model_state)
+    ]
+    if setup.group.size > 1:
+        digests = [None if leaves is None else digest(leaves) for leaves in own]
+        every = zip(*setup.group.barrier("the checksums of the replicas", digests), strict=True)
+        params, model_state = (
+            one if len({*of}) == 1 else None for one, of in zip(own, every, strict=True)
+        )
+    if params is None:
+        return None, False
+    copies = [  # training overwrites the devices' buffers
+        jax.block_until_ready(layout.on_local_worker(setup.program.local, np.array(leaf)))
+        for leaf in params
+    ]
+    return jax.tree.structure(state.params).unflatten(copies), model_state is not None
+
+
+def _equal_rows(setup: Setup, stacked: Any, rows: list[int]) -> list[np.ndarray] | None:
+    """Returns the leaves that some rows have in common; None if they differ, or are not finite."""
+    found = []
+    for leaf in (_on_host(setup, leaf) for leaf in jax.tree.leaves(stacked)):
+        if not (rows and isinstance(leaf, np.ndarray)):
+            return None
+        found.append(first := leaf[rows[0], ...])
+        if not (all(np.array_equal(first, leaf[row]) for row in rows[1:]) and np.isfinite(first).all()):
+            return None
+    return found
+
+
+def _on_host(setup: Setup, leaf: Any) -> Any:
+    """Returns a NumPy array, whose indexing compiles nothing. Random keys stay as they are."""
+    is_key = jax.numpy.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+    return leaf if is_key else setup.program.local.gather(leaf)
+
+
+def _select(stacked: Any, rows: list[int]) -> Any:
+    """Returns some rows of stacked values."""
+    return jax.tree.map(lambda leaf: leaf if len(leaf) == len(rows) else leaf[np.array(rows)], stacked)

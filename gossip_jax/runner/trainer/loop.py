@@ -1,21 +1,32 @@
 """The synchronous training loop, from pause to pause. Where it pauses has no effect on the result."""
 
+import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import NamedTuple
 
 import jax
+import numpy as np
+from jaxtyping import PyTree
 
-from gossip_jax.runner.trainer import evaluation, pauses, plan
-from gossip_jax.runner.trainer.inputs.blocks import Blocks
-from gossip_jax.runner.trainer.options import wrap
-from gossip_jax.runner.trainer.polls import Polls, Wish
-from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Epoch, Progress
+from gossip_jax.runner.trainer import (
+    balance,
+    evaluation,
+    exchanges,
+    layout,
+    participation,
+    plan,
+    statistics,
+)
+from gossip_jax.runner.trainer.blocks import Blocks, stack
+from gossip_jax.runner.trainer.compiler import Arguments, Compiler
+from gossip_jax.runner.trainer.group import Polls, Wish
+from gossip_jax.runner.trainer.setup import Setup, infinite
+from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
+from gossip_jax.runner.trainer.step import Tally
 from gossip_jax.runner.trainer.steps.compiled import Compiled
-from gossip_jax.runner.trainer.steps.compiler import Compiler
-from gossip_jax.runner.trainer.steps.interface import Carry, Steps
+from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.position import Position
 
@@ -34,6 +45,19 @@ class Hooks(NamedTuple):
 
 
 NO_HOOKS = Hooks()
+
+
+@dataclasses.dataclass
+class Watch:
+    """Has the state of a single run checked after every step.
+
+    Attributes:
+      muted: workers that do not communicate at one step.
+      first_nonfinite: the result, int32 [W]: the step at which each worker became non-finite, or 0.
+    """
+
+    muted: plan.Muted | None = None
+    first_nonfinite: np.ndarray | None = None
 
 
 def epochs(
@@ -64,7 +88,7 @@ def epochs(
 
 def end(setup: Setup, progress: Progress) -> Epoch:
     """Ends a run after an epoch: completes its last exchange, and validates it."""
-    return _validate(setup, wrap.ended(setup, progress))
+    return _validate(setup, exchanges.ended(setup, progress))
 
 
 def _validate(setup: Setup, progress: Progress) -> Epoch:
@@ -104,15 +128,13 @@ class Loop:
         self.blocks, self._polls = Blocks(setups), Polls(self._setup.group, hooks.wish)
         on_compile = functools.partial(hooks.on_phase, "compiling")
         compiler = Compiler(setups, self.blocks, evaluates, on_compile, hooks.say)
-        self._options = wrap.Options(
-            self._setup, compiler, self.blocks, self._polls, hooks.say, is_replay
-        )
+        self._options = _Options(self._setup, compiler, self.blocks, self._polls, hooks.say, is_replay)
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
         self._read_before = self._read_after = 0.0
 
     def train(
-        self, runs: Sequence[Progress], until: int | None = None, watch: pauses.Watch | None = None
+        self, runs: Sequence[Progress], until: int | None = None, watch: Watch | None = None
     ) -> list[Progress]:
         """Trains to the end of the next epoch, to the step `until` or to a pause, whichever is first.
 
@@ -133,7 +155,7 @@ class Loop:
             )
             ended = awake.seconds()
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
-            own = pauses.local_sums(setup, carry).astype(str).tolist()
+            own = _local_sums(setup, carry).astype(str).tolist()
             collect = setup.group.post([own, seconds], f"the losses of {epoch}")
         self._polls.read()
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
@@ -141,10 +163,10 @@ class Loop:
         rows, times = zip(*collect(), strict=True)
         losses = [row for of_process in rows for row in of_process]
         # All wait for the slowest process, also while that one only reads.
-        return pauses.progress(self._setups, runs, plans, carry, losses, max(times), watch)
+        return _progress_of(self._setups, runs, plans, carry, losses, max(times), watch)
 
     def prepare(
-        self, runs: Sequence[Progress], watch: pauses.Watch | None = None
+        self, runs: Sequence[Progress], watch: Watch | None = None
     ) -> tuple[Steps, Carry, Compiled]:
         """Plans the epoch, and returns its steps with their first carry, and without their options."""
         setup = self._setup
@@ -157,7 +179,7 @@ class Loop:
         if self._has_prepared:  # the first examples belong to the start, like compiling
             self._read_before = awake.seconds() - began
         self._has_prepared = True
-        return self._options.steps(pauses.carry(self._setups, runs, is_watched=watch is not None))
+        return self._options.steps(_carry_of(self._setups, runs, is_watched=watch is not None))
 
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
@@ -211,4 +233,147 @@ class _LossReport:
         self._step, self._loss, self._sent_at = carry.step, loss, awake.seconds()
 
     def _total(self, carry: Carry) -> float:
-        return sum(pauses.local_losses(self._setup, carry).ravel().tolist())
+        return sum(_local_losses(self._setup, carry).ravel().tolist())
+
+
+class _Options:
+    """Wraps the compiled steps in a run's options, and holds what those keep between pauses."""
+
+    def __init__(
+        self,
+        setup: Setup,
+        compiler: Compiler,
+        blocks: Blocks,
+        polls: Polls,
+        say: Callable[[str], object],
+        is_replay: bool,
+    ):
+        self._setup, self._compiler, self._blocks, self._polls = setup, compiler, blocks, polls
+        self._balancer = balance.Balancer(setup, say, is_replay)
+
+    def steps(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
+        """Returns the steps up to the next pause, their first carry, and the innermost steps."""
+        setup, program, blocks, polls = self._setup, self._setup.program, self._blocks, self._polls
+        config, planned, state = setup.config, blocks.plans[0], carry.state
+        apart = averager = None
+        if config.exchanges_apart:
+            params, protocol_state = program.of_all((state.params, state.opt_state[1]))
+            apart = exchanges.Exchanges(setup, planned, params, protocol_state, carry.shares)
+            carry = carry._replace(state=state._replace(opt_state=(state.opt_state[0], None)))
+        if config["share_statistics"] and statistics.has_any(state.model_state):
+            averager = statistics.Averager(program, program.of_all(state.model_state))
+
+        def arguments(block: Block) -> Arguments:
+            if block.inputs is not None:
+                return carry.state, carry.tally, block.inputs
+            rows, block = next(participation.divided(block, program.cohorts, blocks.send))
+            state, tally = program.cohorts.take((carry.state, carry.tally), rows)
+            assert block.inputs is not None
+            return state, tally, block.inputs
+
+        steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
+        if config.communication.participation < 1:
+            steps = participation.Sampling(steps, program.cohorts, blocks.send)
+        if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
+            steps = balance.Skipping(steps)
+        if is_timed := setup.group.size > 1 or carry.shares is not None:
+            steps = balance.Timed(steps, self._balancer, polls)
+        if apart is not None:
+            steps = exchanges.Exchanging(steps, setup, planned, polls, apart)
+        if averager is not None:
+            steps = exchanges.Sharing(steps, setup, planned, polls, averager)
+        if is_timed:
+            steps = balance.Balancing(steps, self._balancer, polls, blocks)
+        return steps, carry, compiled
+
+
+def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
+    """Takes over the states of runs that differ only in their seed."""
+    assert len({progress.position for progress in runs}) == 1
+    setup, program, first = setups[0], setups[0].program, runs[0]
+    sums = stack([_sums(setup, _loss_before(setup, one))[[*setup.workers]] for one in runs], axis=1)
+    tally = Tally(sums[..., 0], None, sums[..., 1:] if program.measured else None)
+    if is_watched:
+        tally = tally._replace(
+            first_nonfinite=np.zeros(sums.shape[:-1], np.int32), infinite=infinite(setup)
+        )
+    state = stack([one.state for one in runs], axis=1)
+    state, tally = program.for_steps(program.placement.scatter((state, tally)))
+    return Carry(state, tally, setup.steps_done(first), first.shares, first.exchange)
+
+
+def _local_losses(setup: Setup, carry: Carry) -> np.ndarray:
+    """Waits for the steps, and returns the epoch's sums of this process's losses: [rows, seeds]."""
+    program = setup.program
+    sums = program.local.gather(layout.view(carry.tally.loss, program.stepping, program.local))
+    return sums.reshape(program.local.num_workers, -1)
+
+
+def _local_sums(setup: Setup, carry: Carry) -> np.ndarray:
+    """Like `_local_losses`, with the measurements after the loss: [rows, seeds, 1 + n]."""
+    program, sums = setup.program, _local_losses(setup, carry)[..., None]
+    if carry.tally.measurements is None:
+        return sums
+    others = program.local.gather(
+        layout.view(carry.tally.measurements, program.stepping, program.local)
+    )
+    return np.concatenate([sums, others.reshape(*sums.shape[:2], -1)], axis=2)
+
+
+def _progress_of(
+    setups: Sequence[Setup],
+    runs: Sequence[Progress],
+    plans: Sequence[plan.Plan],
+    carry: Carry,
+    losses: list[list[list[str]]],
+    seconds: float,
+    watch: Watch | None,
+) -> list[Progress]:
+    """Returns the runs after their steps, given the present workers' `_local_sums`."""
+    program, after = setups[0].program, list[Progress]()
+    state, start = program.of_all(carry.state), setups[0].steps_done(runs[0])
+    taken = plan.trains(setups[0], plans, carry.shares, start, carry.step).sum(axis=(1, 2))
+    exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
+    is_complete = carry.step == plans[0].last_step
+    if watch is not None:
+        watch.first_nonfinite = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
+    for seed, (setup, run) in enumerate(zip(setups, runs, strict=True)):
+        before = run.resumable
+        present = {worker: row[seed] for worker, row in zip(setup.workers, losses, strict=True)}
+        earlier = _loss_before(setup, before)
+        rows = [
+            present.get(worker, row)
+            for worker, row in enumerate(_sums(setup, earlier).astype(str).tolist())
+        ]
+        sums, *measured = zip(*rows, strict=True)
+        named = dict(zip(program.measured, measured, strict=True)) or None
+        after.append(
+            before._replace(
+                state=state if len(runs) == 1 else _of_seed(state, seed),
+                epoch=before.epoch + is_complete,
+                offset=0 if is_complete else before.offset + carry.step - start,
+                loss=EpochLoss(sums, earlier.steps + int(taken[seed]), named),
+                exchange=carry.exchange,
+                shares=carry.shares,
+                traffic=before.traffic + plan.sent(setup, plans[seed], exchanged),
+                seconds=before.seconds + seconds / len(runs),
+                mean=None,
+                scores=None,
+            )
+        )
+    return after
+
+
+def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:
+    return progress.loss if progress.offset else EpochLoss(("0",) * setup.config["workers"])
+
+
+def _sums(setup: Setup, loss: EpochLoss) -> np.ndarray:
+    """Returns float32 [W, 1 + n]. What an edited task has not measured so far in the epoch is NaN."""
+    missing = ("nan" if loss.steps else "0",) * len(loss.sums)
+    measured = ((loss.measurements or {}).get(name, missing) for name in setup.program.measured)
+    return np.array([loss.sums, *measured], np.float32).T
+
+
+def _of_seed(tree: PyTree, seed: int) -> PyTree:
+    return jax.tree.map(lambda leaf: leaf[:, seed], tree)

@@ -14,10 +14,9 @@ import gossip_jax as gj
 from gossip_jax._training import training
 from gossip_jax._training.absence import draw_absences, mask_workers, restrict_to
 from gossip_jax.runner.config.schedules import without_one_way_edges
-from gossip_jax.runner.trainer.options.participation import sampled
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.util import xla
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.schedules.traffic import Traffic

@@ -16,10 +16,10 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, finite, fsdp, layout
+from gossip_jax.runner.trainer import capacity, layout, measurements
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage
-from gossip_jax.runner.trainer.options.participation import Cohorts
+from gossip_jax.runner.trainer.participation import Cohorts
 from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
@@ -52,7 +52,7 @@ class Programs:
                 frozen = config.task.frozen(memory_limit=int(host.available))
                 with capacity.with_task_remedy(config.data.task, frozen):
                     capacity.require_frozen_fit(frozen, placement, host)
-                self._frozen[where] = fsdp.for_all_workers(placement, frozen)
+                self._frozen[where] = layout.for_all_workers(placement, frozen)
             is_uniform = _is_uniform(config, placement, self._group)
             self._programs[key] = Program(
                 *key[:2], self._dataset, placement, self._frozen[where], is_uniform, usage, values
@@ -106,7 +106,7 @@ class Program:
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
         self._init_model = placement.map(self.step.init_model, in_axes=(None, None))
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
-        self._infinite: finite.Infinite | None = None
+        self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
         self.steps: dict[Hashable, Compiled] = {}  # those of `Compiler`
         self.too_large: set[Hashable] = set()  # its ways that do not fit in memory
@@ -160,16 +160,16 @@ class Program:
         norms = jax.eval_shape(self.step.gradient_norms, self.worker_state.params)
         return *(f"training_{name}" for name in self.step.values), *sorted(norms)
 
-    def infinite(self, key: Array, traced: dict[str, Any]) -> finite.Infinite:
+    def infinite(self, key: Array, traced: dict[str, Any]) -> measurements.Infinite:
         """Finds the infinities that `init` returns, once. All processes must call it."""
 
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
             model = self.step.init_model(key, traced.get(FROZEN))
-            return finite.infinities(self.step.init(*model, traced))
+            return measurements.infinities(self.step.init(*model, traced))
 
         if self._infinite is None:
             found = self.placement.map(of_worker, in_axes=(None, None))(key, traced)
-            self._infinite = finite.Infinite.of(self.local.gather(self.to_local(found)))
+            self._infinite = measurements.Infinite.of(self.local.gather(self.to_local(found)))
         return self._infinite
 
     @functools.cached_property
@@ -204,7 +204,7 @@ class Program:
 
     def _data_parallel(self, frozen: Any) -> Learner:
         learner = self.learner(frozen)
-        return learner._replace(with_values=fsdp.data_parallel(self.placement, learner.measured_loss))
+        return learner._replace(with_values=layout.data_parallel(self.placement, learner.measured_loss))
 
     def learner(self, frozen: Any) -> Learner:
         """Returns the task's functions, reading these (usually traced) frozen parameters."""
@@ -213,7 +213,7 @@ class Program:
     @property
     def local_frozen(self) -> Any:
         """The frozen parameters on the devices of this process's first worker."""
-        return fsdp.on_local_worker(self.placement, self.frozen)
+        return layout.on_local_worker(self.placement, self.frozen)
 
 
 def signature(tree: PyTree) -> Hashable:
@@ -242,7 +242,7 @@ def _place(settings: TrainingConfig, group: ProcessGroup) -> gj.Placement:
     """Places the workers. The commands themselves say if devices stay idle."""
     num_workers, backend = settings.workers, settings.backend
     if settings.devices_per_worker > 1:
-        return fsdp.place(num_workers, settings.devices_per_worker, group)
+        return layout.place_sharded(num_workers, settings.devices_per_worker, group)
     devices = None
     if jax.process_count() == 1:
         devices = jax.devices()[:num_workers]

@@ -20,8 +20,8 @@ from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, fsdp
-from gossip_jax.runner.trainer.inputs.resident import Rows
+from gossip_jax.runner.trainer import capacity, layout
+from gossip_jax.runner.trainer.resident import Rows
 
 Model = tuple[PyTree, PyTree]
 """The parameters and the model's state."""
@@ -162,7 +162,7 @@ class Scorer:
         if axis.is_on_cpu():  # this compiles nothing
             copies = self._devices.scatter(jax.tree.map(self._broadcast, model))
         else:
-            copies = self._copy(fsdp.for_all_workers(self._devices, model))
+            copies = self._copy(layout.for_all_workers(self._devices, model))
         return self._sums(copies, examples, groups).sum(axis=0)
 
     def activation_bytes(self, model: Model, examples: PyTree) -> tuple[int, int]:

@@ -19,25 +19,14 @@ from gossip_jax.runner.tasks.data import Dataset, batch_shapes
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
-from gossip_jax.runner.trainer import (
-    capacity,
-    finite,
-    inspection,
-    protocol_check,
-    randomness,
-    reports,
-    usage,
-)
-from gossip_jax.runner.trainer.bill import Bill
+from gossip_jax.runner.trainer import capacity, inspection, measurements, randomness, statistics, usage
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
-from gossip_jax.runner.trainer.inputs.partition import Partition, ShardStream, partition, read_stream
-from gossip_jax.runner.trainer.inputs.resident import Resident
-from gossip_jax.runner.trainer.options import statistics
-from gossip_jax.runner.trainer.options.participation import sampled
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.partition import Partition, ShardStream, partition, read_stream
 from gossip_jax.runner.trainer.program import Program, Programs
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.resident import Resident
+from gossip_jax.runner.trainer.state import Bill, Progress, Shares
 from gossip_jax.runner.trainer.step import FROZEN
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.position import Position
@@ -201,7 +190,7 @@ def set_up(
       ValueError: the settings do not fit the dataset, the devices or the memory.
     """
     settings, key = config.training, keys.run_key(config.training.seed)
-    protocol_check.check_options(config, key)
+    inspection.check_options(config, key)
     parts = partition(config, dataset, key)
     workers = tuple(group.workers(settings.workers) if workers is None else workers)
     present = config.of_workers(len(workers))
@@ -241,11 +230,11 @@ def set_up(
     if config.data.task is not None:
         setup = _with_own_task(setup, program_for)
         program = setup.program
-    if protocol_check.own_flags(config):
+    if inspection.own_flags(config):
         params, _ = jax.eval_shape(
             lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
         )
-        protocol_check.check_own(config, key, params)
+        inspection.check_own_protocol(config, key, params)
     if group.size > 1:
         _require_same_code(identity, group)
     if config["share_statistics"]:
@@ -258,7 +247,7 @@ def set_up(
     )
     with capacity.with_task_remedy(setup.config.data.task, program.frozen):
         capacity.require_fit(state, program.placement, program.frozen, setup.host)
-    jax.eval_shape(reports.of, setup.worker_state.opt_state)
+    jax.eval_shape(measurements.reported, setup.worker_state.opt_state)
     return setup
 
 
@@ -342,7 +331,7 @@ def init_arguments(setup: Setup) -> tuple[Array, dict[str, Any]]:
     return setup.program.placement.share((keys.derive(setup.key, Purpose.INITIALISE), setup.traced))
 
 
-def infinite(setup: Setup) -> finite.Infinite:
+def infinite(setup: Setup) -> measurements.Infinite:
     """Returns the arrays of a state that may hold infinities. All processes must call it."""
     return setup.program.infinite(*init_arguments(setup))
 

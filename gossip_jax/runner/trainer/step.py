@@ -24,11 +24,11 @@ from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import accumulation, layers, optimizer, usage
+from gossip_jax.runner.trainer import accumulation, measurements, optimizer, usage
 from gossip_jax.runner.trainer.accumulation import Gradient
-from gossip_jax.runner.trainer.finite import Infinite, is_healthy
-from gossip_jax.runner.trainer.inputs.resident import batch_at
+from gossip_jax.runner.trainer.measurements import Infinite, is_healthy
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Inputs, Optimizer, Usage
+from gossip_jax.runner.trainer.resident import batch_at
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.spec import Protocol, _accumulation
 from gossip_jax.spec._protocol import Turns
@@ -323,7 +323,7 @@ class Step:
     def gradient_norms(self, grads: PyTree) -> dict[str, Array]:
         """Returns those that `--layer-metrics` asks for."""
         is_wanted = self.config["layer_metrics"]
-        return layers.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
+        return measurements.gradient_norms(grads, self.config.task.stacked(grads)) if is_wanted else {}
 
     def _apply(
         self,

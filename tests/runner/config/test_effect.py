@@ -22,7 +22,7 @@ from gossip_jax.runner.config import names_of
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.sweep import table_file
-from gossip_jax.runner.trainer import arguments, protocol_check
+from gossip_jax.runner.trainer import arguments, inspection
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.util.spelling import flag
 
@@ -56,7 +56,7 @@ def configured(**settings):
     text = io.StringIO()
     try:
         config = frontend.configure(Config(**settings, cache=False), Console(file=text))
-        protocol_check.check_options(config, KEY)
+        inspection.check_options(config, KEY)
     except ValueError as error:
         return None, str(error)
     return config, text.getvalue()

@@ -3,8 +3,8 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip_jax.runner.trainer.options import exchange_state as rule
-from gossip_jax.runner.trainer.options.exchange_state import Action
+from gossip_jax.runner.trainer import exchange_state as rule
+from gossip_jax.runner.trainer.exchange_state import Action
 
 
 @settings(derandomize=True, deadline=None, database=None)

@@ -7,7 +7,7 @@ import pytest
 
 from gossip_jax.runner import Config, Dataset, Task, train
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import fsdp
+from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.trainer import set_up
 
@@ -58,7 +58,7 @@ def test_each_device_holds_one_shard_of_state_and_frozen_weights():
 
 def test_settings_that_do_not_fit_are_refused():
     with pytest.raises(ValueError, match="needs 16 devices"):
-        fsdp.place(2, 8)
+        layout.place_sharded(2, 8)
     with pytest.raises(ValueError, match="--devices-per-worker must be a divisor"):
         resolve(SETTINGS.replace(devices_per_worker=3))
     with pytest.raises(ValueError, match="--backend must be auto or shard_map"):

@@ -16,12 +16,11 @@ from gossip_jax._base import axis, keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.trainer import capacity, evaluation, loop
-from gossip_jax.runner.trainer.inputs import batches, resident
+from gossip_jax.runner.trainer import batches, capacity, evaluation, loop, resident
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.steps import fused, workload
-from gossip_jax.runner.trainer.steps.compiled import Compiled
+from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.runner.trainer.steps.compiled import Compiled, Looped
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.interrupts import CallersInterrupts
 from tests.runner.trainer.test_steps import CASES, Stream, by_the_library, lines
@@ -46,7 +45,8 @@ def launches(monkeypatch):
 
     monkeypatch.setattr(Compiled, "take", counted)
     monkeypatch.setattr(
-        fused, "awake", SimpleNamespace(seconds=lambda: sum(found.steps) * found.seconds)
+        "gossip_jax.runner.trainer.steps.compiled.awake",
+        SimpleNamespace(seconds=lambda: sum(found.steps) * found.seconds),
     )
     return found
 
@@ -188,10 +188,10 @@ def test_resident_images_of_any_shards_equal_those_that_are_sent(settings):
 
 @pytest.mark.slow
 def test_a_streams_next_block_is_sent_before_the_launch_has_ended(launches, monkeypatch):
-    events, send, wait = [], loop.Blocks.send, fused.Looped.wait
-    monkeypatch.setattr("gossip_jax.runner.trainer.steps.choice._LONG_STEPS", 4)
+    events, send, wait = [], loop.Blocks.send, Looped.wait
+    monkeypatch.setattr("gossip_jax.runner.trainer.compiler._LONG_STEPS", 4)
     monkeypatch.setattr(loop.Blocks, "send", lambda *given: events.append("send") or send(*given))
-    monkeypatch.setattr(fused.Looped, "wait", lambda *given: events.append("wait") or wait(*given))
+    monkeypatch.setattr(Looped, "wait", lambda *given: events.append("wait") or wait(*given))
     task = dataclasses.replace(TASK, data=Dataset(Stream(is_divisible=True), X[:4]))
     trained(set_up(task, steps=8, eval_every=8, steps_per_launch=4))
     assert events == ["send", "wait", "send", "wait", "wait"]  # launches of 1, 3 and 4 steps

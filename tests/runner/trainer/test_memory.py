@@ -91,7 +91,7 @@ def test_the_state_of_an_overlapped_exchange_is_counted():
 def test_a_large_replica_is_averaged_in_parts_with_the_same_result(monkeypatch):
     setup, rng = small_run(), np.random.default_rng(0)
     params = [rng.normal(size=(2, size)).astype("f") for size in (5, 3, 5)]
-    monkeypatch.setattr("gossip_jax.runner.trainer.replicas._PART_BYTES", 1)
+    monkeypatch.setattr("gossip_jax.runner.trainer.evaluation._PART_BYTES", 1)
     progress = initial_progress(setup)._replace(state=WorkerState(jax.device_put(params), (), {}))
     mean, rows = evaluation.mean_replica(setup, progress), np.concatenate(params, axis=1)
     np.testing.assert_allclose(np.concatenate(mean.params), rows.mean(axis=0), rtol=1e-6)

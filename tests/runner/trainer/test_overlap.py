@@ -11,10 +11,10 @@ from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import loop, plan
-from gossip_jax.runner.trainer.options.balance import Balancer, why_waiting
-from gossip_jax.runner.trainer.options.shares import Shares
-from gossip_jax.runner.trainer.polls import Timing
+from gossip_jax.runner.trainer.balance import Balancer, why_waiting
+from gossip_jax.runner.trainer.group import Timing
 from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.state import Shares
 from tests.support.regression import assert_close, configured, set_up, trained
 
 STEPS, EVERY, RATE = 24, 7, 0.25

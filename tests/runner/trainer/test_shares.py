@@ -18,10 +18,11 @@ from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.trainer import loop, polls
+from gossip_jax.runner.trainer import group as groups
+from gossip_jax.runner.trainer import loop
+from gossip_jax.runner.trainer.balance import Balancer
+from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
-from gossip_jax.runner.trainer.options.balance import Balancer
-from gossip_jax.runner.trainer.polls import Polls, Wish
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.step import Apart
 from tests.support.regression import TASK, configured, set_up, trained
@@ -78,7 +79,7 @@ def test_reading_that_outlasts_the_steps_counts_in_the_rate_and_in_the_speed(mon
         self.read()
         votes.append(self.timings[0].busy_seconds)
 
-    for module in (loop, polls):
+    for module in (loop, groups):
         monkeypatch.setattr(module, "awake", SimpleNamespace(seconds=lambda: now[0]))
     monkeypatch.setattr(Loop, "_take_steps", take_steps_and_tell)
     monkeypatch.setattr(Polls, "vote", vote_and_tell)

@@ -8,7 +8,7 @@ from gossip_jax import runner
 from gossip_jax.runner.config import from_stored, resolve, to_stored
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.trainer import evaluation, loop
-from gossip_jax.runner.trainer.options.participation import sampled
+from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.support.trainer import set_up

@@ -19,10 +19,10 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.trainer import evaluation, loop, scoring
-from gossip_jax.runner.trainer.inputs import streams
+from gossip_jax.runner.trainer.batches import _spilled
+from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
-from gossip_jax.runner.trainer.polls import Polls, Wish
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import cpu, workload
 from gossip_jax.runner.trainer.steps.workload import Workload
@@ -271,7 +271,7 @@ def test_a_large_interval_waits_in_a_file_in_the_same_order(is_divisible, longes
     stream = Stream(is_divisible)
     setup = set_up(dataclasses.replace(TASK, data=Dataset(stream, X[:4])), steps=20, eval_every=10)
     with monkeypatch.context() as patched:
-        patched.setattr(streams, "_IN_MEMORY", 3 * X[:2].nbytes)
+        patched.setattr("gossip_jax.runner.trainer.batches._IN_MEMORY", 3 * X[:2].nbytes)
         spilled = trained(setup).progress.state
     assert stream.longest == longest
     assert_close(spilled, trained(setup).progress.state, 0)
@@ -317,8 +317,8 @@ def test_heavy_steps_keep_empty_arrays_and_keys(backend, workers, monkeypatch):
 
 
 def test_pieces_of_a_stream_with_other_shapes_are_not_joined():
-    assert streams._spilled(X[:2], [X[2:4, :3]]) is None
-    np.testing.assert_array_equal(streams._spilled(X[:2], [X[2:4]])[np.array([3, 0])], X[[3, 0]])
+    assert _spilled(X[:2], [X[2:4, :3]]) is None
+    np.testing.assert_array_equal(_spilled(X[:2], [X[2:4]])[np.array([3, 0])], X[[3, 0]])
 
 
 @pytest.mark.slow

@@ -12,10 +12,9 @@ from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.schedules import groups_in_turn, routes_of, without_one_way_edges
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.shards import EQUAL, sizes_of
-from gossip_jax.runner.trainer import plan
-from gossip_jax.runner.trainer.options import statistics
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer import plan, statistics
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
+from gossip_jax.runner.trainer.state import Shares
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 

@@ -6,9 +6,10 @@ import jax
 from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import registry
-from gossip_jax.runner.trainer import bill, plan
+from gossip_jax.runner.trainer import plan
 from gossip_jax.runner.trainer.capacity import memory_of, num_bytes
 from gossip_jax.runner.trainer.setup import Setup, traffic_of
+from gossip_jax.runner.trainer.state import MEAN_SHARE, bytes_of_mean
 
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
@@ -79,10 +80,10 @@ def _other_traffic(setup: Setup, protocol: float) -> str:
         return f"\nbeside the protocol: {decimal(size)} from each worker for each checkpoint"
     if not setup.group.spans_hosts:
         return ""
-    mean = bill.of_mean(state, len(setup.workers), setup.group.size) / settings.workers
+    mean = bytes_of_mean(state, len(setup.workers), setup.group.size) / settings.workers
     earlier = (-(-settings.epochs // settings.validate_every) - 1) * mean
     if settings.evaluate_mean == "auto":
-        earlier = min(earlier, bill.MEAN_SHARE * protocol)
+        earlier = min(earlier, MEAN_SHARE * protocol)
     remote = sum(setup.group.worker_counts(len(setup.workers))[1:]) / settings.workers
     other, models = earlier + mean, ""
     if config.output.collect_models:

@@ -17,7 +17,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.tasks import data, strings
 from gossip_jax.runner.tasks.task import Stream, Task
-from gossip_jax.runner.trainer.inputs.partition import read_stream
+from gossip_jax.runner.trainer.partition import read_stream
 from gossip_jax.runner.util import keywords
 
 _WITHOUT_EFFECT = ("debug_callback", "debug_print")  # primitives

@@ -18,12 +18,11 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.leaves import host_copy
 from gossip_jax.runner.storage.recovery import restore, snapshots
 from gossip_jax.runner.storage.states import donor_of
-from gossip_jax.runner.trainer import finite, layout, loop
-from gossip_jax.runner.trainer.options.shares import Shares
-from gossip_jax.runner.trainer.pauses import Watch
+from gossip_jax.runner.trainer import layout, loop, measurements
+from gossip_jax.runner.trainer.loop import Watch
 from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup, infinite
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.streams import Say
@@ -138,17 +137,17 @@ def watched_epoch(
 
 def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
     """Returns the workers whose state is NaN or infinite, except those that are already isolated."""
-    suspects = _unhealthy(setup, progress, finite.Infinite())
+    suspects = _unhealthy(setup, progress, measurements.Infinite())
     # Only now is it worth finding out which infinities were there from the start.
     if suspects and (expected := infinite(setup)):
         return _unhealthy(setup, progress, expected)
     return suspects
 
 
-def _unhealthy(setup: Setup, progress: Progress, expected: finite.Infinite) -> list[int]:
+def _unhealthy(setup: Setup, progress: Progress, expected: measurements.Infinite) -> list[int]:
     local, state = setup.program.local, setup.program.to_local(progress.state)
     every = setup.group.barrier(
-        "the check for NaN", finite.healthy_workers(local, state, expected).tolist()
+        "the check for NaN", measurements.healthy_workers(local, state, expected).tolist()
     )
     rows = np.flatnonzero(~np.concatenate(every))
     return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]

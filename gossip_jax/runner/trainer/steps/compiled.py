@@ -1,4 +1,7 @@
-"""`Compiled`: the base of all steps that launch programs. The model's gradient is in exactly one."""
+"""The steps that launch programs. The model's gradient is in exactly one of those.
+
+`Single` and `Looped` fuse the gradient, the update and the exchange. `Split` launches them in turn.
+"""
 
 import abc
 import functools
@@ -7,14 +10,15 @@ from collections.abc import Callable
 import jax
 import numpy as np
 from jaxtyping import PyTree
+from typing_extensions import override
 
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer.accumulation import wide_dtype
+from gossip_jax.runner.trainer.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.capacity import Memory, on_device
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Step, Tally
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
-from gossip_jax.runner.util import xla
+from gossip_jax.runner.util import awake, xla
 
 
 class Compiled(abc.ABC):
@@ -143,3 +147,132 @@ class Compiled(abc.ABC):
     def _runs_beside_gradient(self, name: str) -> bool:
         """Returns whether a program runs while all workers' gradients are held outside it."""
         return False
+
+
+_SECONDS = 1.5  # of a launch, for which a signal may have to wait
+_MAX_GROWTH = 8  # from one launch to the next, since a few steps may all have been silent
+
+
+class Fused(Compiled):
+    """Steps of one program."""
+
+    @property
+    @override
+    def may_skip(self) -> bool:
+        """All processes must launch a program that holds collectives."""
+        return not self._placement.has_several_processes
+
+
+class Single(Fused):
+    """One launch takes one step, in which XLA can overlap the transfers with the gradient."""
+
+    @override
+    def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
+        self._compile("step", self._step.whole, (state, tally, inputs.batches), inputs.shared, 1)
+
+    @override
+    def _launch(
+        self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
+    ) -> tuple[WorkerState, Tally, int]:
+        state, tally = self._run("step", state, tally, *inputs, self._number(indices.start))
+        return state, tally, 1
+
+
+class Looped(Fused):
+    """One launch takes many steps.
+
+    The bounds of the loop are arguments. So one program serves launches of all lengths, and where they
+    end changes no bit of the result.
+
+    Attributes:
+      length: the most steps in a launch, or None. A launch also ends after about 1.5 seconds, except
+        with several processes, whose clocks would disagree.
+    """
+
+    length: int | None = None
+    _affordable = 1  # steps, by the time that the last launch took
+    _running: tuple[float, int] | None = None  # since when, and how many steps
+
+    @override
+    def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
+        self._compile("steps", self._step.several, (state, tally, inputs.batches), inputs.shared, 2)
+
+    @override
+    def _launch(
+        self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
+    ) -> tuple[WorkerState, Tally, int]:
+        indices = indices[: self.length]
+        if not self._placement.has_several_processes:
+            indices = indices[: self._affordable]
+        self._running = self._running or (awake.seconds(), len(indices))
+        bounds = self._number(indices.start), self._number(indices.stop)
+        state, tally = self._run("steps", state, tally, *inputs, *bounds)
+        return state, tally, len(indices)
+
+    @override
+    def wait(self, carry: Carry) -> None:
+        """Waits for the launch, so that a signal waits for no second one, and notes its speed."""
+        jax.block_until_ready(carry.tally)
+        if self._running is not None:
+            (began, count), self._running = self._running, None
+            affordable = count * _SECONDS / max(awake.seconds() - began, 1e-9)
+            self._affordable = max(int(min(affordable, max(_MAX_GROWTH * count, self._affordable))), 1)
+
+
+class Split(Compiled):
+    """The program "gradient", and then "exchange", or "silent", which holds no collective."""
+
+    @override
+    def _compile_all(self, state: WorkerState, tally: Tally, inputs: Inputs) -> None:
+        total = self._compile_gradient(state, inputs)
+        for name, counts in self._step.kinds_of_update(inputs.shared.rounds, self._has_seeds).items():
+            self._compile(name, self._update(counts), (state, tally, total), inputs.shared, 1)
+
+    @override
+    def _launch(
+        self, state: WorkerState, tally: Tally, inputs: Inputs, indices: range, communicates: bool
+    ) -> tuple[WorkerState, Tally, int]:
+        index, update = self._number(indices.start), "exchange" if communicates else "silent"
+        total = self._gradient(state, inputs, index)
+        state, tally = self._run(update, state, tally, total, inputs.shared, index)
+        return state, tally, 1
+
+    def _update(self, counts: range | None) -> Callable[..., tuple[WorkerState, Tally]]:
+        return functools.partial(self._step.update, counts=counts)
+
+    def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
+        """Returns the shapes of the stacked gradient."""
+        gradient, (batches, shared) = self._step.gradient, inputs
+        if self._step.config.training.accumulate == 1:
+            first = functools.partial(gradient, None)
+            return self._compile_first("gradient", first, (state, batches), shared, 2)
+        zero = self._compile_first("zero", self._step.no_gradient, (state,), shared, 0)
+        return self._compile("gradient", gradient, (zero, state, batches), shared, 2)
+
+    def _gradient(self, state: WorkerState, inputs: Inputs, index: jax.Array) -> Gradient:
+        if (count := self._step.config.training.accumulate) == 1:
+            return self._run_first("gradient", state, *inputs, index, self._number(0))
+        total = self._run_first("zero", state, inputs.shared)
+        for micro_batch in range(count):
+            total = self._run("gradient", total, state, *inputs, index, self._number(micro_batch))
+        return total
+
+    def _compile_first(
+        self,
+        name: str,
+        function: Callable[..., Gradient],
+        stacked: tuple[PyTree, ...],
+        shared: Shared,
+        num_indices: int,
+    ) -> Gradient:
+        """Compiles the program that allocates a step's gradient. It has nothing to overwrite."""
+        return self._compile(
+            name, lambda _, *rest: function(*rest), (None, *stacked), shared, num_indices
+        )
+
+    def _run_first(self, name: str, state: WorkerState, *arguments: PyTree) -> Gradient:
+        return self._run(name, None, state, *arguments)
+
+    @override
+    def _runs_beside_gradient(self, name: str) -> bool:
+        return name in ("silent", "exchange")

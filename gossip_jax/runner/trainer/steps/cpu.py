@@ -18,8 +18,8 @@ import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Tally, trained_params
+from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
-from gossip_jax.runner.trainer.steps.split import Split
 from gossip_jax.runner.util import threads, xla
 
 _LEAST_BYTES = 2**20  # of a gradient's memory; a smaller one takes less time than a change of threads

@@ -6,8 +6,8 @@ import numpy as np
 from jaxtyping import PyTree
 
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.trainer.options import exchange_state
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer import exchange_state
+from gossip_jax.runner.trainer.state import Shares
 from gossip_jax.runner.trainer.step import Shared, Tally
 
 

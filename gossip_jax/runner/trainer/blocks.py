@@ -10,16 +10,13 @@ from jaxtyping import PyTree
 
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.shards import sizes_of
-from gossip_jax.runner.trainer import capacity, layout, plan
+from gossip_jax.runner.trainer import capacity, layout, plan, resident
+from gossip_jax.runner.trainer.batches import Batches, Reader
 from gossip_jax.runner.trainer.capacity import num_bytes
-from gossip_jax.runner.trainer.inputs import resident
-from gossip_jax.runner.trainer.inputs.batches import Batches
-from gossip_jax.runner.trainer.inputs.resident import Indexed, Rows
-from gossip_jax.runner.trainer.inputs.streams import Reader
-from gossip_jax.runner.trainer.options.participation import sampled
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer.participation import sampled
+from gossip_jax.runner.trainer.resident import Indexed, Rows
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 

@@ -1,4 +1,4 @@
-"""Carries out the transitions of `exchange_state` on the devices (see `gj.overlap`)."""
+"""Carries out the transitions of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
 
 import functools
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -11,14 +11,13 @@ from jaxtyping import PyTree
 from optax import Params
 from typing_extensions import override
 
-from gossip_jax.runner.trainer import capacity, layout, plan
-from gossip_jax.runner.trainer.options import exchange_state
-from gossip_jax.runner.trainer.options.exchange_state import Action, Transition
-from gossip_jax.runner.trainer.options.shares import Shares
+from gossip_jax.runner.trainer import capacity, exchange_state, layout, plan
+from gossip_jax.runner.trainer.exchange_state import Action, Transition
+from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.plan import Plan
-from gossip_jax.runner.trainer.polls import Polls
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.trainer.state import Progress, Shares
+from gossip_jax.runner.trainer.statistics import Averager
 from gossip_jax.runner.trainer.step import FROZEN, Apart
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util import awake, threads, xla
@@ -155,6 +154,26 @@ class Exchanging(Wrapper):
             params = self._exchanges.do(action, self._program.of_all(params), carry.step, carry.shares)
             params = self._program.for_steps(params)
         return carry._replace(state=carry.state._replace(params=params), exchange=transition.state)
+
+
+class Sharing(Wrapper):
+    """Averages the model states after each step at which the protocol acts."""
+
+    def __init__(self, inner: Steps, setup: Setup, plan: Plan, polls: Polls, averager: Averager):
+        super().__init__(inner)
+        self._setup, self._plan, self._polls, self._averager = setup, plan, polls, averager
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        setup, program = self._setup, self._setup.program
+        carry = self._inner.take(carry, block, min(limit, self._plan.next_round(carry.step)))
+        if not self._plan.communicates_at(carry.step):
+            return carry
+        weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
+        stacked = program.of_all(jax.block_until_ready(carry.state.model_state))
+        with self._polls.waiting():
+            mean = program.for_steps(self._averager(stacked, weights))
+        return carry._replace(state=carry.state._replace(model_state=mean))
 
 
 def ended(setup: Setup, progress: Progress) -> Progress:

@@ -4,8 +4,6 @@ A protocol sees only the parameters. This mean follows each of its synchronisati
 `--overlap`, since a correction that is added later could make a variance negative.
 """
 
-from typing import TYPE_CHECKING
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -16,16 +14,10 @@ import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.trainer.polls import Polls
 from gossip_jax.runner.trainer.program import Program
-from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules import traffic
 from gossip_jax.spec._protocol import Turns
-
-if TYPE_CHECKING:
-    from gossip_jax.runner.trainer.plan import Plan
-    from gossip_jax.runner.trainer.setup import Setup
 
 _NO_WEIGHT = 1e-20  # a device whose workers all rest divides by their weights
 
@@ -73,26 +65,6 @@ class Averager:
         means = jax.block_until_ready(self._place.scatter(self._mean(*arguments)))
         leaves, structure = jax.tree.flatten(stacked)
         return structure.unflatten(means.get(i, leaf) for i, leaf in enumerate(leaves))
-
-
-class Sharing(Wrapper):
-    """Averages the model states after each step at which the protocol acts."""
-
-    def __init__(self, inner: Steps, setup: "Setup", plan: "Plan", polls: Polls, averager: Averager):
-        super().__init__(inner)
-        self._setup, self._plan, self._polls, self._averager = setup, plan, polls, averager
-
-    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
-        """See `Steps`."""
-        setup, program = self._setup, self._setup.program
-        carry = self._inner.take(carry, block, min(limit, self._plan.next_round(carry.step)))
-        if not self._plan.communicates_at(carry.step):
-            return carry
-        weights = setup.participant_weights(carry.shares, carry.step)[[*setup.workers]]
-        stacked = program.of_all(jax.block_until_ready(carry.state.model_state))
-        with self._polls.waiting():
-            mean = program.for_steps(self._averager(stacked, weights))
-        return carry._replace(state=carry.state._replace(model_state=mean))
 
 
 def has_any(model_state: PyTree) -> bool:

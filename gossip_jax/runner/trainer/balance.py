@@ -5,10 +5,10 @@ from collections.abc import Callable, Sequence
 import jax
 import numpy as np
 
-from gossip_jax.runner.trainer.inputs.blocks import Blocks
-from gossip_jax.runner.trainer.options.shares import Shares, full_share
-from gossip_jax.runner.trainer.polls import Polls, Timing
+from gossip_jax.runner.trainer.blocks import Blocks
+from gossip_jax.runner.trainer.group import Polls, Timing
 from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import Shares, full_share
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
 from gossip_jax.runner.util.spelling import flag
 
@@ -93,6 +93,18 @@ class Timed(Wrapper):
         if block.has_work(carry.step, after.step).any():
             self._polls.count(after.step - carry.step)
         return after
+
+
+class Skipping(Wrapper):
+    """Launches no step in which this process's workers neither train nor communicate."""
+
+    def take(self, carry: Carry, block: Block, limit: int) -> Carry:
+        """See `Steps`."""
+        has_work = block.has_work(carry.step, limit)
+        if has_work[0]:
+            return self._inner.take(carry, block, limit)
+        idle = int(has_work.argmax()) if has_work.any() else len(has_work)
+        return carry._replace(step=carry.step + idle)
 
 
 def _measured(

@@ -1,20 +1,82 @@
-"""Compiles a run's steps in the first way that fits in memory."""
+"""Chooses how steps are launched, and compiles them in the first way that fits in memory.
+
+Measured times play no part, so a resumed run chooses the same.
+"""
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
+import gossip_jax as gj
+from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer import capacity, evaluation
-from gossip_jax.runner.trainer.inputs.blocks import Blocks
-from gossip_jax.runner.trainer.program import signature
+from gossip_jax.runner.trainer.blocks import Blocks, Form
+from gossip_jax.runner.trainer.program import Program, signature
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import Tally
-from gossip_jax.runner.trainer.steps import choice, fused
-from gossip_jax.runner.trainer.steps.choice import Way
+from gossip_jax.runner.trainer.steps import compiled, cpu
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.spelling import flag
+
+_SHORT = Form(steps=64, size=2**20)
+_LONG_STEPS, _LONG_BYTES = 1024, 2**25  # of a block, on each device
+
+
+class Way(NamedTuple):
+    """A way to take steps."""
+
+    kind: type[Compiled]
+    form: Form  # of the blocks
+    length: int | None = 1  # see `Looped`
+
+
+def stays_on_devices(config: Resolved) -> bool:
+    """Returns whether a run leaves to its devices all that it can: the loop, and the data."""
+    wanted = config.training.steps_per_launch
+    return not axis.is_on_cpu() if wanted == "auto" else wanted > 1
+
+
+def choose(
+    config: Resolved, program: Program, workload: Workload, rounds: gj.Round, has_seeds: bool
+) -> list[Way]:
+    """Returns the fastest way, and then those to fall back on if it does not fit in memory."""
+    wanted, placement = config.training.steps_per_launch, program.cohorts.placement
+    updates = [*program.step.kinds_of_update(rounds, has_seeds)]
+    # XLA may order the collectives of a program differently, if it compiles the gradient differently.
+    can_fuse = program.is_uniform
+    # Seeds have different rounds, so within a program, all branches of a conditional would run.
+    # And only the host can skip a step on behalf of all workers of a device.
+    can_loop = can_fuse and not ((has_seeds and len(updates) > 1) or config.communication.balance)
+    if workload.is_light and can_loop:
+        plain = Way(compiled.Looped, _SHORT, _SHORT.steps if wanted == "auto" else wanted)
+    elif program.step.usage.calls:  # the optimizer needs the batch
+        plain = Way(compiled.Single, _SHORT)
+    elif not axis.is_on_cpu():
+        is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not has_seeds
+        plain = Way(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
+    elif placement.workers_per_device > 1 and workload.has_convolution:
+        plain = Way(cpu.SideBySide, _SHORT)
+    elif placement.workers_per_device > 1 and program.frozen is not None:
+        plain = Way(cpu.ByRow, _SHORT)  # the activations of a language model are much of the memory
+    else:
+        plain = Way(cpu.InPlace, _SHORT)
+
+    # Several processes would time their launches differently.
+    is_declined = wanted == "auto" and (workload.is_large or program.placement.has_several_processes)
+    if is_declined or not (can_loop and stays_on_devices(config)):
+        return [plain]
+    length = None if wanted == "auto" else wanted
+    size = max(_LONG_BYTES // placement.workers_per_device, _SHORT.size)
+    sent = Way(compiled.Looped, Form(max(_LONG_STEPS, length or 0), size), length)
+    if program.placement.has_several_processes:  # they would not all fall back together
+        return [sent]
+    return [sent._replace(form=sent.form._replace(is_resident=True)), sent, plain]
+
 
 Arguments = tuple[WorkerState, Tally, Inputs]
 
@@ -59,9 +121,7 @@ class Compiler:
         """
         config, program, blocks = self._setup.config, self._program, self._blocks
         shapes, rounds = signature(blocks.batch), blocks.plans[0].rounds
-        ways = choice.choose(
-            config, program, program.workload(blocks.batch), rounds, len(self._setups) > 1
-        )
+        ways = choose(config, program, program.workload(blocks.batch), rounds, len(self._setups) > 1)
         for way in ways:
             has_fallback, tried = way is not ways[-1], (way, shapes, len(self._setups))
             if (has_fallback and tried in program.too_large) or not blocks.use(way.form):
@@ -78,7 +138,7 @@ class Compiler:
             raise AssertionError("the last way is taken or refused")
         if self._is_first:
             self._warn_if_ignored(way, ways)
-            if self._evaluates and choice.stays_on_devices(config):
+            if self._evaluates and stays_on_devices(config):
                 evaluation.place_validation(self._setups)
         self._is_first = False
         return steps
@@ -103,7 +163,7 @@ class Compiler:
         if is_new or (self._is_first and self._evaluates):
             self._require_fit(steps, state, exchange, has_fallback)
             memory.trim()
-        if isinstance(steps, fused.Looped):
+        if isinstance(steps, compiled.Looped):
             steps.length = way.length
         program.steps[key] = steps
         return steps

@@ -1,1 +1,0 @@
-"""What the steps read: the workers' examples, and their way to the devices."""

@@ -1,1 +1,0 @@
-"""The settings that change how steps are taken. Each wraps a `Steps`, and `wrap` combines them."""
