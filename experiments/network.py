@@ -18,7 +18,7 @@ from experiments.links import report as link_report
 from experiments.links.namespaces import UNLIMITED, bits_per_second, require_tools
 from experiments.links.worker import Job
 from gossip_jax.cluster import launcher
-from gossip_jax.cluster.straggler import check_slowdown
+from gossip_jax.cluster.launcher import check_slowdown
 from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName, Resolved, resolve
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Row, Table

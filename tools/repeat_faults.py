@@ -25,7 +25,7 @@ import jax
 import numpy as np
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network, set_link
-from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
+from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore

@@ -5,12 +5,11 @@ threads of one process; `RayGroup` connects processes on a Ray cluster and needs
 """
 
 from gossip_jax.asynchronous.events import Event, EventFile, one_sided_exchanges, read_events
-from gossip_jax.asynchronous.group import Group
-from gossip_jax.asynchronous.local_group import LocalGroup
+from gossip_jax.asynchronous.exchange import elastic_update
+from gossip_jax.asynchronous.group import Group, LocalGroup
 from gossip_jax.asynchronous.peer import Peer
 from gossip_jax.asynchronous.ray_group import RayGroup
 from gossip_jax.asynchronous.replay import replay
-from gossip_jax.asynchronous.rule import elastic_update
 from gossip_jax.asynchronous.stats import Stats
 
 __all__ = [

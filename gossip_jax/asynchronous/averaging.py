@@ -14,10 +14,18 @@ from typing import NamedTuple
 import numpy as np
 from jax import Array
 
-from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.layout import Layout, NonFiniteError, Piece, Placement, Snapshot
 from gossip_jax.asynchronous.machine import DEPARTURE_GRACE, logger
-from gossip_jax.asynchronous.messages import Abort, Accept, Chunk, Collect, Message, Reason, Signature
+from gossip_jax.asynchronous.messages import (
+    Abort,
+    Accept,
+    Chunk,
+    Collect,
+    Endpoint,
+    Message,
+    Reason,
+    Signature,
+)
 from gossip_jax.asynchronous.screening import Summary
 
 _ID_PREFIX = "mean-"

@@ -15,8 +15,8 @@ from jax import Array
 from jax.core import Tracer
 
 from gossip_jax._base import wire
+from gossip_jax.asynchronous.exchange import correction
 from gossip_jax.asynchronous.messages import Signature
-from gossip_jax.asynchronous.rule import correction
 
 CHUNK_BYTES = 4 * 2**20  # a third of a second at 100 Mbit/s, so that a timeout sees progress
 

@@ -1,4 +1,4 @@
-"""The messages that peers send each other.
+"""The messages that peers send each other, and the `Endpoint` that carries them.
 
     initiator                 responder
         | ------ Request -------> |     with a summary of the initiator's snapshot
@@ -11,8 +11,9 @@ may be lost, delayed or reordered.
 """
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from gossip_jax.asynchronous.screening import Summary
 
@@ -131,3 +132,29 @@ class Collect:
 
 
 Message = Request | Accept | Start | Refuse | Chunk | Abort | Ping | Pong | Collect
+
+
+class Endpoint(Protocol):
+    """One member's connection to a group. Every method may be called from any thread."""
+
+    name: str
+
+    def members(self) -> frozenset[str]:
+        """Returns the names of the members as last known, without blocking."""
+        ...
+
+    def post(self, to: str, message: Message) -> None:
+        """Sends a small message without blocking. It may be lost."""
+        ...
+
+    def send(self, to: str, message: Message, timeout: float) -> None:
+        """Sends a message and waits for its delivery; raises ConnectionError or TimeoutError."""
+        ...
+
+    def receive(self, timeout: float) -> Sequence[Message]:
+        """Returns the messages that have arrived, waiting up to `timeout` seconds for the first."""
+        ...
+
+    def close(self) -> None:
+        """Leaves the group."""
+        ...

@@ -9,10 +9,13 @@ import uuid
 from collections.abc import Callable, Sequence
 from typing import Any, Self, TypeVar
 
+import jax
+import jax.numpy as jnp
+from jax import Array
+from jaxtyping import PyTree
+
 from gossip_jax.asynchronous.averaging import Averager, Replica
 from gossip_jax.asynchronous.coded import CodedSnapshot, for_exchange
-from gossip_jax.asynchronous.dispatch import DispatchLimit
-from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.events import Event
 from gossip_jax.asynchronous.exchange import (
     Action,
@@ -26,7 +29,7 @@ from gossip_jax.asynchronous.exchange import (
 )
 from gossip_jax.asynchronous.layout import Correction, Layout, NonFiniteError, Placement, Snapshot
 from gossip_jax.asynchronous.machine import Machine, logger
-from gossip_jax.asynchronous.messages import Chunk, Reason
+from gossip_jax.asynchronous.messages import Chunk, Endpoint, Reason
 from gossip_jax.asynchronous.stats import Stats
 
 Params = TypeVar("Params")
@@ -364,3 +367,28 @@ class Peer:
         except Exception as error:  # a full disk must not leave the machine between two states
             logger.warning("peer %s: the event log is incomplete from here on: %s", self.name, error)
             self._log = None
+
+
+class DispatchLimit:
+    """Lets a loop prepare its next step while the latest one runs, but no more.
+
+    JAX queues steps without waiting for them, and a snapshot is ready only after all that were queued.
+    """
+
+    def __init__(self) -> None:
+        self._previous: Array | None = None
+
+    def wait(self, params: PyTree, may_run_ahead: bool) -> None:
+        """Waits for the step that returned `params`, or if `may_run_ahead` for the one before it."""
+        arrays = (leaf for leaf in jax.tree.leaves(params) if hasattr(leaf, "is_ready"))
+        pending = next((leaf for leaf in arrays if not leaf.is_ready()), None)
+        if pending is not None and may_run_ahead:
+            pending, self._previous = self._previous, _marker(pending)
+        if pending is not None:
+            pending.block_until_ready()
+
+
+@functools.partial(jax.jit, keep_unused=True)
+def _marker(_: Array) -> Array:
+    """Returns a scalar that is ready after its argument, which the next step may donate."""
+    return jnp.zeros((), bool)

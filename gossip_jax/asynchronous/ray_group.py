@@ -19,9 +19,8 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.asynchronous.endpoint import Endpoint
 from gossip_jax.asynchronous.group import Group
-from gossip_jax.asynchronous.messages import Message
+from gossip_jax.asynchronous.messages import Endpoint, Message
 
 _REFRESH_SECONDS = 1.0  # between two reads of the list of members
 _CONNECT_SECONDS = 10.0

@@ -16,7 +16,7 @@ from rich.filesize import decimal
 from gossip_jax.cluster import discovery
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
-from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
+from gossip_jax.runner.doctor import agreement, timing
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
@@ -140,10 +140,10 @@ def _examine(options: Options, group: ProcessGroup, begin: children.OnStage) -> 
         if wrong:
             remedy = " with many steps a launch, so train with --steps-per-launch 1"
             faults.append(f"{protocol} gives wrong results{remedy * (wrong == [agreement.Steps.MANY])}")
-    for kernel in compute.KERNELS:
+    for kernel in agreement.KERNELS:
         begin(f"the check of a {kernel}")
-        error = np.max(group.all_gather(compute.error_of(kernel), f"the result of a {kernel}"))
-        is_right = error <= compute.TOLERANCE
+        error = np.max(group.all_gather(agreement.kernel_error(kernel), f"the result of a {kernel}"))
+        is_right = error <= agreement.KERNEL_TOLERANCE
         announce(
             f"{kernel} in float32 and bfloat16: {'ok' if is_right else 'MISMATCH'}; differs from "
             f"NumPy by {error:.1e}"
@@ -200,7 +200,7 @@ def _show_launches(num_workers: int) -> None:
 
 def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) -> None:
     """Times each machine, and an exchange between its devices or between one of each process."""
-    speeds, by_rank = compute.speeds(group), layout.devices_by_rank(group)
+    speeds, by_rank = timing.speeds(group), layout.devices_by_rank(group)
     for process, (own, speed) in enumerate(zip(by_rank, speeds, strict=True)):
         announce(
             f"process {process}: {layout.name_devices(own, group)}, {speed / 1e9:,.1f} GFLOP/s a "
@@ -226,7 +226,7 @@ def _show_timing(options: Options, group: ProcessGroup, devices: Sequence[Any]) 
         f"machine gets one of:"
     )
     counts = [len(own) for own in by_rank]
-    for line in suggestion.flags(
+    for line in timing.suggested_flags(
         measured, speeds, counts, options.parameters, options.step_seconds, direct
     ):
         announce(f"  {line}")

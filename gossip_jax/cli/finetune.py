@@ -9,7 +9,7 @@ from typing import Any
 import tyro
 
 from gossip_jax.cli import _auto_workers, train
-from gossip_jax.cluster import discovery, survey
+from gossip_jax.cluster import discovery, rendezvous
 from gossip_jax.cluster.messages import Data
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.finetune.passes import Reading, Text
@@ -43,7 +43,7 @@ class _Cluster:
         report = Data(
             self.processes.process_id or 0, *own.text, self._sender, own.context, own.context_is
         )
-        reports, begun = survey.take(self.processes, report)
+        reports, begun = rendezvous.survey(self.processes, report)
         return {
             process: Reading(Text(one.name, one.size), one.context, one.context_is)
             for process, one in reports.items()

@@ -10,10 +10,10 @@ from typing import Annotated
 import tyro
 
 from gossip_jax._base import checks
-from gossip_jax.cluster import gpus, launcher
+from gossip_jax.cluster import hardware, launcher
+from gossip_jax.cluster.authentication import shared_secret
 from gossip_jax.cluster.coordinator import serve
-from gossip_jax.cluster.secret import shared_secret
-from gossip_jax.cluster.straggler import check_slowdown
+from gossip_jax.cluster.launcher import check_slowdown
 from gossip_jax.runner.util.address import ALL_INTERFACES, Address, free_port, listen, listening_address
 from gossip_jax.runner.util.cli import announce, make_console, reported
 from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
@@ -92,9 +92,9 @@ def _commands(processes: int | None, train_arguments: Sequence[str]) -> list[lis
 
 def _environment(count: int) -> dict[str, str]:
     """Lets the processes divide the GPUs, as on any host. With too few of them, all use the CPU."""
-    environment, num_gpus = dict(os.environ), gpus.visible_pool().size
+    environment, num_gpus = dict(os.environ), hardware.visible_pool().size
     if count > 1:  # they would all take the same ones
-        environment.pop(gpus.LOCAL_DEVICES_VARIABLE, None)
+        environment.pop(hardware.LOCAL_DEVICES_VARIABLE, None)
     if 0 < num_gpus < count and "JAX_PLATFORMS" not in environment:  # NCCL cannot share a GPU
         announce(f"warning: {count} processes, but only {num_gpus} GPU(s): all use the CPU")
         environment["JAX_PLATFORMS"] = "cpu"

@@ -13,7 +13,7 @@ import jax
 import tyro
 
 from gossip_jax.cli import _auto_workers
-from gossip_jax.cluster import continuation, discovery, division
+from gossip_jax.cluster import discovery, division
 from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.cluster.supervisor import Rescue
@@ -137,7 +137,7 @@ def run(
         if is_scheduled or is_launched:
             flags = "--trust-network" if processes.trust_network else ""
         else:
-            flags = continuation.flags(processes, group.hosts)
+            flags = processes.continuation(group.hosts)
         # Once one of its processes has finished, `launch` does not wait long for the others.
         defers_export = group.size > 1 and not is_launched
         is_left = _train(config, directory(proposal), group, flags, defers_export)
@@ -147,7 +147,7 @@ def run(
         snapshots.save(store, RunDirectory(directory(proposal)).checkpoints, announce)
 
     def hint(survivors: Mapping[int, str], proposal: str) -> str:
-        flags = continuation.flags(processes, survivors, has_coordinator=False)
+        flags = processes.continuation(survivors, has_coordinator=False)
         return resume.hint(directory(proposal), config, flags)
 
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0

@@ -6,11 +6,14 @@ is never sent. The coordinator never blocks on a connection that has not been au
 
 import contextlib
 import dataclasses
+import errno
 import hmac
 import json
+import os
 import secrets
 import socket
 import time
+from pathlib import Path
 from typing import Any
 
 from gossip_jax.cluster.connection import Connection
@@ -25,13 +28,49 @@ from gossip_jax.cluster.messages import (
     Refused,
     Response,
 )
+from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.files import user_cache
 
+SECRET_VARIABLE = "GOSSIP_JAX_SECRET"
 _HANDSHAKE_TIMEOUT = 10.0  # seconds
 _MAX_PENDING = 100
 _WRONG_SECRET = (
     "a different secret: GOSSIP_JAX_SECRET, or ~/.cache/gossip_jax/secret, must be the same for all "
     "processes"
 )
+
+
+def shared_secret() -> bytes:
+    """Returns the secret from the environment, or else from a file that is created on first use.
+
+    Raises:
+      OSError: the file cannot be created or read.
+    """
+    if given := os.environ.get(SECRET_VARIABLE):
+        return os.fsencode(given)  # the same bytes in any locale
+    path = user_cache() / "secret"
+    try:
+        cache.private_root()
+        if not path.exists():
+            _create_secret(path)
+        if not (secret := path.read_bytes()):  # anybody could guess an empty one
+            raise OSError(errno.ENODATA, "it is empty")
+        return secret
+    except OSError as error:
+        raise OSError(
+            f"the shared secret {path} cannot be used: {error.strerror}; set {SECRET_VARIABLE} in the "
+            f"environment of all processes"
+        ) from error
+
+
+def _create_secret(path: Path) -> None:
+    """Creates the file atomically. If several processes do so at once, the first one wins."""
+    temporary = path.with_name(f"secret.{secrets.token_hex(8)}")
+    with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w") as file:
+        file.write(secrets.token_hex(32))
+    with contextlib.suppress(FileExistsError):
+        os.link(temporary, path)
+    temporary.unlink()
 
 
 @dataclasses.dataclass

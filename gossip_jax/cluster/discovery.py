@@ -11,7 +11,7 @@ from typing import NamedTuple
 import jax
 
 from gossip_jax.cluster import hardware, transport
-from gossip_jax.cluster.gpus import LOCAL_DEVICES_VARIABLE
+from gossip_jax.cluster.hardware import LOCAL_DEVICES_VARIABLE
 from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.runner.util import address, children, extras, plugins
 from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Mapping
 
-from gossip_jax.cluster import gpus, hardware, survey
+from gossip_jax.cluster import hardware, rendezvous
 from gossip_jax.cluster.messages import Devices
 from gossip_jax.cluster.options import ProcessOptions
 
@@ -39,7 +39,7 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    known, settings = survey.take(options, own := _own_devices(options))
+    known, settings = rendezvous.survey(options, own := _own_devices(options))
     if settings and SETTING in settings:
         return tuple(settings[SETTING])
     return fill({**known, own.process: own}, options.num_processes or 1, devices_per_worker)
@@ -57,7 +57,7 @@ def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: i
 def _own_devices(options: ProcessOptions) -> Devices:
     (platform, count), pool = hardware.probe(), None
     if platform == "gpu":
-        pool = gpus.pool_to_divide()
-        if chosen := os.environ.get(gpus.LOCAL_DEVICES_VARIABLE):
+        pool = hardware.pool_to_divide()
+        if chosen := os.environ.get(hardware.LOCAL_DEVICES_VARIABLE):
             count = len(chosen.split(","))
     return Devices(options.process_id or 0, count, pool.key if pool else None)

@@ -2,6 +2,7 @@
 
 import base64
 import contextlib
+import functools
 import hashlib
 import json
 import time
@@ -11,9 +12,9 @@ from typing import Any
 
 import jax
 import numpy as np
+from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from typing_extensions import override
 
-from gossip_jax.cluster import collectives
 from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import Start, Timeout
 from gossip_jax.cluster.options import ProcessOptions
@@ -21,6 +22,8 @@ from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
+_AXIS = "processes"
+_MESSAGE_BYTES = 2**23  # bounds the memory of a transfer on the devices
 _EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
 _BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
 _MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
@@ -58,11 +61,11 @@ class DistributedGroup(ProcessGroup):
 
     @override
     def all_gather(self, value: Any, name: str) -> list[Any]:
-        return self._client.all_gather(name, value, self._barrier_timeout(), self._progress_timeout)
+        return self._client.post(name, value, self._barrier_timeout(), self._progress_timeout)()
 
     @override
     def barrier(self, name: str, value: Any = None) -> list[Any]:
-        return self._client.all_gather(name, value, self._progress_timeout, self._progress_timeout)
+        return self._client.post(name, value, self._progress_timeout, self._progress_timeout)()
 
     @override
     def post(self, value: Any, name: str) -> Callable[[], list[Any]]:
@@ -85,8 +88,9 @@ class DistributedGroup(ProcessGroup):
         name, given = f"a transfer to process {self._start.processes[target]}", arrays or {}
         self.barrier(name)
         layout = json.loads(self.broadcast(json.dumps(packing.layout(given)), name, source))
-        size, devices = packing.size(layout), self.sort_devices(collectives.first_devices())
-        received = collectives.send(given if self.rank == source else {}, size, devices, source, target)
+        size = packing.size(layout)
+        devices = self.sort_devices([jax.local_devices(index)[0] for index in range(self.size)])
+        received = _send_bytes(given if self.rank == source else {}, size, devices, source, target)
         self.barrier(f"the end of {name}")
         return None if received is None else packing.split(received, layout), size
 
@@ -96,9 +100,9 @@ class DistributedGroup(ProcessGroup):
         self._longest = self._longest_by_program.get(program, 0.0)
         content = b"".join(np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(schedule))
         digest = hashlib.sha256(content).hexdigest()
-        digests = self._client.all_gather(
+        digests = self._client.post(
             name, digest, self._barrier_timeout(), self._epoch_timeout(), is_epoch_start=True
-        )
+        )()
         if others := [
             who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]
         ]:
@@ -109,9 +113,7 @@ class DistributedGroup(ProcessGroup):
         began = time.monotonic()
         yield
         self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
-        self._client.all_gather(
-            f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout
-        )
+        self._client.post(f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout)()
 
     @override
     def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
@@ -147,3 +149,28 @@ class DistributedGroup(ProcessGroup):
             return self._progress_timeout
         seconds = max(options.join_timeout, options.peer_timeout, _EPOCH_TIMEOUT_FACTOR * self._longest)
         return Timeout(seconds, "--join-timeout")
+
+
+def _send_bytes(
+    arrays: Mapping[str, np.ndarray], size: int, devices: Sequence[Any], source: int, target: int
+) -> np.ndarray | None:
+    """Sends arrays from one device's process to another's, which returns their `size` bytes.
+
+    JAX's `multihost_utils` would fail if the processes have different numbers of devices.
+    """
+    is_target = devices[target].process_index == jax.process_index()
+    received, spec = np.empty(size if is_target else 0, np.uint8), PartitionSpec(_AXIS)
+    mesh = Mesh(np.array(devices), (_AXIS,), axis_types=(AxisType.Auto,))
+    permute = functools.partial(jax.lax.ppermute, axis_name=_AXIS, perm=[(source, target)])
+    move = jax.jit(jax.shard_map(permute, mesh=mesh, in_specs=spec, out_specs=spec))
+    pieces = packing.pieces(arrays, _MESSAGE_BYTES)
+    for start in range(0, size, _MESSAGE_BYTES):
+        stop = min(start + _MESSAGE_BYTES, size)
+        part = next(pieces) if arrays else np.zeros(stop - start, np.uint8)
+        rows = jax.make_array_from_callback(
+            (len(devices), len(part)), NamedSharding(mesh, spec), lambda _, part=part: part[None]
+        )
+        moved = np.asarray(move(rows).addressable_data(0))
+        if is_target:
+            received[start:stop] = moved[0]
+    return received if is_target else None

@@ -1,11 +1,63 @@
-"""Finds out which devices JAX will have, without creating them in this process."""
+"""Finds a host's devices and divides its GPUs, without loading a driver into this process."""
 
+import hashlib
+import itertools
 import os
+import socket
+import subprocess
+from pathlib import Path
 from typing import NamedTuple
 
 import jax
 
 from gossip_jax.runner.util import children, plugins
+
+LOCAL_DEVICES_VARIABLE = "JAX_LOCAL_DEVICE_IDS"
+"""The environment variable that tells `jax.distributed` which of the visible GPUs to use."""
+
+
+class Pool(NamedTuple):
+    """The GPUs that a process sees. Processes with the same `key` see the same ones."""
+
+    key: str
+    size: int
+
+
+def visible_pool() -> Pool:
+    """Returns the GPUs that this process sees."""
+    # Tasks and containers that each have their own GPU all call it 0, so the key holds the UUIDs too.
+    installed = _list_with_driver() or sorted(path.name for path in Path("/dev").glob("nvidia[0-9]*"))
+    selected = os.environ.get("CUDA_VISIBLE_DEVICES")
+    size = len(installed)
+    if selected is not None:  # CUDA ignores everything from the first invalid entry on, such as -1
+        size = len([*itertools.takewhile(lambda one: one not in ("", "-1"), selected.split(","))])
+    identity = ascii((socket.gethostname(), installed, selected))
+    return Pool(hashlib.sha256(identity.encode()).hexdigest()[:16], size)
+
+
+def pool_to_divide() -> Pool | None:
+    """Returns the visible GPUs; None if there are none, or if the user has chosen the devices."""
+    if LOCAL_DEVICES_VARIABLE in os.environ or os.environ.get("JAX_PLATFORMS") == "cpu":
+        return None
+    pool = visible_pool()
+    return pool if pool.size else None
+
+
+def share_of_gpus(num_gpus: int, rank: int, num_processes: int) -> str | None:
+    """Returns a process's share as a value of JAX_LOCAL_DEVICE_IDS; None if there are too few GPUs."""
+    each = num_gpus // num_processes
+    return ",".join(map(str, range(rank * each, (rank + 1) * each))) or None
+
+
+def _list_with_driver() -> list[str]:
+    """Returns a line with the UUID of each GPU. Under WSL, there are no device files to count."""
+    try:
+        listed = subprocess.run(
+            ["nvidia-smi", "--list-gpus"], capture_output=True, text=True, timeout=60
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return []
+    return [line for line in listed.stdout.splitlines() if line.startswith("GPU ")]
 
 
 class Hardware(NamedTuple):

@@ -5,17 +5,21 @@ hangs are found by the barriers instead: the coordinator sees who is late, or th
 While data moves, the heartbeats say so, and the barriers keep waiting.
 """
 
-import math
+import ctypes
 import os
 import select
+import socket
+import struct
+import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.exit_codes import PEER_LOST
 from gossip_jax.cluster.messages import (
     HEARTBEAT_INTERVAL,
+    PEER_LOST,
     AtBarrier,
     Crashed,
     Failed,
@@ -26,10 +30,11 @@ from gossip_jax.cluster.messages import (
     Timeout,
     Transferring,
 )
-from gossip_jax.cluster.transfers import TransferMonitor
 from gossip_jax.runner.util.awake import Clock
 
-_NO_TIMEOUT = Timeout(math.inf, "")
+_SAMPLE_INTERVAL = 1.0  # seconds between two samples
+_MIN_BYTES = 2048  # on one connection in an interval; the heartbeats of JAX's runtime are far below
+_TCP_INFO = struct.Struct("120xQQ")  # Linux's `tcp_info`, to `tcpi_bytes_acked` and `_bytes_received`
 
 
 class HeartbeatClient:
@@ -54,20 +59,6 @@ class HeartbeatClient:
         self._has_left.set()  # first, because the supervisor may respond by closing the connection
         self._supervisor.try_send(outcome)
 
-    def all_gather(
-        self,
-        name: str,
-        value: Any = None,
-        timeout: Timeout = _NO_TIMEOUT,
-        next_timeout: Timeout = _NO_TIMEOUT,
-        is_epoch_start: bool = False,
-    ) -> list[Any]:
-        """Waits at a barrier, and returns the value of each trainer. See `AtBarrier` for the arguments.
-
-        All trainers must pass the same barriers in the same order.
-        """
-        return self.post(name, value, timeout, next_timeout, is_epoch_start)()
-
     def post(
         self,
         name: str,
@@ -76,7 +67,10 @@ class HeartbeatClient:
         next_timeout: Timeout,
         is_epoch_start: bool = False,
     ) -> Callable[[], list[Any]]:
-        """Arrives at a barrier, and returns a function that waits for the values."""
+        """Arrives at a barrier, and returns a function that waits for the value of each trainer.
+
+        All trainers must pass the same barriers in the same order. See `AtBarrier` for the arguments.
+        """
         number = self._num_barriers = self._num_barriers + 1
         arrival = AtBarrier(
             number=number,
@@ -113,3 +107,31 @@ class HeartbeatClient:
         except OSError:
             if not self._has_left.is_set():
                 os._exit(PEER_LOST)  # the main thread may be blocked in a collective
+
+
+class TransferMonitor:
+    """Tells a slow transfer from a hang, by the kernel's byte counts of this process. Linux only."""
+
+    def __init__(self) -> None:
+        self._sampled_at, self._counts = time.monotonic(), _byte_counts()
+
+    def has_moved(self) -> bool:
+        """Returns whether data has moved since the last sample; False until another sample is due."""
+        if (now := time.monotonic()) - self._sampled_at < _SAMPLE_INTERVAL:
+            return False
+        before, self._counts, self._sampled_at = self._counts, _byte_counts(), now
+        return any(count - before.get(file, 0) >= _MIN_BYTES for file, count in self._counts.items())
+
+
+def _byte_counts() -> dict[int, int]:
+    """Returns the bytes that each TCP connection has delivered and received, by file descriptor."""
+    if sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
+        return {}
+    # Not through `socket.socket`, which would own the descriptor, and may make it non-blocking.
+    getsockopt = ctypes.PyDLL(None).getsockopt
+    counts = {}
+    for file in map(int, os.listdir("/proc/self/fd")):
+        info, size = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint(_TCP_INFO.size)
+        if getsockopt(file, socket.IPPROTO_TCP, socket.TCP_INFO, info, ctypes.byref(size)) == 0:
+            counts[file] = sum(_TCP_INFO.unpack(info.raw))
+    return counts

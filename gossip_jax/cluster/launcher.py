@@ -5,17 +5,19 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from multiprocessing.connection import wait
+from pathlib import Path
 from typing import Any
 
-from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
-from gossip_jax.cluster.straggler import slowed
+from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST
 from gossip_jax.runner.util.children import Output, how_it_ended, noting_signals
 from gossip_jax.runner.util.cli import BrokenPipeSafeStream
 from gossip_jax.runner.util.interrupts import exit_code, stop_signals
 
+_TIME_SLICE = 0.01  # seconds that a straggler runs at a time: less than a step
 _GRACE_PERIOD = 10.0  # seconds for the others to exit by themselves after one has failed
 _POLL_INTERVAL = 0.1  # seconds
 
@@ -26,6 +28,12 @@ _BOOTSTRAP = (
     "signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT]); "
     "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
 )
+
+
+def check_slowdown(command: str, factor: float) -> None:
+    """Raises ValueError if the value of a command's --straggler is out of range."""
+    if not 1 <= factor <= 100:
+        raise ValueError(f"{command}: --straggler must be 1 to 100; got {factor}")
 
 
 def module_command(module: str, *arguments: str) -> list[str]:
@@ -55,7 +63,7 @@ def run(
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
             on_exit.callback(children[-1].kill)
-        with slowed(children[-1].process.pid, straggler):
+        with _slowed(children[-1].process.pid, straggler):
             failed = _wait_for_failure(children, received)
         if failed is None:
             for child in children:
@@ -162,6 +170,34 @@ def _forward(children: Sequence[_Child], signals: list[int]) -> None:
         wait([pipe for child in children for pipe in child.pipes], left)
         for child in children:
             child.forward()
+
+
+@contextlib.contextmanager
+def _slowed(process: int, factor: float) -> Iterator[None]:
+    """Simulates a straggler: suspends a process and its children for part of the time. Linux only."""
+    is_over, children = threading.Event(), Path(f"/proc/{process}/task/{process}/children")
+
+    def throttle() -> None:
+        with contextlib.suppress(OSError):  # it has ended
+            while factor > 1 and not is_over.wait(_TIME_SLICE):
+                family = [process, *map(int, children.read_text().split())]
+                _signal(family, signal.SIGSTOP)
+                is_over.wait(_TIME_SLICE * (factor - 1))
+                _signal(family, signal.SIGCONT)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _signal(processes: list[int], number: int) -> None:
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process, number)
 
 
 def _print(text: str, stream: Any) -> None:

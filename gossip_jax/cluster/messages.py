@@ -20,6 +20,13 @@ import msgspec
 
 from gossip_jax.runner.util.position import Position
 
+PEER_LOST = 3
+"""The exit code if the run stopped because another process failed or was lost."""
+
+LEFT_BEHIND = 4
+"""That of a process that was evicted or lost the coordinator. The others may be continuing."""
+
+
 HEARTBEAT_INTERVAL = 0.5
 """Seconds between two heartbeats."""
 

@@ -2,6 +2,8 @@
 
 import dataclasses
 import os
+import shlex
+from collections.abc import Mapping
 from typing import Literal
 
 from gossip_jax._base import checks
@@ -175,3 +177,26 @@ class ProcessOptions:
         if not self.process_id:
             announce(f"{name} needs every worker: if a process is lost, the others stop")
         return dataclasses.replace(self, on_lost="stop")
+
+    def continuation(self, hosts: Mapping[int, str], has_coordinator: bool = True) -> str:
+        """Returns this process's flags for starting again with some of the processes.
+
+        Args:
+          hosts: the address of each process that takes part, by its ID.
+          has_coordinator: False if the coordinator's machine is lost.
+        """
+        assert self.num_processes is not None
+        without = tuple(process for process in range(self.num_processes) if process not in hosts)
+        changed = dataclasses.replace(self, without=without, min_processes=None)
+        if not has_coordinator or without[:1] == (0,):  # the first process starts a coordinator
+            port = Address.parse(self.coordinator or "").port
+            changed = dataclasses.replace(changed, coordinator=str(Address(hosts[min(hosts)], port)))
+        words = []
+        for field in dataclasses.fields(changed):
+            if (value := getattr(changed, field.name)) != field.default:
+                values = value if isinstance(value, tuple) else () if value is True else (value,)
+                words += [
+                    flag(field.name),
+                    *(f"{one:g}" if type(one) is float else str(one) for one in values),
+                ]
+        return shlex.join(words)

@@ -5,10 +5,15 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Mapping
+from typing import Generic, NamedTuple, TypeVar
 
-from gossip_jax.cluster.authentication import authenticate
+from jaxtyping import PyTree
+
+from gossip_jax.cluster.authentication import authenticate, shared_secret
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.coordinator import serve
+from gossip_jax.cluster.messages import Data, Devices, Inventory, Refused
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.util.address import (
     Address,
@@ -22,6 +27,9 @@ from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.interrupts import stop_signals
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
+_SURVEY_INTERVAL = 0.5  # seconds
+
+Report = TypeVar("Report", Devices, Data)
 _RETRY_INTERVAL = 0.2  # seconds
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 
@@ -155,3 +163,63 @@ def _is_in_container() -> bool:
     return (
         os.getpid() == 1 or "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, markers))
     )
+
+
+class Survey(NamedTuple, Generic[Report]):
+    """What the other processes have said."""
+
+    reports: Mapping[int, Report]  # by process
+    settings: Mapping[str, PyTree] | None  # if a process has fixed them; then reports may be missing
+
+
+def survey(options: ProcessOptions, own: Report) -> Survey[Report]:
+    """Tells the others what the settings depend on, before all must agree on those.
+
+    It waits for the reports of enough processes to start, or for the settings of their run.
+
+    Raises:
+      ValueError: the coordinator or a process did not answer within --join-timeout, or another
+        process has the same ID.
+      OSError: this process should start the coordinator, but the port is in use.
+    """
+    rendezvous, last_arrival = Rendezvous(options, shared_secret()), time.monotonic()
+    known: dict[int, Report] = {}
+    has_reported = False
+    while True:
+        inventory = _ask(rendezvous, own)
+        if inventory.settings is not None:
+            return Survey(known, inventory.settings)
+        reports = {one.process: one for one in inventory.reports if isinstance(one, type(own))}
+        if has_reported and reports.get(own.process, own) != own:
+            raise ValueError(f"two processes have --process-id {own.process}")
+        # The first answer may still hold the report of an earlier process with this ID.
+        has_reported, reports[own.process] = bool(inventory.reports), own
+        arrived, known = reports.keys() - known.keys(), known | reports
+        missing = ", ".join(str(process) for process in options.expected if process not in known)
+        if arrived and missing:
+            last_arrival = time.monotonic()
+            if own.process == min(known):
+                announce(f"waiting for the {type(own).__name__.lower()} of --process-id {missing}")
+        waited = time.monotonic() - last_arrival
+        if not missing or (len(known) >= options.quorum and waited > options.peer_timeout):
+            return Survey(known, None)
+        if waited > options.join_timeout:
+            raise ValueError(
+                f"--process-id {missing} (of {options.num_processes} processes) did not connect within "
+                f"--join-timeout {options.join_timeout:g} s"
+            )
+        time.sleep(_SURVEY_INTERVAL)
+
+
+def _ask(rendezvous: Rendezvous, own: Devices | Data) -> Inventory:
+    with contextlib.closing(rendezvous.connect()) as connection:
+        try:
+            connection.send(own)
+            answer = connection.receive_one()
+        except OSError:  # the caller asks again
+            return Inventory([], None)
+    if isinstance(answer, Refused):
+        raise ValueError(answer.reason)
+    if not isinstance(answer, Inventory):
+        raise ValueError(f"the coordinator at {rendezvous.address} runs a different version")
+    return answer

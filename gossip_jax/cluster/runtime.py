@@ -1,5 +1,6 @@
 """`supervise`, the entry point of elastic training, and the life of a trainer process."""
 
+import functools
 import os
 import signal
 import traceback
@@ -9,12 +10,12 @@ from typing import Any
 import jax
 import jaxlib.version
 
-from gossip_jax.cluster import gloo, gpus, hardware, transport
+from gossip_jax.cluster import hardware, transport
+from gossip_jax.cluster.authentication import shared_secret
 from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
-from gossip_jax.cluster.secret import shared_secret
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import xla
@@ -67,10 +68,7 @@ def supervise(
     platforms = jax.config.values["jax_platforms"]
     if exchanges_on_cpu and platforms and "cpu" not in platforms.split(","):
         jax.config.update("jax_platforms", f"{platforms},cpu")  # JAX creates only those listed
-
-    def run_trainer(assignment: Assignment) -> int:
-        return _run_trainer(train, assignment, options, exchanges_on_cpu)
-
+    run_trainer = functools.partial(_run_trainer, train, options, exchanges_on_cpu)
     with reported(ValueError, OSError):
         supervisor = Supervisor(run_trainer, options, shared_secret(), settings, proposal, rescue)
         code = supervisor.run()
@@ -80,10 +78,7 @@ def supervise(
 
 
 def _run_trainer(
-    train: Train,
-    assignment: Assignment,
-    options: ProcessOptions,
-    exchanges_on_cpu: bool,
+    train: Train, options: ProcessOptions, exchanges_on_cpu: bool, assignment: Assignment
 ) -> int:
     """Runs one trainer, tells the supervisor how it ended, and returns its exit code."""
     client, code, result = assignment.client, 0, None
@@ -139,17 +134,19 @@ def _join_network(
     if not is_compilation_cache_safe(platform, group.device_kinds.values(), uses_gloo):
         jax.config.update("jax_enable_compilation_cache", False)
     if uses_gloo:
-        _connect_cpus(group)
+        warm_up = transport.compile_warm_up(group.sort_devices(jax.devices("cpu")))
+        group.all_gather(None, "the first connection")
+        warm_up()
 
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
     start, pool = assignment.start, assignment.gpu_pool
     lacks_gpu = False
     if pool and start.pool_size > 1:
-        share = gpus.share(pool.size, start.pool_rank, start.pool_size)
+        share = hardware.share_of_gpus(pool.size, start.pool_rank, start.pool_size)
         lacks_gpu = share is None
         if share:
-            os.environ[gpus.LOCAL_DEVICES_VARIABLE] = share
+            os.environ[hardware.LOCAL_DEVICES_VARIABLE] = share
     on_terminate = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
         str(assignment.jax_address),
@@ -185,9 +182,3 @@ def is_compilation_cache_safe(platform: str, device_kinds: Collection[str], uses
     # An entry's key names only the first GPU's model. And with sharded autotuning, a process that
     # compiles waits for all others to compile too.
     return len({*device_kinds}) == 1 and f"--{_SHARD_AUTOTUNING}=false" in xla.flags().split()
-
-
-def _connect_cpus(group: ProcessGroup) -> None:
-    warm_up = gloo.compile_warm_up(group.sort_devices(jax.devices("cpu")))
-    group.all_gather(None, "the first connection")
-    warm_up()

@@ -19,12 +19,13 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from gossip_jax.cluster import gpus
+from gossip_jax.cluster import hardware
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
 from gossip_jax.cluster.heartbeat import HeartbeatClient
 from gossip_jax.cluster.messages import (
     HEARTBEAT_INTERVAL,
+    LEFT_BEHIND,
+    PEER_LOST,
     Abort,
     AtBarrier,
     Cause,
@@ -64,7 +65,7 @@ class Assignment(NamedTuple):
 
     start: Start
     jax_address: Address  # of the coordination service of `jax.distributed`
-    gpu_pool: gpus.Pool | None  # the GPUs to take a share of
+    gpu_pool: hardware.Pool | None  # the GPUs to take a share of
     client: HeartbeatClient
     snapshots: SnapshotStore
 
@@ -153,7 +154,7 @@ class Supervisor:
         assert options.process_id is not None
         assert options.num_processes is not None
         self._train, self._options, self._rescue = train, options, rescue
-        self._snapshots, self._gpu_pool = SnapshotStore(), gpus.pool_to_divide()
+        self._snapshots, self._gpu_pool = SnapshotStore(), hardware.pool_to_divide()
         self._rendezvous = Rendezvous(options, secret, self._snapshots)
         self._hello = Hello(
             process=options.process_id,
@@ -375,9 +376,8 @@ class Supervisor:
                     trainer.outcome = message
                 case Interruptible(resume_hint):
                     self._resume_hint, trainer.is_interruptible = resume_hint, True
-                    if (
-                        self._stop_request.signal
-                    ):  # it came early, or the last trainer did not act on it
+                    # It came early, or the last trainer did not act on it.
+                    if self._stop_request.signal:
                         trainer.signal(self._stop_request.signal)
                 case _:
                     pass

@@ -14,7 +14,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli
 from gossip_jax.cli import finetune, train
-from gossip_jax.cluster import discovery, hardware, survey, transport
+from gossip_jax.cluster import discovery, hardware, rendezvous, transport
 from gossip_jax.cluster.messages import Devices, Inventory
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.config import Config, resolve
@@ -53,7 +53,7 @@ def with_devices(monkeypatch, answer: str) -> None:
     def ask(_, own):
         return Inventory([Devices(process, own.count, None) for process in range(4)], None)
 
-    monkeypatch.setattr(survey, "_ask", ask)
+    monkeypatch.setattr(rendezvous, "_ask", ask)
 
 
 SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"

@@ -9,9 +9,9 @@ import pytest
 import tyro
 
 from gossip_jax.cli import doctor, train
-from gossip_jax.cluster.exit_codes import PEER_LOST
+from gossip_jax.cluster.messages import PEER_LOST
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.doctor import agreement, compute, suggestion, timing
+from gossip_jax.runner.doctor import agreement, timing
 from gossip_jax.runner.doctor.agreement import Steps
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.resident import Rows
@@ -135,20 +135,20 @@ def test_the_rate_of_any_link_is_found_in_little_time(rate, latency, monkeypatch
     assert sum(exchanges) < 6
 
 
-@pytest.mark.parametrize("kernel", compute.KERNELS)
+@pytest.mark.parametrize("kernel", agreement.KERNELS)
 def test_a_kernel_that_is_wrong_only_in_bfloat16_is_found(kernel, monkeypatch):
     monkeypatch.setattr(jax, "local_devices", lambda: jax.devices()[:1])
-    assert compute.error_of(kernel) <= compute.TOLERANCE
+    assert agreement.kernel_error(kernel) <= agreement.KERNEL_TOLERANCE
     module, name = (jax.lax, "conv") if kernel == "convolution" else (jax.numpy, "matmul")
     right = getattr(module, name)
     monkeypatch.setattr(module, name, lambda x, *rest: right(x, *rest) * int(x.dtype == "float32"))
-    assert compute.error_of(kernel) > compute.TOLERANCE
+    assert agreement.kernel_error(kernel) > agreement.KERNEL_TOLERANCE
 
 
 def suggested(speeds, step_seconds, direct=None):
     """Returns the settings for a link on which an exchange takes 4.5 s."""
     link = timing.Timing(num_bytes=10**6, silent=0.0, exchange=1.5, latency=0.5)
-    lines = suggestion.flags(link, speeds, [1, 1], 10**6, step_seconds, direct)
+    lines = timing.suggested_flags(link, speeds, [1, 1], 10**6, step_seconds, direct)
     return [
         resolve(tyro.cli(train.Options, args=one.replace("auto", "2").split()).run) for one in lines
     ]

@@ -14,7 +14,7 @@ import safetensors.numpy
 import scipy.special
 
 from gossip_jax.cli import export, finetune
-from gossip_jax.cluster import survey
+from gossip_jax.cluster import rendezvous
 from gossip_jax.cluster.messages import Data, Inventory
 from gossip_jax.finetune import llama, loss, passes, stopping, token_cache, weights
 from gossip_jax.finetune.model import Pretrained
@@ -273,7 +273,7 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
     def ask(_, own):
         return Inventory([Data(0, other or own.name, int(factor * own.size), "first")], None)
 
-    monkeypatch.setattr(survey, "_ask", ask)
+    monkeypatch.setattr(rendezvous, "_ask", ask)
     config, printed = configured(*ONE_PASS, *SECOND_OF_TWO)
     stream, steps, workers = config.load().train, config["steps"], [2, 3] if other else range(4)
     size, numbers = stream.num_sequences, dataclasses.replace(stream, read=lambda numbers: numbers)
@@ -282,7 +282,9 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
     assert {*read} == {*range(size)}
     assert passes_in(printed) == round(len(read) / size, 2)
 
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(config).settings())))
+    monkeypatch.setattr(
+        rendezvous, "_ask", lambda *_: Inventory([], portable(resolve(config).settings()))
+    )
     assert configured(*ONE_PASS, *SECOND_OF_TWO)[0] == config
     store(config, tmp_path / "run")
     for epochs in (1, 4):
@@ -332,7 +334,9 @@ def test_the_same_command_continues_or_joins_a_run_with_the_defaults_of_its_rele
     earlier = ["--context", 32, "--steps", 1000, "--eval-sequences", 16]
     begun = as_in_0_8_0(configured(*DEFAULTS, *earlier)[0])
     store(begun, tmp_path / "run")
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings())))
+    monkeypatch.setattr(
+        rendezvous, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings()))
+    )
     config, _ = configured(
         *DEFAULTS, *["--out", "run", "--if-exists", "resume"] if is_stored else SECOND_OF_TWO
     )
@@ -347,7 +351,9 @@ def test_a_machine_whose_records_exceed_the_context_of_a_run_cannot_join_it_unas
     configured, command, monkeypatch
 ):
     begun = configured(*DEFAULTS, "--context", 21)[0]
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings())))
+    monkeypatch.setattr(
+        rendezvous, "_ask", lambda *_: Inventory([], portable(resolve(begun).settings()))
+    )
     code, _, error = command(*DEFAULTS, *SECOND_OF_TWO)
     assert (code, "give --context 21 to leave them out" in error) == (2, True)
 
@@ -399,7 +405,7 @@ def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes
 
 @pytest.mark.slow
 def test_two_machines_with_one_id_are_told_so(command, monkeypatch):
-    monkeypatch.setattr(survey, "_ask", lambda *_: Inventory([Data(1, "other", 9, "twin")], None))
+    monkeypatch.setattr(rendezvous, "_ask", lambda *_: Inventory([Data(1, "other", 9, "twin")], None))
     code, _, error = command(*ONE_PASS, *SECOND_OF_TWO)
     assert (code, error) == (2, "error: two processes have --process-id 1\n")
 

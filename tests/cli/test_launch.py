@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from gossip_jax.cli import launch
-from gossip_jax.cluster import launcher, straggler
-from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
+from gossip_jax.cluster import launcher
+from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST
 from tests.support.commands import PATIENCE, wait_for
 
 ROOT = Path(__file__).parents[2]
@@ -92,7 +92,7 @@ def test_a_straggler_is_suspended_for_its_share_of_the_time(monkeypatch):
             waits.append(timeout)
             return super().wait(timeout)
 
-    monkeypatch.setattr(straggler, "threading", SimpleNamespace(Event=Event, Thread=threading.Thread))
+    monkeypatch.setattr(launcher, "threading", SimpleNamespace(Event=Event, Thread=threading.Thread))
     monkeypatch.setattr(launcher, "_GRACE_PERIOD", PATIENCE)
     assert launcher.run([python("pass"), python(AWAITS_RESUMPTIONS)], straggler=8) == 0
     running, suspended = waits[:2]

@@ -11,9 +11,9 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import doctor
-from gossip_jax.cluster import discovery, gloo, runtime
+from gossip_jax.cluster import discovery, runtime, transport
 from gossip_jax.cluster.reachability import Reachability
-from gossip_jax.runner.doctor import agreement, compute, timing
+from gossip_jax.runner.doctor import agreement, timing
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.util.address import free_port
@@ -26,7 +26,7 @@ def train_beside_accelerator(faults, arguments):
     """Trains with a jaxlib whose cached collectives hang, and prints how gloo is prepared."""
     accelerator.install()
     runtime.jaxlib = SimpleNamespace(version=SimpleNamespace(__version_info__=(0, 12, 1)))
-    compile_warm_up, require_peers = gloo.compile_warm_up, Reachability.require_peers
+    compile_warm_up, require_peers = transport.compile_warm_up, Reachability.require_peers
 
     def check(self, is_gloo):
         print(f"checks gloo: {is_gloo}")
@@ -36,7 +36,7 @@ def train_beside_accelerator(faults, arguments):
         print(f"connects the CPUs: {devices == jax.devices('cpu') != jax.devices()}")
         return compile_warm_up(devices)
 
-    gloo.compile_warm_up, Reachability.require_peers = connect, check
+    transport.compile_warm_up, Reachability.require_peers = connect, check
     script(faults, arguments)
 
 
@@ -63,7 +63,7 @@ def test_overlap_beside_accelerators_gives_the_replicas_of_one_process(
 
 def doctor_beside_accelerator(arguments):
     accelerator.install()
-    agreement.PROTOCOLS, compute.KERNELS, timing._LARGEST = [], [], 1 << 10
+    agreement.PROTOCOLS, agreement.KERNELS, timing._LARGEST = [], [], 1 << 10
     doctor.main(arguments)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax._training import training
-from gossip_jax.cluster import gpus, runtime
+from gossip_jax.cluster import hardware, runtime
 from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
@@ -133,11 +133,11 @@ def test_tasks_that_call_different_gpus_0_do_not_divide_them(tmp_path, monkeypat
             f"#!/bin/sh\necho 'GPU 0: H200 (UUID: {uuid})'\necho '  MIG 1g.18gb (UUID: 9)'\n"
         )
         driver.chmod(0o755)
-        pools.append(gpus.visible_pool())
+        pools.append(hardware.visible_pool())
     assert pools[0] == pools[1] != pools[2]
     assert pools[0].size == 1
     monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", "0")
-    assert gpus.pool_to_divide() is None, "the user has chosen"
+    assert hardware.pool_to_divide() is None, "the user has chosen"
 
 
 NCCL = (

@@ -12,9 +12,8 @@ import pytest
 from jaxlib import _jax
 
 from experiments.links import namespaces
-from gossip_jax.cluster import reachability, transfers, transport
-from gossip_jax.cluster.exit_codes import PEER_LOST
-from gossip_jax.cluster.messages import Endpoint
+from gossip_jax.cluster import heartbeat, reachability, transport
+from gossip_jax.cluster.messages import PEER_LOST, Endpoint
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.runtime import supervise
@@ -214,15 +213,15 @@ def test_nccl_gets_the_interface_of_the_address_unless_the_user_chose_one(monkey
 
 
 def test_data_counts_as_a_transfer_and_a_heartbeat_does_not(monkeypatch):
-    monkeypatch.setattr(transfers, "_INTERVAL", 0)
+    monkeypatch.setattr(heartbeat, "_SAMPLE_INTERVAL", 0)
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as sender,
         server.accept()[0] as receiver,
     ):
         files = [str(one.fileno()) for one in (server, sender, receiver)]  # other tests leave threads
-        monkeypatch.setattr(transfers, "os", SimpleNamespace(path=os.path, listdir=lambda _: files))
-        monitor = transfers.TransferMonitor()
+        monkeypatch.setattr(heartbeat, "os", SimpleNamespace(path=os.path, listdir=lambda _: files))
+        monitor = heartbeat.TransferMonitor()
         for size in (200, 200, 20_000):
             sender.sendall(bytes(size))
             receiver.recv(size, socket.MSG_WAITALL)

@@ -8,7 +8,7 @@ import jax
 import pytest
 
 from gossip_jax.cli import train
-from gossip_jax.cluster import continuation, discovery
+from gossip_jax.cluster import discovery
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.util.address import free_port
 
@@ -133,14 +133,14 @@ def test_the_survivors_command_names_the_lost_and_a_coordinator_that_is_left():
     options = ProcessOptions("head:7000", 3, 2, min_processes=2, peer_timeout=90.0)
     hosts = {1: "10.0.0.2", 2: "10.0.0.3"}
     rest = "--num-processes 3 --process-id 2 --without {} --peer-timeout 90"
-    assert continuation.flags(options, hosts) == f"--coordinator 10.0.0.2:7000 {rest.format(0)}"
+    assert options.continuation(hosts) == f"--coordinator 10.0.0.2:7000 {rest.format(0)}"
     hosts = {0: "fd00::1", 2: "fd00::3"}
-    assert continuation.flags(options, hosts) == f"--coordinator head:7000 {rest.format(1)}"
-    assert "'[fd00::1]:7000'" in continuation.flags(options, hosts, has_coordinator=False)
+    assert options.continuation(hosts) == f"--coordinator head:7000 {rest.format(1)}"
+    assert "'[fd00::1]:7000'" in options.continuation(hosts, has_coordinator=False)
 
 
 def test_the_survivors_command_still_trusts_the_network():
-    flags = continuation.flags(ProcessOptions("head:7000", 1, 0, trust_network=True), {0: "10.0.0.1"})
+    flags = ProcessOptions("head:7000", 1, 0, trust_network=True).continuation({0: "10.0.0.1"})
     assert flags.endswith("--process-id 0 --trust-network")
 
 

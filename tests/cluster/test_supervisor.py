@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from gossip_jax.cli import launch
-from gossip_jax.cluster.exit_codes import LEFT_BEHIND, PEER_LOST
-from gossip_jax.cluster.messages import Failed, Finished
+from gossip_jax.cluster.heartbeat import HeartbeatClient
+from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST, Failed, Finished, Timeout
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.supervisor import Assignment, Supervisor
 from gossip_jax.runner.util.address import free_port
@@ -24,6 +24,11 @@ from tests.support.forked import Forked
 
 SHORT = 6  # seconds, for the tests in which a heartbeat timeout must expire
 EPOCHS = 10
+
+
+def all_gather(client: HeartbeatClient, name: str, value=None, is_epoch_start: bool = False) -> list:
+    never = Timeout(float("inf"), "")
+    return client.post(name, value, never, never, is_epoch_start)()
 
 
 def count(assignment: Assignment, process: int, script: str) -> int:
@@ -43,7 +48,7 @@ def count(assignment: Assignment, process: int, script: str) -> int:
         signal.signal(signal.SIGTERM, lambda *_: print(f"generation {start.generation} got SIGTERM"))
     client.set_interruptible("resume with: this command")
     own = None if process in start.joining else assignment.snapshots.position.epoch
-    reached = [epoch for epoch in client.all_gather("the snapshots", own) if epoch is not None]
+    reached = [epoch for epoch in all_gather(client, "the snapshots", own) if epoch is not None]
     total, first = np.zeros(1), min(reached, default=0)
     if own is None:
         assignment.snapshots.clear()
@@ -53,7 +58,7 @@ def count(assignment: Assignment, process: int, script: str) -> int:
     is_endless = "until" in words and (start.generation == 1 or len(start.processes) != int(words[-1]))
     last = max(first, EPOCHS)
     for epoch in itertools.count(first) if is_endless else range(first, last):
-        present = client.all_gather(f"epoch {epoch + 1}", process, is_epoch_start=True)
+        present = all_gather(client, f"epoch {epoch + 1}", process, is_epoch_start=True)
         if epoch == 5:
             if "fail" in words:
                 client.leave(Failed("the disk is full"))
@@ -66,11 +71,11 @@ def count(assignment: Assignment, process: int, script: str) -> int:
         if "late" in words:
             print("before the first snapshot")
             time.sleep(PATIENCE if process else 0)
-        client.all_gather(BARRIER)
+        all_gather(client, BARRIER)
         total += sum(present)
         assignment.snapshots.write(Position(epoch + 1), {}, [("total", total)])
     print(f"sum {total[0]:g} after {last}")
-    client.all_gather("the end")
+    all_gather(client, "the end")
     client.leave(Finished(0))
     time.sleep(PATIENCE if "linger" in words else 0)
     return 0

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.cluster import gloo
+from gossip_jax.cluster import transport
 from gossip_jax.exchange import _transport
 from tests.support.cases import AXES, PAIRWISE, possible_exchanges, telling_peers
 from tests.support.hlo import collectives, computations
@@ -81,7 +81,7 @@ def test_warm_up_connects_all_devices_and_every_pair(num_devices, monkeypatch):
 
     monkeypatch.setattr(jax, "devices", lambda: devices)
     monkeypatch.setattr(jax.lax, "psum", sum_of)
-    gloo.compile_warm_up(jax.devices())()
+    transport.compile_warm_up(jax.devices())()
     everyone = list(range(num_devices))
     assert summed_groups[0] == everyone
     every_two = set(map(frozenset, itertools.combinations(everyone, 2)))

@@ -17,7 +17,7 @@ import jax
 import numpy as np
 
 from gossip_jax.asynchronous import Event
-from gossip_jax.runner.asynchronous.pool import Pool, RayPool, ThreadPool
+from gossip_jax.runner.asynchronous.pool import RayPool, ThreadPool
 from gossip_jax.runner.asynchronous.timeline import EventLog
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status
 from gossip_jax.runner.storage import states
@@ -164,7 +164,12 @@ class _Driver:
     """Polls each worker from a thread of its own, so that a frozen one holds up nothing else."""
 
     def __init__(
-        self, setup: Setup, pool: Pool, start: list[Report], log: Callable[[Event], object], say: Say
+        self,
+        setup: Setup,
+        pool: RayPool | ThreadPool,
+        start: list[Report],
+        log: Callable[[Event], object],
+        say: Say,
     ):
         self._pool, self._log, self._say = pool, log, say
         self._timeout = setup.config.asynchrony.exchange_timeout

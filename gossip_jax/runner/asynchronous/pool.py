@@ -4,46 +4,35 @@ import atexit
 import contextlib
 import functools
 import logging
+import math
 import os
 import threading
 import time
 import uuid
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 import jax
 
 from gossip_jax.asynchronous import LocalGroup, RayGroup
 from gossip_jax.asynchronous.ray_group import connect_to_ray, import_ray
-from gossip_jax.runner.asynchronous import resources
-from gossip_jax.runner.asynchronous.step import LocalTraining
-from gossip_jax.runner.asynchronous.worker import Worker
+from gossip_jax.runner.asynchronous.worker import LocalTraining, Worker
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.streams import flush_output
 
+Resources = Mapping[str, float]
+
+ACCELERATORS = ("GPU", "TPU")
+_SPELLINGS = {
+    name.lower() + end: name for name in ("CPU", "memory", *ACCELERATORS) for end in ("", "s")
+}
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
 _PENDING_SECONDS = 60.0  # between two reminders of workers that have not started
 
 _trust_network = False  # of the cluster to which this process is connected
-
-
-class Pool(Protocol):
-    """The workers of a run."""
-
-    def call(self, worker: int, method: str, *arguments: Any) -> Any:
-        """Calls a method of a `Worker`. Raises ConnectionError while it is down; blocks if it hangs."""
-        ...
-
-    def check(self) -> None:
-        """Raises ConnectionError if the run cannot continue."""
-        ...
-
-    def close(self) -> None:
-        """Ends the workers."""
-        ...
 
 
 def connect(config: Resolved, trust_network: bool = False) -> None:
@@ -55,7 +44,7 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
       ConnectionError: no cluster answers.
     """
     global _trust_network
-    resources.parse(config.asynchrony.worker_resources)
+    parse_resources(config.asynchrony.worker_resources)
     extras.require("ray", "ray", flag("ray"))
     _trust_network, head = trust_network, config.asynchrony.ray
     if head == "auto":
@@ -94,14 +83,14 @@ class ThreadPool:
         ]
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
-        """See `Pool`."""
+        """Calls a method of a `Worker`."""
         return getattr(self._workers[worker], method)(*arguments)
 
     def check(self) -> None:
         """Threads cannot be lost."""
 
     def close(self) -> None:
-        """See `Pool`."""
+        """Ends the workers."""
         for worker in self._workers:
             worker.stop()
 
@@ -114,10 +103,10 @@ class RayPool:
 
     def __init__(self, setup: Setup, say: Callable[[str], object]):
         ray = self._ray = import_ray()
-        stated = resources.parse(setup.config.asynchrony.worker_resources)
-        needed = self._needed = resources.with_defaults(stated, ray.cluster_resources())
+        stated = parse_resources(setup.config.asynchrony.worker_resources)
+        needed = self._needed = with_defaults(stated, ray.cluster_resources())
         self._say, self._pending = say, set(setup.workers)
-        say(f"each worker takes {resources.describe(needed, needed)} ({flag('worker_resources')})")
+        say(f"each worker takes {_amounts(needed, needed)} ({flag('worker_resources')})")
         if (room := self._room()) < len(setup.workers):
             say(
                 f"warning: only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}"
@@ -140,7 +129,7 @@ class RayPool:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def call(self, worker: int, method: str, *arguments: Any) -> Any:
-        """See `Pool`."""
+        """Calls a method of a `Worker`. Raises ConnectionError while it is down; blocks if it hangs."""
         if self._closed.is_set():  # after ray.shutdown(), a call would start a new cluster
             raise ConnectionError("the run has ended")
         try:
@@ -153,7 +142,7 @@ class RayPool:
         return result
 
     def check(self) -> None:
-        """See `Pool`."""
+        """Raises ConnectionError if the run cannot continue."""
         if self._is_head_lost:
             raise ConnectionError(
                 f"the Ray head node at {self._address} has not answered for {_HEAD_SECONDS:.0f} s. "
@@ -161,7 +150,7 @@ class RayPool:
             )
 
     def close(self) -> None:
-        """See `Pool`."""
+        """Ends the workers."""
         self._closed.set()
         if self._is_head_lost:
             atexit.register(_exit_without_ray)
@@ -175,13 +164,13 @@ class RayPool:
 
     def _room(self) -> float:
         nodes = [node["Resources"] for node in self._ray.nodes() if node["Alive"]]
-        return resources.capacity(self._needed, nodes, self._ray.available_resources())
+        return capacity(self._needed, nodes, self._ray.available_resources())
 
     def _waiting(self) -> str:
         free, names = self._ray.available_resources(), self._needed
         return (
-            f"A pending worker waits for a node with {resources.describe(self._needed, names)} free; "
-            f"all nodes together have {resources.describe(free, names)} free. See `ray status`"
+            f"A pending worker waits for a node with {_amounts(self._needed, names)} free; "
+            f"all nodes together have {_amounts(free, names)} free. See `ray status`"
         )
 
     def _watch(self) -> None:
@@ -206,12 +195,12 @@ def _exit_without_ray() -> None:
 
 
 def _load(
-    config: Resolved, about: dict[str, Any], needed: resources.Resources, trust_network: bool
+    config: Resolved, about: dict[str, Any], needed: Resources, trust_network: bool
 ) -> LocalTraining:
     """Sets up an actor's process like that of the command, and loads the task."""
     if not trust_network:  # its node may have joined since `connect`
         _require_private("its Ray node", import_ray().util.get_node_ip_address())
-    accelerators = [needed[name] for name in resources.ACCELERATORS if name in needed]
+    accelerators = [needed[name] for name in ACCELERATORS if name in needed]
     if accelerators and not any(accelerators):  # Ray would leave the node's accelerators visible
         jax.config.update("jax_platforms", "cpu")
     if 0 < needed.get("GPU", 0) < 1:  # the first worker would take three quarters of the memory
@@ -219,3 +208,50 @@ def _load(
     if config.output.cache:
         cache.use()
     return LocalTraining.load(config, about)
+
+
+def parse_resources(entries: Sequence[str]) -> dict[str, float]:
+    """Reads the entries of --worker-resources; raises ValueError for one that Ray could never meet."""
+    stated: dict[str, float] = {}
+    for entry in entries:
+        name, _, text = entry.rpartition("=")
+        try:
+            amount = float(text)
+        except ValueError:
+            amount = math.nan
+        if not (name and 0 <= amount < math.inf) or "=" in name:
+            rule = "NAME=AMOUNT, separated by spaces, such as GPU=1 CPU=4"
+        elif (spelling := _SPELLINGS.get(name.lower(), name)) != name:
+            rule = f"spelled as in Ray: {spelling}"
+        elif name in stated:
+            rule = "given once for each name"
+        elif name in ACCELERATORS and amount > 1 and not amount.is_integer():
+            rule = "whole accelerators, or a fraction of one"
+        else:
+            stated[name] = amount
+            continue
+        raise ValueError(f"{flag('worker_resources')} must be {rule}; got {entry!r}")
+    return stated
+
+
+def with_defaults(stated: Resources, cluster: Resources) -> dict[str, float]:
+    """Adds one CPU and, unless an accelerator is stated, one of the kind that the cluster has."""
+    is_stated = any(name in stated for name in ACCELERATORS)
+    kinds = [] if is_stated else [name for name in ACCELERATORS if cluster.get(name)]
+    return dict.fromkeys(["CPU", *kinds[:1]], 1.0) | dict(stated)
+
+
+def capacity(needed: Resources, nodes: Iterable[Resources], free: Resources) -> float:
+    """Returns how many workers can start now, given each node's resources and the cluster's free."""
+
+    def fitting(offered: Resources) -> float:
+        # Rounded, because 1 // 0.1 is 9.
+        counts = (round(offered.get(name, 0) / n, 6) // 1 for name, n in needed.items() if n)
+        return min(counts, default=math.inf)
+
+    return min(sum(map(fitting, nodes)), fitting(free))
+
+
+def _amounts(resources: Resources, names: Iterable[str]) -> str:
+    """Returns the amounts of these names, as --worker-resources takes them."""
+    return " ".join(f"{name}={resources.get(name, 0):g}" for name in names)

@@ -1,4 +1,4 @@
-"""Trains a few steps with the trainer's own programs, and compares the replicas with NumPy's."""
+"""Compares the trainer's own programs with NumPy, and also the kernels that need cuBLAS and cuDNN."""
 
 import enum
 from typing import Any, TypeVar
@@ -19,6 +19,8 @@ from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 
+KERNELS = ("matrix product", "convolution")
+KERNEL_TOLERANCE = 0.02  # relative to the largest entry; bfloat16 has 8 significant bits
 PROTOCOLS = ("elastic_gossip", "all_reduce", "diloco")
 TOLERANCE = 1e-5  # of parameters of about 1
 
@@ -145,3 +147,22 @@ def _train_in_numpy(setup: Setup) -> np.ndarray:
         if protocol == "diloco" and step % config["period"] == 0:
             params = outer = outer - config["outer_learning_rate"] * (outer - params).mean()
     return params
+
+
+def kernel_error(kernel: str) -> float:
+    """Returns the largest relative error on this process's devices; NaN if a result holds NaN."""
+    random = np.random.default_rng(0)
+    if kernel == "convolution":
+        inputs = random.normal(size=(4, 16, 12, 12)), random.normal(size=(16, 16, 3, 3))
+        patches = np.lib.stride_tricks.sliding_window_view(inputs[0], (3, 3), axis=(2, 3))
+        expected = np.einsum("nchwij,ocij->nohw", patches, inputs[1])
+        function = jax.jit(lambda images, filters: jax.lax.conv(images, filters, (1, 1), "VALID"))
+    else:
+        inputs = random.normal(size=(2, 128, 128))
+        expected, function = inputs[0] @ inputs[1], jnp.matmul
+    found = [
+        np.asarray(function(*(jax.device_put(one.astype(dtype), device) for one in inputs)))
+        for device in jax.local_devices()
+        for dtype in (jnp.float32, jnp.bfloat16)
+    ]
+    return float(np.abs(np.array(found, float) - expected).max() / np.abs(expected).max())

@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -79,8 +79,7 @@ class Process:
 
     def read(self) -> Iterator[Event]:
         """Yields the lines that it has printed, unchanged, and its events."""
-        while not self._output.closed and wait([self._output], 0):
-            yield from map(Note, self._output.lines())
+        yield from map(Note, self._output.lines())
         while not self._messages.closed and self._messages.poll():
             try:
                 yield self._messages.recv()

@@ -130,12 +130,14 @@ class Output:
 
     def lines(self) -> list[str]:
         """Returns the next lines that are complete, without waiting."""
-        if self.closed or not self._reader.poll():
-            return []
-        if not (chunk := os.read(self.fileno(), 2**20)):  # at least what a pipe holds
-            self.close()
-            chunk = b"\n" * bool(self._rest)
-        *lines, self._rest = (self._rest + chunk).split(b"\n")
+        chunks = [self._rest]
+        while not self.closed and self._reader.poll():
+            chunks.append(os.read(self.fileno(), 2**16))
+            if not chunks[-1]:
+                self.close()
+        *lines, self._rest = b"".join(chunks).split(b"\n")
+        if self.closed and self._rest:
+            lines, self._rest = [*lines, self._rest], b""
         return [line.decode(errors="backslashreplace") for line in lines]
 
     def close(self) -> None:

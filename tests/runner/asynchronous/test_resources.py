@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_jax.runner.asynchronous import resources
+from gossip_jax.runner.asynchronous import pool
 from tests.runner.asynchronous import line
 from tests.support import tiny_llama
 
@@ -27,7 +27,7 @@ from tests.support import tiny_llama
     ],
 )
 def test_stated_resources_override_those_that_the_cluster_suggests(entries, cluster, needed):
-    assert resources.with_defaults(resources.parse(entries), cluster) == needed
+    assert pool.with_defaults(pool.parse_resources(entries), cluster) == needed
 
 
 @pytest.mark.parametrize(
@@ -47,16 +47,16 @@ def test_stated_resources_override_those_that_the_cluster_suggests(entries, clus
 )
 def test_resources_that_could_never_be_met_are_refused(entries):
     with pytest.raises(ValueError, match="--worker-resources must be"):
-        resources.parse(entries.split())
+        pool.parse_resources(entries.split())
 
 
 def test_a_worker_must_fit_on_one_node_and_in_what_is_free():
     nodes = [{"CPU": 3, "GPU": 1}, {"CPU": 3}]
     free = {"CPU": 6, "GPU": 1}
-    assert resources.capacity({"CPU": 2}, nodes, free) == 2
-    assert resources.capacity({"CPU": 4}, nodes, free) == 0
-    assert resources.capacity({"CPU": 0, "GPU": 0.1}, nodes, free) == 10
-    assert resources.capacity({"CPU": 1}, nodes, {"CPU": 1}) == 1
+    assert pool.capacity({"CPU": 2}, nodes, free) == 2
+    assert pool.capacity({"CPU": 4}, nodes, free) == 0
+    assert pool.capacity({"CPU": 0, "GPU": 0.1}, nodes, free) == 10
+    assert pool.capacity({"CPU": 1}, nodes, {"CPU": 1}) == 1
 
 
 _DRIVER = """

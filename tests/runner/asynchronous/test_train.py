@@ -13,8 +13,8 @@ from gossip_jax.asynchronous.exchange import Phase
 from gossip_jax.cli import watch
 from gossip_jax.runner import Config
 from gossip_jax.runner.asynchronous import driver, pool
-from gossip_jax.runner.asynchronous.step import LocalTraining
 from gossip_jax.runner.asynchronous.timeline import timeline
+from gossip_jax.runner.asynchronous.worker import LocalTraining
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer.setup import initial_progress
 from tests.runner.asynchronous import line

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.cluster.exit_codes import PEER_LOST
+from gossip_jax.cluster.messages import PEER_LOST
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.address import free_port
 from tests.cluster.test_distributed_runs import KILLED, Run, script

@@ -57,4 +57,4 @@ def test_output_comes_in_whole_lines_and_loses_nothing():
         os.write(writer.fileno(), b"one\ntw")
         assert output.lines() == ["one"]
         os.write(writer.fileno(), b"o \xff")
-    assert [output.lines(), output.lines(), output.closed] == [[], ["two \\xff"], True]
+    assert [output.lines(), output.lines(), output.closed] == [["two \\xff"], [], True]
