@@ -14,7 +14,7 @@ from gossip_jax.cluster.messages import Data
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.finetune.passes import Reading, Text
 from gossip_jax.finetune.request import Request
-from gossip_jax.runner.config import Config, resolve
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.util import extras, memory
 from gossip_jax.runner.util.cli import make_console, reported
 
@@ -36,7 +36,7 @@ class _Cluster:
         self.processes, self._sender = processes, secrets.token_hex(8)
 
     def workers(self, config: Config) -> Sequence[int]:
-        self.processes = discovery.resolve(resolve(self.processes))
+        self.processes = discovery.resolve(self.processes.checked())
         return train.workers_per_process(config, self.processes)
 
     def survey(self, own: Reading) -> tuple[Mapping[int, Reading], Mapping[str, Any] | None]:
