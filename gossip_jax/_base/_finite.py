@@ -29,7 +29,10 @@ def difference(a: Array, b: Array) -> Array:
 
 def scaled_difference(weight: Array, a: Array, b: Array) -> Array:
     """Returns `weight * (a - b)`, which is 0 for equal infinities, also if `a - b` overflows."""
-    return (2 * weight.astype(a.dtype)) * _zero_if(_same_infinity(a, b), 0.5 * a - 0.5 * b)
+    # Not for all equal values: the derivative of their difference is not zero.
+    return (2 * weight.astype(a.dtype)) * _zero_if(
+        (jnp.abs(a) == jnp.inf) & (a == b), 0.5 * a - 0.5 * b
+    )
 
 
 def cast(array: Array, dtype: Any) -> Array:
@@ -75,11 +78,6 @@ def clip_if(condition: Array, array: Array, largest: float) -> Array:
 
 def _zero_if(condition: Array, array: Array) -> Array:
     return lax.select(condition, lax.full_like(array, 0), array)
-
-
-def _same_infinity(a: Array, b: Array) -> Array:
-    # Not for all equal values: the derivative of their difference is not zero.
-    return (jnp.abs(a) == jnp.inf) & (a == b)
 
 
 def is_finite(state: Any) -> Bool[Array, ""]:

@@ -72,15 +72,17 @@ class Axis(NamedTuple):
 
 def bound(axis_name: AxisName) -> Axis:
     """Looks up the worker axis of this name; ValueError if it is not bound."""
+    across = _device_axes()
     if isinstance(axis_name, tuple):
-        if not all(map(_is_across_devices, axis_name)):
+        if not {*axis_name} <= {*across}:
             raise ValueError(
                 f"axis_name={axis_name}: several axes work only if all are of jax.pmap or "
                 f"jax.shard_map. Under jax.vmap, map all workers at once, under one name"
             )
         return Axis(axis_name, None, _size(axis_name) or 1, 1)
-    devices = next(filter(_is_across_devices, (axis_name, device_axis_name(axis_name))), None)
-    replicas = next(filter(_is_within_device, (replica_axis_name(axis_name), axis_name)), None)
+    devices = next((name for name in (axis_name, device_axis_name(axis_name)) if name in across), None)
+    names = replica_axis_name(axis_name), axis_name
+    replicas = next((name for name in names if name not in across and _size(name) is not None), None)
     if devices is None and replicas is None:
         raise ValueError(
             f"no worker axis named {axis_name!r} here: a protocol's update runs under jax.vmap, "
@@ -213,11 +215,3 @@ def _size(name: Any) -> int | None:
 
 def _device_axes() -> tuple[str, ...]:
     return jax.sharding.get_abstract_mesh().manual_axes
-
-
-def _is_across_devices(name: str) -> bool:
-    return name in _device_axes()
-
-
-def _is_within_device(name: str) -> bool:
-    return _size(name) is not None and not _is_across_devices(name)

@@ -71,7 +71,12 @@ def stacked(
 
     def update(updates: Any, state: Any, params: Any = None, **shared: Any):
         leaves = jax.tree.leaves(updates)
-        found = _required_mesh(leaves, axis_name) if mesh is None else mesh
+        found = mesh_of(leaves) if mesh is None else mesh
+        if mesh is None and found.empty:
+            raise ValueError(
+                f"stacked: there is no mesh with an axis {axis_name!r} here; pass mesh=, or call "
+                f"jax.set_mesh"
+            )
         if axis_name not in found.shape:
             raise ValueError(
                 f"stacked: the mesh must have an axis {axis_name!r} for the workers; its axes are "
@@ -97,12 +102,3 @@ def _mesh_context(tree: Any) -> Any:
             if is_concrete and jax.typeof(leaf).sharding.mesh.explicit_axes:
                 return setting(leaf.sharding.mesh)  # pyright: ignore[reportAttributeAccessIssue]
     return contextlib.nullcontext()
-
-
-def _required_mesh(leaves: list[jax.Array], axis_name: str) -> AbstractMesh:
-    if (mesh := mesh_of(leaves)).empty:
-        raise ValueError(
-            f"stacked: there is no mesh with an axis {axis_name!r} here; pass mesh=, or call "
-            f"jax.set_mesh"
-        )
-    return mesh

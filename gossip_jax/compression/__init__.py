@@ -17,9 +17,9 @@ from jax import Array, lax
 from jax.typing import DTypeLike
 
 from gossip_jax._base import checks, limits
-from gossip_jax.compression import _bitpack, _select
-from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
-from gossip_jax.compression._derivative import as_bytes
+from gossip_jax.compression import _bitpack
+from gossip_jax.compression._bitpack import as_bytes
+from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise, largest_entries
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""
@@ -167,7 +167,7 @@ class _TopK(Generic[_Cut]):
         blocks = self.blocks(array.shape)
 
         def select(rows: Array) -> tuple[Array, Array]:
-            indices = _select.largest(rows, self.kept(blocks.size), self.is_packed)
+            indices = largest_entries(rows, self.kept(blocks.size), self.is_packed)
             return jnp.take_along_axis(rows, indices.view(jnp.uint32), 1, mode="clip"), indices
 
         values, indices = blockwise(select, blocks.split(array))

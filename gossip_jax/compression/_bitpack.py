@@ -1,8 +1,13 @@
-"""Packing small integers, and sorted indices, into bytes."""
+"""Packing values, small integers and sorted indices into bytes.
+
+Through bytes, JAX would silently take a derivative of zero, so that is refused or gets a warning.
+"""
 
 import functools
+import warnings
 from collections.abc import Callable
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
@@ -11,6 +16,7 @@ from jaxtyping import Int32
 from gossip_jax._base import axis
 
 _MAX_COMPARED = 16  # up to so many candidates, comparing with each is faster than a search
+_REMEDY = "To treat it as a constant, apply jax.lax.stop_gradient to what is compressed"
 
 
 def packed_size(count: int, width: int) -> int:
@@ -170,3 +176,38 @@ def _elias_fano(count: int, size: int) -> tuple[int, int]:
     """The low bits of an index, and the length of a row's bitmap."""
     width = (size // count).bit_length() - 1
     return width, count + ((size - 1) >> width)
+
+
+@jax.custom_jvp
+def refusing_derivative(array: Array) -> Array:
+    """Returns the array. Raises ValueError if it is differentiated."""
+    return array
+
+
+@refusing_derivative.defjvp
+def _refuse(primals: tuple[Array], tangents: tuple[Array]) -> tuple[Array, Array]:
+    raise ValueError(
+        f"a compressed exchange has no derivative, since its messages are bytes. {_REMEDY}; or use a "
+        f"protocol without a compressor"
+    )
+
+
+def as_bytes(array: Array) -> Array:
+    """Returns a vector as uint8.
+
+    Differentiating it only warns, since a straight-through estimator discards that derivative.
+    """
+    return _warning_of_derivative(array).view(jnp.uint8)
+
+
+@jax.custom_jvp
+def _warning_of_derivative(array: Array) -> Array:
+    return array
+
+
+@_warning_of_derivative.defjvp
+def _warn(primals: tuple[Array], tangents: tuple[Array]) -> tuple[Array, Array]:
+    warnings.warn(
+        f"a compressor's message is bytes, so its derivative is zero. {_REMEDY}", stacklevel=1
+    )
+    return *primals, *tangents

@@ -3,10 +3,10 @@
 Every function sees one worker's values, and runs under a worker axis that `jax.vmap`, `jax.pmap`,
 `jax.shard_map` or `gossip_jax.place` has bound. W is the number of workers, E the number of routes.
 
-`_plan.py` decides how a replica is cut, grouped and coded, `_fold.py` follows that plan, and
-`_transport.py` calls `lax.ppermute`.
+`_fold.py` decides how a replica is cut, grouped and coded, and `_transport.py` calls `lax.ppermute`.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -17,12 +17,13 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float, Num
 
-from gossip_jax._base import _finite, axis, wire
+from gossip_jax._base import _finite, _groups, axis, wire
+from gossip_jax._base._mesh import inner_axes
 from gossip_jax._base._typing import jitted
-from gossip_jax._base.axis import AxisName
-from gossip_jax.exchange._collectives import all_gather, mean
+from gossip_jax._base.axis import Axis, AxisName, replica_rows, stack_replicas
 from gossip_jax.exchange._conditional import varying, when
 from gossip_jax.exchange._fold import fold_received
+from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.schedules.rounds import Round
 
 __all__ = [
@@ -40,6 +41,9 @@ __all__ = [
 
 Combine = Callable[[Array, Array, Array, ArrayLike], Array]
 """(total, mine, theirs, route) -> total, for one leaf."""
+
+_MAX_UNROLLED_ROWS = 16
+_FUSED_TERMS = 8  # of a sum on CPU; for more, XLA first writes out the array that they are cut from
 
 
 def receive(
@@ -175,3 +179,157 @@ def receive_scalar(value: Num[Array, ""], round: Round, axis_name: AxisName) -> 
         return total.at[route].set(theirs)
 
     return receive(value, round, axis_name, store, jnp.zeros(round.graph.num_routes, value.dtype))
+
+
+def all_gather(tree: Any, axis_name: AxisName) -> Any:
+    """Returns the values of all workers on every worker, as leaves [W, ...]."""
+    workers = axis.bound(axis_name)
+
+    def gather(leaf: Array) -> Array:
+        stack = stack_replicas(leaf, workers)
+        return lax.all_gather(stack, workers.devices, tiled=True) if workers.num_devices > 1 else stack
+
+    leaves, structure = jax.tree.flatten(varying(tree, axis_name))
+    if not leaves:
+        return tree
+    groups = _messages(leaves, workers)
+    return structure.unflatten(jax.vmap(groups.split)([*map(gather, groups.join(leaves))]))
+
+
+def _messages(leaves: list[Array], workers: Axis, is_coded: bool = False) -> _groups.Groups:
+    """Groups leaves for a collective. Except over gloo, XLA combines plain ones without a copy."""
+    if workers.num_devices == 1 or not (is_coded or uses_gloo()):
+        return _groups.Groups.vectors(leaves, [None] * len(leaves))
+    largest = _groups.MAX_BYTES if uses_gloo() else _groups.part_bytes(leaves)
+    return _groups.Groups.vectors(leaves, [_groups.kind_of(leaf, largest) for leaf in leaves])
+
+
+def mean(
+    tree: Any, axis_name: AxisName, wire_dtype: np.dtype | None = None, weights: Array | None = None
+) -> Any:
+    """Returns the mean of every leaf over workers, on every worker, with the bytes of one all-reduce.
+
+    The mean of finite values is finite, even if their sum would overflow.
+
+    Args:
+      tree: this worker's values.
+      axis_name: the worker axis.
+      wire_dtype: the dtype in which floating-point leaves are sent. Both the values and their mean are
+        rounded to it. Default: each leaf's own dtype.
+      weights: positive numbers [W], equal on all workers: what each counts. They are applied after the
+        rounding, so the mean of equal values is their rounded value. Default: all count equally.
+
+    Raises:
+      ValueError: the axis is not bound; or `jax.shard_map` knows a leaf to be equal on all workers.
+    """
+    workers = axis.bound(axis_name)
+    for leaf in jax.tree.leaves(tree):
+        # With check_vma=True, JAX has already summed the gradient of parameters that all workers share,
+        # and a mean over workers would leave it W times too large.
+        if axis.varying_over(workers.worker()) - axis.varying_over(leaf):
+            raise ValueError(
+                f"the values to average over {axis_name!r} are the same on every worker already: pass "
+                f"each worker its own parameters (jax.shard_map with in_specs=P({axis_name!r}))"
+            )
+
+    of_rows = of_devices = None
+    if weights is not None:
+        by_device = weights.reshape(workers.num_devices, -1)
+        of_rows, of_devices = by_device[workers.device()], by_device.sum(axis=1)
+
+    def mean_on_device(leaf: Array) -> Array:
+        leaf = wire.round_to(leaf, wire_dtype)
+        if workers.replicas is None:
+            return leaf
+        return wire.round_to(_mean_of_rows(replica_rows(leaf, workers), of_rows), wire_dtype)
+
+    leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, tree))
+    groups = _messages(leaves, workers, is_coded=wire_dtype is not None)
+    means = [mean_on_device(message) for message in groups.join(leaves)]
+    # XLA cannot compile an all-reduce over a single row of a mesh whose other axes are automatic.
+    if workers.num_devices > 1 or not (workers.devices is None or inner_axes()):
+        means = [_mean_over_devices(message, workers, wire_dtype, of_devices) for message in means]
+    return structure.unflatten(groups.split(means))
+
+
+def _mean_over_devices(
+    leaf: Array, workers: Axis, wire_dtype: np.dtype | None, weights: Array | None
+) -> Array:
+    if not jnp.issubdtype(leaf.dtype, jnp.floating):
+        return lax.pmean(_own_term(leaf, workers, weights), workers.devices)
+    dtype, count = np.dtype(wire_dtype or leaf.dtype), workers.num_devices
+    is_narrow = dtype == jnp.float16 or dtype.itemsize < leaf.dtype.itemsize
+    # Splitting a leaf that is sharded within a worker gathers it, which only weights justify.
+    if is_narrow and count > 1 and leaf.size and (weights is not None or not inner_axes()):
+        return _scattered_mean(leaf, workers, dtype, weights)
+    summand = (_own_term(leaf, workers, weights) * _finite.summand_scale(count)).astype(dtype)
+    if dtype == jnp.bfloat16 and inner_axes() and axis.compiled_for() == "cpu":
+        summand = summand.astype(jnp.float32)  # XLA would do that too, but aborts beside automatic axes
+    total = lax.psum(summand, workers.devices).astype(dtype)
+    return _finite.cast(_finite.mean_from_scaled_sum(total, count), leaf.dtype)
+
+
+def _own_term(leaf: Array, workers: Axis, weights: Array | None) -> Array:
+    return (
+        leaf if weights is None else _finite.weighted(leaf, weights[workers.device()] / weights.mean())
+    )
+
+
+def _scattered_mean(leaf: Array, workers: Axis, dtype: np.dtype, weights: Array | None) -> Array:
+    """A mean that is sent in a narrow dtype but summed in float32: each device reduces one slice.
+
+    An all-reduce would sum in the narrow dtype, and on CPU XLA would send bfloat16 as float32.
+    """
+    count = workers.num_devices
+
+    @jax.custom_jvp
+    def scattered(leaf: Array, weights: Array | None) -> Array:
+        slices = jnp.pad(leaf.ravel(), (0, -leaf.size % count)).reshape(count, -1)
+        received = lax.all_to_all(wire.encode(slices, dtype, True), workers.devices, 0, 0)
+        own = _mean_of_rows(wire.decode(received, dtype, leaf.dtype), weights)
+        means = lax.all_gather(wire.encode(own, dtype, True), workers.devices, tiled=True)
+        return wire.decode(means, dtype, leaf.dtype)[: leaf.size].reshape(leaf.shape)
+
+    @scattered.defjvp
+    def _(primals: Any, tangents: Any) -> Any:  # bits have no derivative
+        tangent = lax.pmean(
+            tangents[0] * _own_term(jnp.ones((), leaf.dtype), workers, primals[1]), workers.devices
+        )
+        return scattered(*primals), varying(tangent, workers.devices)
+
+    return scattered(leaf, weights)
+
+
+def _mean_of_rows(rows: Array, weights: Array | None = None) -> Array:
+    """The mean over the first axis. On CPU, XLA adds rows many times faster than it reduces an axis."""
+    dtype, count = rows.dtype, len(rows)
+    # In float32 at least, because a bfloat16 sum of many equal values stops growing.
+    rows = wire.at_least_float32(rows)
+    is_floating = jnp.issubdtype(rows.dtype, jnp.floating)
+    if weights is not None:
+        rows = _finite.weighted(rows, weights / weights.mean())
+    if is_floating:
+        rows = rows * _finite.summand_scale(count)
+        if count > _MAX_UNROLLED_ROWS and axis.is_on_cpu():
+            rows = _sum_by_product(rows)[None]
+    # Many rows are added pairwise first, which is more accurate and compiles faster.
+    while len(rows) > _MAX_UNROLLED_ROWS:
+        half, odd = len(rows) // 2, rows[len(rows) // 2 * 2 :]
+        rows = rows[:half] + rows[half : 2 * half]
+        rows = jnp.concatenate([rows, odd]) if len(odd) else rows
+    total = functools.reduce(jnp.add, [rows[i] for i in range(len(rows))])
+    return (_finite.mean_from_scaled_sum(total, count) if is_floating else total / count).astype(dtype)
+
+
+def _sum_by_product(rows: Array) -> Array:
+    """Ends a sum of rows with products. XLA would repeat a plain one for each row that receives it."""
+    whole = len(rows) - len(rows) % _FUSED_TERMS
+    parts = functools.reduce(jnp.add, jnp.split(rows[:whole], _FUSED_TERMS))
+    rows = jnp.concatenate([parts, rows[whole:]])
+    while len(rows) > 1:  # a few terms at a time, for accuracy
+        terms = min(len(rows), _FUSED_TERMS)
+        zeros = jnp.zeros_like(rows[: -len(rows) % terms])
+        rows = jnp.concatenate([rows, zeros])
+        groups = rows.reshape(terms, len(rows) // terms, *rows.shape[1:])
+        rows = jnp.tensordot(jnp.ones(terms, rows.dtype), groups, 1, precision=lax.Precision.HIGHEST)
+    return rows[0]

@@ -1,8 +1,13 @@
-"""Runs an exchange by its plan: sends each part along each route in use, and folds in what arrives."""
+"""Plans and runs an exchange: sends each part along each route in use, and folds in what arrives.
+
+A plan says which arrays travel together, which are coded, and in what order. It is a static value, and
+depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
+"""
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
+from typing import Literal
 
 import jax
 import jax.numpy as jnp
@@ -10,15 +15,20 @@ import numpy as np
 from jax import Array, lax
 from jax.typing import ArrayLike
 
-from gossip_jax._base import axis
+from gossip_jax._base import _groups, axis
+from gossip_jax._base._groups import Groups
+from gossip_jax._base._mesh import inner_axes
 from gossip_jax._base._typing import PyTree
-from gossip_jax._base.axis import AxisName
-from gossip_jax.exchange._coding import Coder, shared_noise
+from gossip_jax._base.axis import Axis, AxisName
+from gossip_jax.exchange import _lattice
 from gossip_jax.exchange._conditional import cond, for_first, varying
-from gossip_jax.exchange._plan import Part, Plan, plan_exchange
-from gossip_jax.exchange._transport import Swap, Transport
+from gossip_jax.exchange._transport import Swap, Transport, uses_gloo
 from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
 
+_MAX_UNROLLED_ROUTES = 4  # of routes within one device that are always in use
+
+RouteLoop = Literal["unrolled", "all", "single", "in_use"]
+"""How routes are visited: all of them, unrolled or in a loop; the only one in use; or those in use."""
 _Fold = Callable[[list[Array], ArrayLike], list[Array]]
 """(totals, route) -> totals"""
 
@@ -45,17 +55,148 @@ def fold_received(
 
     def exchange(into: PyTree) -> PyTree:
         leaves, structure = jax.tree.flatten(varying(tree, axis_name))
-        noise = shared_noise(round.step) if wire_bits else None
+        noise = _lattice.shared_noise(round.step) if wire_bits else None
         totals, workers = varying(structure.flatten_up_to(into), axis_name), axis.bound(axis_name)
         plan = plan_exchange(leaves, totals, active, workers, bool(wire_bits), weight_on is not None)
         transport = Transport(round.graph, workers, wire_dtype, plan.checks_vma)
-        coder = Coder(transport, wire_bits, noise, plan.skips_idle) if wire_bits and noise else None
+        coder = (
+            _lattice.Coder(transport, wire_bits, noise, plan.skips_idle)
+            if wire_bits and noise
+            else None
+        )
         run = _Exchange(plan, active, leaves, transport, coder, combine, weight_on, runs).run
         return structure.unflatten(run(totals))
 
     if may_be_silent:
         return cond(routes_in_use(round).any(), exchange, varying(into, axis_name))
     return exchange(into)
+
+
+@dataclasses.dataclass(frozen=True)
+class Part:
+    """Leaves that are sent together, and are combined before the next part is sent."""
+
+    indices: list[int]  # of its leaves in the replica
+    messages: Groups  # how the leaves are joined for sending
+    totals: Groups  # how their accumulators are joined for combining
+    coded: list[int]  # the messages that are sent in `wire_bits`
+
+    @property
+    def makes_copies(self) -> bool:
+        """Whether its messages take memory of their own."""
+        return bool(self.coded) or len(self.messages.indices) < len(self.indices)
+
+    def of(self, arrays: list[Array]) -> list[Array]:
+        """Selects its own from the arrays of all leaves."""
+        return [arrays[i] for i in self.indices]
+
+    def put_back(self, totals: list[Array], joined: list[Array]) -> list[Array]:
+        """Splits its joined totals, and puts them back among all totals."""
+        new = dict(zip(self.indices, self.totals.split(joined), strict=True))
+        return [new.get(i, total) for i, total in enumerate(totals)]
+
+
+@dataclasses.dataclass(frozen=True)
+class Plan:
+    """The decisions of an exchange in which at least one route is in use."""
+
+    parts: list[Part]
+    route_loop: RouteLoop
+    loops_once: bool  # one loop over routes sends all parts; otherwise each part has its own
+    checks_vma: bool  # under `jax.shard_map` with check_vma=True, whose types a barrier would change
+    skips_idle: bool  # a device without a peer on a route skips the coding
+
+
+def plan_exchange(
+    leaves: Sequence[Array],
+    totals: Sequence[Array],
+    round: Round,
+    workers: Axis,
+    has_wire_bits: bool,
+    is_elementwise: bool,
+) -> Plan:
+    """Returns the plan of an exchange. It reads no values, and traces nothing.
+
+    Args:
+      leaves: the arrays that a worker sends.
+      totals: the accumulator of each leaf.
+      round: one that is known to use at least one route.
+      workers: the worker axis.
+      has_wire_bits: whether large leaves are coded.
+      is_elementwise: whether received values are combined entry by entry, so that totals may be joined.
+    """
+    crosses_devices = workers.devices is not None
+    uses_all_routes = min(round.num_routes) == round.graph.num_routes
+    part_bytes = _groups.part_bytes(leaves, _groups.MAX_BYTES if uses_gloo() else 0)
+    indices = [list(range(len(leaves)))]
+    if crosses_devices and (uses_all_routes or _keeps_conditionals_in_order()):
+        indices = _groups.parts(leaves, part_bytes)
+    grouping = _Grouping(part_bytes, crosses_devices, uses_all_routes, has_wire_bits, is_elementwise)
+    if uses_all_routes:
+        loop = "unrolled" if crosses_devices or max(round.num_routes) <= _MAX_UNROLLED_ROUTES else "all"
+    else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
+        loop = "single" if max(round.num_routes) == 1 and crosses_devices else "in_use"
+    has_idle_devices = not (round.graph.receives.all() or workers.replicas)
+    return Plan(
+        parts=[grouping.part(one, leaves, totals) for one in indices],
+        route_loop=loop,
+        loops_once=len(indices) > 1 and not uses_all_routes,  # on a GPU, each loop waits for the host
+        checks_vma=bool(axis.varying_over(leaves)),
+        # Under FSDP the skipped work has collectives, and on a GPU a conditional waits for the host.
+        skips_idle=has_idle_devices and not inner_axes() and axis.is_on_cpu(),
+    )
+
+
+@dataclasses.dataclass(frozen=True)
+class _Grouping:
+    """The rules for joining arrays. Those of one kind are joined, and kind None stays alone."""
+
+    part_bytes: float
+    crosses_devices: bool
+    uses_all_routes: bool
+    has_wire_bits: bool
+    is_elementwise: bool
+
+    def part(self, indices: list[int], leaves: Sequence[Array], totals: Sequence[Array]) -> Part:
+        sent = [leaves[i] for i in indices]
+        lengths = [_lattice.padded_size(leaf) if self.is_coded(leaf) else leaf.size for leaf in sent]
+        messages = Groups.vectors(sent, [self.kind_of_message(leaf) for leaf in sent], lengths)
+        joined = messages.of_one_kind([self.kind_of_total(leaves[i], totals[i]) for i in indices])
+        coded = [i for i, group in enumerate(messages.indices) if self.is_coded(sent[group[0]])]
+        return Part(indices, messages, joined, coded)
+
+    def is_coded(self, leaf: Array) -> bool:
+        return self.has_wire_bits and _lattice.is_coded(leaf)
+
+    def kind_of_message(self, leaf: Array) -> Hashable | None:
+        is_coded = self.is_coded(leaf)
+        if not (self.crosses_devices or is_coded):  # a look-up needs no copy
+            return None
+        largest = _groups.MIN_BYTES if _transfer_is_copy() and not is_coded else self.part_bytes
+        kind = _groups.kind_of(leaf, largest)
+        return kind and (kind, is_coded)
+
+    def kind_of_total(self, leaf: Array, total: Array) -> Hashable | None:
+        """Joined totals need less code, but no longer change in place, or fuse with the optimizer."""
+        if not self.is_elementwise or total.shape != leaf.shape:
+            return None
+        if self.is_coded(leaf):
+            return _groups.kind_of(total) if _transfer_is_copy() else None
+        return None if self.uses_all_routes else _groups.kind_of(total, _groups.MIN_BYTES)
+
+
+def _transfer_is_copy() -> bool:
+    """Between the CPU devices of one process a transfer is a copy, which joining would double."""
+    return axis.is_on_cpu() and not uses_gloo()
+
+
+def _keeps_conditionals_in_order() -> bool:
+    """Whether XLA finishes one conditional before it starts the next.
+
+    On CPU it does not if the operands are large. Devices that are in different conditionals then read
+    past the end of each other's messages, or deadlock.
+    """
+    return not axis.is_on_cpu()
 
 
 @dataclasses.dataclass(frozen=True)
@@ -66,7 +207,7 @@ class _Exchange:
     round: Round
     leaves: list[Array]
     transport: Transport
-    coder: Coder | None
+    coder: _lattice.Coder | None
     combine: Callable[..., Array]
     weight_on: Callable[[ArrayLike], Array] | None
     runs: tuple[str, ...]  # the mesh axes along which other runs may have other rounds
@@ -77,9 +218,9 @@ class _Exchange:
         return functools.reduce(self._part_on_all_routes, self.plan.parts, totals)
 
     def _part_on_all_routes(self, totals: list[Array], part: Part) -> list[Array]:
-        swap, joined = self._prepare(part, _of_part(self.leaves, part)), _joined(totals, part)
+        swap, joined = self._prepare(part, part.of(self.leaves)), part.totals.join(part.of(totals))
         joined = self._for_routes(functools.partial(self._fold, part, swap), joined)
-        return _with_part(totals, part, joined)
+        return part.put_back(totals, joined)
 
     def _all_parts_on_route(self, totals: list[Array], route: ArrayLike) -> list[Array]:
         has_barriers, before = not self.plan.checks_vma, []
@@ -88,11 +229,11 @@ class _Exchange:
                 waiting = {i: totals[i] for i in before + part.indices}
                 ready, route = lax.optimization_barrier((waiting, route))
                 totals = [ready.get(i, total) for i, total in enumerate(totals)]
-            sent, due = _of_part(self.leaves, part), route
+            sent, due = part.of(self.leaves), route
             if has_barriers and part.makes_copies:  # no copies before the part is due
                 sent, due = lax.optimization_barrier((sent, route))
-            joined = self._fold(part, self._prepare(part, sent), _joined(totals, part), due)
-            totals, before = _with_part(totals, part, joined), part.indices
+            joined = self._fold(part, self._prepare(part, sent), part.totals.join(part.of(totals)), due)
+            totals, before = part.put_back(totals, joined), part.indices
         return totals
 
     def _prepare(self, part: Part, sent: list[Array]) -> Swap:
@@ -136,17 +277,3 @@ class _Exchange:
             return fold(totals, in_use.argmax())
         routes = in_use.argmax()[None] if most == 1 else jnp.argsort(~in_use, stable=True)[:most]
         return for_first(in_use.sum(), routes, fold, totals)
-
-
-def _of_part(arrays: list[Array], part: Part) -> list[Array]:
-    return [arrays[i] for i in part.indices]
-
-
-def _joined(totals: list[Array], part: Part) -> list[Array]:
-    return part.totals.join(_of_part(totals, part))
-
-
-def _with_part(totals: list[Array], part: Part, joined: list[Array]) -> list[Array]:
-    """Splits a part's joined totals, and puts them back among all totals."""
-    new = dict(zip(part.indices, part.totals.split(joined), strict=True))
-    return [new.get(i, total) for i, total in enumerate(totals)]

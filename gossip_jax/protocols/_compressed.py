@@ -2,20 +2,31 @@
 
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, Literal, get_args
 
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
+from jaxtyping import UInt8
 
 from gossip_jax import exchange
 from gossip_jax._base import axis
+from gossip_jax._base._groups import for_each_row
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax._base._typing import PyTree
-from gossip_jax.compression import Compressor, identity, quantise, quantise_std, random_k, sign, top_k
-from gossip_jax.compression._derivative import refusing_derivative
+from gossip_jax.compression import (
+    Compressor,
+    _TopK,
+    identity,
+    quantise,
+    quantise_std,
+    random_k,
+    sign,
+    top_k,
+)
+from gossip_jax.compression._bitpack import refusing_derivative
 from gossip_jax.compression._grouped import grouped
-from gossip_jax.compression._sums import sum_decoded
 from gossip_jax.spec import Option
 
 CompressorName = Literal["top_k", "random_k", "sign", "quantise", "quantise_std", "identity"]
@@ -138,7 +149,7 @@ def compressed_mean(
             compressor: Compressor, messages: Array, leaf: Array
         ) -> tuple[Array, Array]:
             messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
-            total, senders, residual = sum_decoded(
+            total, senders, residual = _sum_decoded(
                 compressor, messages, worker, leaf, key, over_senders
             )
             count = len(messages) if senders is None else jnp.maximum(senders, 1)
@@ -155,3 +166,67 @@ def compressed_mean(
 
     key = axis.of_first_replica(key, axis.bound(axis_name))
     return with_auto_axes(average, (tree, key, scale), like=(tree, tree))
+
+
+def _sum_decoded(
+    compressor: Compressor,
+    messages: UInt8[Array, "W n"],
+    worker: Array,
+    array: Array,
+    key: Array,
+    counts_senders: bool,
+) -> tuple[Array, Array | None, Array]:
+    """Decodes all workers' messages, of which that of `worker` encodes `array`.
+
+    They are added in the workers' order, so that the sum is bit-exact on all of them.
+
+    Returns:
+      Their sum; the number of senders of each entry, if asked for and if the compressor has a mask; and
+      what the worker's own message leaves out of `array`.
+    """
+    mask, layout = compressor.mask if counts_senders else None, (array.shape, array.dtype, key)
+    if (
+        (sparse := _TopK.of(compressor))
+        and 0 < array.size < 2**31
+        and sparse.fraction * len(messages) <= 1  # all entries are held at once
+        and not inner_axes()  # scattering into a flattened array would gather its shards
+    ):
+        return _sum_sparse(
+            lambda message: sparse.entries(message, *layout), messages, worker, array, mask is not None
+        )
+
+    def add(sums: list[Array], message: Array) -> tuple[list[Array], None]:
+        terms = [read(message, *layout).astype(array.dtype) for read in readers]
+        return [*map(jnp.add, sums, terms)], None
+
+    readers = [compressor.decode] if mask is None else [compressor.decode, mask]
+    sums, _ = lax.scan(add, [jnp.zeros_like(array) for _ in readers], messages)
+    return (
+        sums[0],
+        None if mask is None else sums[1],
+        array - compressor.decode(messages[worker], *layout),
+    )
+
+
+def _sum_sparse(
+    entries: Callable[[Array], tuple[Array, Array]],
+    messages: Array,
+    worker: Array,
+    array: Array,
+    counts_senders: bool,
+) -> tuple[Array, Array | None, Array]:
+    """`_sum_decoded` without a dense copy of each message. Each is decoded once, even our own."""
+
+    def added(values: Array, positions: Array) -> Array:
+        def add(total: Array, message: tuple[Array, Array]) -> tuple[Array, None]:
+            return total.at[message[1]].add(message[0], mode="drop"), None
+
+        # One message at a time, since an accelerator scatters in any order.
+        total, _ = lax.scan(add, jnp.zeros_like(array).ravel(), (values, positions))
+        return total.reshape(array.shape)
+
+    # The barriers keep a GPU from decoding again in each scatter.
+    values, positions = map(lax.optimization_barrier, for_each_row(entries, messages))
+    residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")
+    senders = added(jnp.ones_like(values), positions) if counts_senders else None
+    return added(values, positions), senders, residual.reshape(array.shape)

@@ -19,7 +19,7 @@ from gossip_jax.exchange._transport import uses_gloo
 from gossip_jax.protocols._fragments import Piece, write_pieces
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
-from gossip_jax.spec import _arguments, _in_place
+from gossip_jax.spec import _arguments, _optimizer
 from gossip_jax.spec._protocol import Protocol, Turns
 
 OuterStep = Callable[..., tuple[Any, Any]]
@@ -155,7 +155,7 @@ def periodic(
         "after",
         axis_name,
         goes_by_step=is_collective,
-        make_apply=lambda local: _in_place.then(local, synchronise),
+        make_apply=lambda local: _optimizer.then(local, synchronise),
         turns=Turns(is_due, period=period),
     )
 
@@ -306,15 +306,11 @@ def updates_towards(point: Any, params: Any, updates: Any) -> Any:
     """Returns the updates that take `params` to `point`, in the dtypes of `updates`."""
 
     def of_leaf(new: Array, param: Array, update: Array) -> Array:
-        new = _finite.cast(new, param.dtype).astype(new.dtype) if _is_half(param) else new
+        if param.dtype == jnp.float16:  # its range is so small that an outer step can leave it
+            new = _finite.cast(new, param.dtype).astype(new.dtype)
         return _finite.cast(_finite.difference(new, param.astype(new.dtype)), update.dtype)
 
     return jax.tree.map(of_leaf, point, params, updates)
-
-
-def _is_half(array: Array) -> bool:
-    """Whether the range is so small that an outer step can leave it."""
-    return array.dtype == jnp.float16
 
 
 def outer_update(

@@ -3,16 +3,22 @@
 g_i ← (1/W) Σ_k g_k,    then the local optimizer
 """
 
+from collections.abc import Callable
 from typing import Any
 
+import jax
+import jax.numpy as jnp
 import optax
+from jax import Array
 
 from gossip_jax import exchange
 from gossip_jax._base import axis
-from gossip_jax.protocols._gradient_mean import behind_all_reduce
 from gossip_jax.schedules import traffic
-from gossip_jax.spec import Spec, _arguments, _order
+from gossip_jax.spec import Spec, _accumulation, _arguments, _order
 from gossip_jax.spec._protocol import Protocol
+
+_LOCAL_VALUES = ("value", "grad")
+"""The extra arguments in which optax's optimizers take a worker's loss and gradient."""
 
 
 def all_reduce(axis_name: str = "workers") -> Protocol:
@@ -63,6 +69,89 @@ def all_reduce(axis_name: str = "workers") -> Protocol:
 class _AllReduce(Protocol):
     def join(self, local: optax.GradientTransformation) -> optax.GradientTransformationExtraArgs:
         return behind_all_reduce("all_reduce", local, self.axis_name)
+
+
+def behind_all_reduce(
+    owner: str,
+    local: optax.GradientTransformation,
+    axis_name: Any,
+    is_active: Callable[[Any, dict[str, Any]], Array] | None = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Like `optax.chain(all_reduce(), local)`, with the same state.
+
+    The loss, and the other extra arguments that depend on a worker's batch, are averaged too. If
+    `local` is an `optax.MultiSteps`, each worker accumulates its own gradients, and only the result is
+    averaged.
+
+    Args:
+      owner: the protocol's public name, for error messages.
+      local: the local optimizer.
+      axis_name: the worker axis.
+      is_active: maps `(params, extra_args)` to whether this step is averaged. Default: all are.
+    """
+    steps = _accumulation.as_multi_steps(local)
+    local = optax.with_extra_args_support(local)
+
+    def init(params: Any) -> Any:
+        return optax.EmptyState(), local.init(params)
+
+    def update(updates: Any, state: Any, params: Any = None, **extra_args: Any) -> tuple[Any, Any]:
+        empty, local_state = state
+        _arguments.check_floating(owner, updates)
+        _arguments.refuse_masked(owner, extra_args.get("round"))
+        is_due = None if is_active is None else is_active(params, extra_args)
+        if steps is not None:
+            is_last = _accumulation.is_last_micro_step(steps, local_state)
+            is_last = axis.shared(is_last.astype(jnp.int32), axis_name) > 0
+            is_due = is_last if is_due is None else is_due & is_last
+
+        def average(carry: Any) -> Any:
+            return exchange.mean(carry[0], axis_name), _mean(carry[1], axis_name)
+
+        def averaged_update(grads: Any, state: Any, params: Any = None, **_: Any) -> Any:
+            values = {name: extra_args[name] for name in _LOCAL_VALUES if name in extra_args}
+            grads, values = _if(is_due, average, (grads, values), axis_name)
+            if callable(extra_args.get("obj_fn")):
+                values["obj_fn"] = _averaged_objective(extra_args["obj_fn"], is_due, axis_name)
+            inner = local if steps is None else steps.inner_opt
+            return inner.update(grads, state, params, **extra_args | values)
+
+        step = averaged_update
+        if steps is not None:
+            step = _accumulation.with_inner_update(steps, averaged_update).update
+        updates, local_state = step(updates, local_state, params)
+        return updates, (empty, local_state)
+
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def _if(is_due: Array | None, change: Callable[[Any], Any], tree: Any, axis_name: Any) -> Any:
+    return change(tree) if is_due is None else exchange.when(is_due, change, tree, axis_name)
+
+
+def _mean(tree: Any, axis_name: Any) -> Any:
+    """Averages the floating-point leaves, which the caller may have averaged already."""
+    leaves, structure = jax.tree.flatten(tree)
+    floats = [leaf if jnp.issubdtype(jnp.result_type(leaf), jnp.floating) else None for leaf in leaves]
+    means = exchange.mean(exchange.varying(floats, axis_name), axis_name)
+    pairs = zip(leaves, means, strict=True)
+    return structure.unflatten([leaf if mean is None else mean for leaf, mean in pairs])
+
+
+def _averaged_objective(
+    objective: Callable[[Any], Array], is_due: Array | None, axis_name: Any
+) -> Callable[[Any], Array]:
+    """Returns an objective whose derivatives are averaged. Sophia estimates its Hessian from them."""
+
+    @jax.custom_vjp
+    def identity(params: Any) -> Any:
+        return params
+
+    def backward(_: None, grads: Any) -> tuple[Any]:
+        return (_if(is_due, lambda grads: _mean(grads, axis_name), grads, axis_name),)
+
+    identity.defvjp(lambda params: (params, None), backward)
+    return lambda params: objective(identity(params))
 
 
 SPEC = Spec(

@@ -20,7 +20,7 @@ from gossip_jax.protocols import _outer
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
-from gossip_jax.spec import Option, Spec, _arguments, _in_place, communication_period, moving_rate
+from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period, moving_rate
 from gossip_jax.spec._optimizer import Apply
 from gossip_jax.spec._protocol import Protocol, Turns
 
@@ -136,12 +136,12 @@ def elastic_averaging(
             updates, own = change(updates, state[1], params)
             return updates, (local_state, own)
 
-        if round.num_workers == 1 or _in_place.is_small(params):
+        if round.num_workers == 1 or _optimizer.is_small(params):
             whole = functools.partial(both, functools.partial(update, round=round))
-            return _in_place.step(whole, grads, state, params)
+            return _optimizer.step(whole, grads, state, params)
         active = functools.partial(both, lambda u, own, p: pull(p, round, (u, own)))
         silent = functools.partial(both, lambda u, own, p: (u, own))
-        return _in_place.either(whose_turn(round).any(), active, silent, axis_name)(
+        return _optimizer.either(whose_turn(round).any(), active, silent, axis_name)(
             grads, state, params
         )
 

@@ -12,8 +12,8 @@ import optax
 from jax import Array
 
 from gossip_jax._base import checks
-from gossip_jax.protocols._gradient_mean import behind_all_reduce
 from gossip_jax.protocols._outer import float32_shapes
+from gossip_jax.protocols.all_reduce import behind_all_reduce
 from gossip_jax.protocols.local_sgd import averaging
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round

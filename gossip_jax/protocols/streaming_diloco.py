@@ -20,7 +20,7 @@ from gossip_jax import exchange
 from gossip_jax._base import _finite, checks, limits
 from gossip_jax._base._mesh import with_auto_axes
 from gossip_jax.compression import Compressor
-from gossip_jax.protocols import _fragment_optimizer, _outer, _outer_mean
+from gossip_jax.protocols import _fragment_optimizer, _outer
 from gossip_jax.protocols._fragments import (
     Pattern,
     Piece,
@@ -31,12 +31,20 @@ from gossip_jax.protocols._fragments import (
     write_pieces,
 )
 from gossip_jax.protocols._outer import Replica
-from gossip_jax.protocols._outer_mean import OuterMean, compressor_from_options
-from gossip_jax.protocols.diloco import DEFAULTS, OUTER, check_outer, nesterov
+from gossip_jax.protocols.diloco import (
+    DEFAULTS,
+    MESSAGE_OPTIONS,
+    OUTER,
+    OuterMean,
+    check_outer,
+    compression_options,
+    compressor_from_options,
+    nesterov,
+)
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
-from gossip_jax.spec import Option, Spec, _arguments, _in_place, communication_period
+from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period
 from gossip_jax.spec._protocol import Protocol, Turns
 
 _NAME = "streaming_diloco"
@@ -150,7 +158,7 @@ def streaming_diloco(
         "after",
         axis_name,
         goes_by_step=True,
-        make_apply=lambda local: _in_place.then(local, stream.synchronise),
+        make_apply=lambda local: _optimizer.then(local, stream.synchronise),
         turns=Turns(stream.is_due),
     )
 
@@ -315,7 +323,7 @@ def _traffic(
     compressor: str | Compressor | None = None,
     **options: Any,
 ) -> Traffic:
-    made = compressor_from_options(_NAME, compressor, **_outer_mean.compression_options(options))
+    made = compressor_from_options(_NAME, compressor, **compression_options(options))
     mean = OuterMean(_NAME, wire_dtype=wire_dtype, compressor=made)
     shapes, interval = _outer.float32_shapes(params), period // fragments
     is_due, turns = (
@@ -348,7 +356,7 @@ SPEC = Spec(
         Option("delay", int, "Steps between sending and applying a fragment.", 0),
         Option("merge", float, "Weight of a worker's own parameters when a fragment is applied.", 0.0),
         Option("pattern", Pattern, "How the parameters are split into fragments.", shown="auto"),
-        *_outer_mean.OPTIONS,
+        *MESSAGE_OPTIONS,
     ),
     make=_make,
     needs_all=True,

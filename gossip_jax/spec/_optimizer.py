@@ -1,12 +1,28 @@
-"""`apply_gradients`: an optimizer step that returns the new parameters."""
+"""`apply_gradients`, and its implementations, in which a silent step is only the local optimizer's."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
+import jax
 import optax
+from jax import Array
+
+from gossip_jax import exchange
+from gossip_jax._base import axis
+from gossip_jax.exchange._conditional import cond, when_in_stages
+from gossip_jax.schedules.rounds import Round, axes_of_runs, routes_in_use
+from gossip_jax.spec import _arguments
 
 Apply = Callable[..., tuple[Any, Any]]
 """(grads, state, params, **extra_args) -> (new params, new state)"""
+Synchronise = Callable[..., tuple[Any, Any]]
+"""(params after the local step, protocol state, round=, **extra_args) -> (params, protocol state)"""
+Update = Callable[[Any, Any, Any], tuple[Any, Any]]
+"""(grads, state, params) -> (updates, state)"""
+
+_MIN_SPLIT_SIZE = 2**16
+_MIN_LOOPED_SIZE = 2**15  # of the mean leaf
 
 
 class Optimizer(optax.GradientTransformationExtraArgs):
@@ -68,3 +84,113 @@ def apply_gradients(
         return optimizer.apply(grads, state, params, **extra_args)
     updates, state = optimizer.update(grads, state, params, **extra_args)
     return optax.apply_updates(params, updates), state
+
+
+def then(first: Any, synchronise: Synchronise) -> Apply:
+    """Returns the `apply` of `optax.chain(first, protocol)`, if the protocol needs only `θ + u`."""
+
+    def apply(grads: Any, state: Any, params: Any, **extra_args: Any) -> tuple[Any, Any]:
+        _arguments.check_all_trained(grads, params)
+        first_state, protocol_state = state
+        params, first_state = apply_gradients(first, grads, first_state, params, **extra_args)
+        params, protocol_state = synchronise(params, protocol_state, **extra_args)
+        return params, (first_state, protocol_state)
+
+    return apply
+
+
+def apply_by_round(
+    optimizer: optax.GradientTransformation,
+    axis_name: Any,
+    grads: Any,
+    state: Any,
+    params: Any,
+    **extra_args: Any,
+) -> tuple[Any, Any]:
+    """Runs a step that is compiled twice: for a silent round, and for any other."""
+    update, round = functools.partial(optimizer.update, **extra_args), extra_args.get("round")
+    if not _may_split(round, params, axis_name):
+        return step(update, grads, state, params)
+    assert round is not None
+    silent = functools.partial(update, round=round.replace(num_routes=range(1)))
+    active = functools.partial(update, round=round.replace(num_routes=round.num_routes[1:]))
+    apply = either(routes_in_use(round).any(), active, silent, axis_name, _loops_pay(params, axis_name))
+    return apply(grads, state, params)
+
+
+def step(update: Update, grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
+    """Returns the parameters and the state after an update."""
+    updates, state = update(grads, state, params)
+    return optax.apply_updates(params, updates), state
+
+
+def either(
+    is_active: Array, active: Update, silent: Update, axis_name: Any, loops: bool = True
+) -> Apply:
+    """Returns a step that uses one of two updates, like `lax.cond` but in place.
+
+    `loops` says whether to use those of `exchange.when`, or two plain conditionals.
+    """
+
+    @functools.partial(jax.jit, inline=True)  # traced once, for its types and for the step
+    def silent_step(carry: Any) -> Any:
+        grads, state, params = carry
+        params, state = step(silent, grads, state, params)
+        return grads, state, params
+
+    def active_step(carry: Any) -> Any:
+        grads, state, params = carry
+        updates, state = active(grads, state, params)
+        # The updates are held during the exchange. In the gradients' place, they need no more memory.
+        held = updates if _types(updates) == _types(grads) else grads
+        return held, state, optax.apply_updates(params, updates)
+
+    def apply(*carry: Any) -> tuple[Any, Any]:
+        # A step may widen the state, as float32 gradients do with a bfloat16 momentum.
+        if _types(jax.eval_shape(silent_step, carry)) != _types(jax.eval_shape(lambda: carry)):
+            _, state, params = jax.lax.cond(is_active, active_step, silent_step, carry)
+        elif axis.is_on_gpu():  # each conditional and loop waits for the host: a silent step gets one
+            _, state, params = when_in_stages(is_active, [active_step], carry, axis_name, silent_step)
+        elif not loops:
+            typed = functools.partial(exchange.varying, axis_name=axis_name)
+            carry = cond(~is_active, lambda carry: typed(silent_step(carry)), typed(carry))
+            _, state, params = cond(is_active, lambda carry: typed(active_step(carry)), carry)
+        else:
+            carry = exchange.when(~is_active, silent_step, carry, axis_name)
+            _, state, params = exchange.when(is_active, active_step, carry, axis_name)
+        return params, state
+
+    return apply
+
+
+def is_small(params: Any) -> bool:
+    """Whether one more pass over the parameters costs less than compiling the step twice."""
+    return sum(getattr(leaf, "size", 1) for leaf in jax.tree.leaves(params)) < _MIN_SPLIT_SIZE
+
+
+def _loops_pay(params: optax.Params, axis_name: axis.AxisName) -> bool:
+    """Whether the loops of `exchange.when` are worth their compile time, which grows with the leaves.
+
+    On a CPU device with one worker they only save memory, that of the updates.
+    """
+    if not axis.is_on_cpu() or axis.bound(axis_name).replicas is not None:
+        return True
+    sizes = [getattr(leaf, "size", 1) for leaf in jax.tree.leaves(params)]
+    return sum(sizes) >= len(sizes) * _MIN_LOOPED_SIZE
+
+
+def _types(tree: Any) -> Any:
+    return jax.tree.structure(tree), [(leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(tree)]
+
+
+def _may_split(round: Any, params: Any, axis_name: Any) -> bool:
+    """Whether only the run decides if this round is silent, and the parameters are worth the split."""
+    if not isinstance(round, Round) or round.step.ndim or round.is_silent or 0 not in round.num_routes:
+        return False
+    if is_small(params):
+        return False
+    try:
+        _arguments.check_readable(params, axis_name)
+        return not axes_of_runs(round, axis_name)
+    except ValueError:  # a wrapped protocol may use another axis; otherwise `update` reports it
+        return False

@@ -10,7 +10,7 @@ from jax import Array
 from gossip_jax._base._typing import PyTree
 from gossip_jax._base.axis import AxisName
 from gossip_jax.schedules.rounds import Round, for_all_workers
-from gossip_jax.spec import _accumulation, _arguments, _in_place, _order
+from gossip_jax.spec import _accumulation, _arguments, _optimizer, _order
 from gossip_jax.spec._optimizer import Apply, Optimizer
 
 Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]
@@ -93,7 +93,7 @@ class Protocol(optax.GradientTransformationExtraArgs):
         if self.make_apply is not None:
             apply = self.make_apply(optax.with_extra_args_support(local))
         else:
-            apply = functools.partial(_in_place.apply_by_round, joined, self.axis_name)
+            apply = functools.partial(_optimizer.apply_by_round, joined, self.axis_name)
         update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
         return Optimizer(joined.init, *(_sharing_round(one, self.axis_name) for one in (update, apply)))
 

@@ -17,7 +17,7 @@ from gossip_jax.runner.trainer.group import SINGLE_PROCESS
 from gossip_jax.runner.trainer.resident import Rows
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.util.address import free_port
-from gossip_jax.spec import _in_place
+from gossip_jax.spec import _optimizer
 from tests.support.commands import PATIENCE
 
 
@@ -116,8 +116,8 @@ def test_a_wrong_sum_is_found(protocol, monkeypatch):
 
 @pytest.mark.slow
 def test_a_fault_in_the_update_of_large_models_is_found(monkeypatch):
-    either = _in_place.either
-    monkeypatch.setattr(_in_place, "either", lambda is_active, *rest: either(~is_active, *rest))
+    either = _optimizer.either
+    monkeypatch.setattr(_optimizer, "either", lambda is_active, *rest: either(~is_active, *rest))
     assert agreement.difference("elastic_gossip", 2, Steps.LIGHT) > 1000 * agreement.TOLERANCE
 
 

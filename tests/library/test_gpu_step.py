@@ -13,7 +13,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax._base import _groups, axis
-from gossip_jax.spec import _in_place
+from gossip_jax.spec import _optimizer
 from tests.support import cases
 
 W = 4
@@ -22,7 +22,7 @@ LOCAL = optax.sgd(0.1, momentum=0.9)
 
 @pytest.fixture
 def as_for_gpus(monkeypatch):
-    monkeypatch.setattr(_in_place, "_MIN_SPLIT_SIZE", 0)
+    monkeypatch.setattr(_optimizer, "_MIN_SPLIT_SIZE", 0)
     return lambda: monkeypatch.setattr(axis, "_platform", lambda: "gpu")
 
 

@@ -13,7 +13,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax._base import _groups
-from gossip_jax.exchange import _plan
+from gossip_jax.exchange import _fold
 from tests.support.cases import AXES, CASES
 from tests.support.hlo import holders
 
@@ -60,7 +60,7 @@ def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, r
         return gj.place(W, "pmap").map(case.one_update(), AXES).lower(*arguments).compile()
 
     at_once = update()
-    monkeypatch.setattr(_plan, "_keeps_conditionals_in_order", lambda: True)
+    monkeypatch.setattr(_fold, "_keeps_conditionals_in_order", lambda: True)
     monkeypatch.setattr(_groups, "MIN_BYTES", 0)
     in_parts = update()
     assert max(map(len, holders(in_parts.as_text() or ""))) == 4

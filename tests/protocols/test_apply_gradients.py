@@ -11,7 +11,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax.protocols import _outer
-from gossip_jax.spec import _in_place
+from gossip_jax.spec import _optimizer
 from tests.support import cases, hlo
 
 W = 4
@@ -22,7 +22,7 @@ MOMENTUM = optax.sgd(0.1, momentum=0.9, nesterov=True)
 @pytest.mark.parametrize("variant", cases.variants("elastic_gossip", "diloco"))
 @pytest.mark.every_platform
 def test_apply_gradients_equals_update(variant, rng, monkeypatch):
-    monkeypatch.setattr(_in_place, "_MIN_SPLIT_SIZE", 0)
+    monkeypatch.setattr(_optimizer, "_MIN_SPLIT_SIZE", 0)
     # With weight decay before the momentum, the state depends on the parameters.
     optimizer = cases.optimizer_of(variant, optax.chain(optax.add_decayed_weights(0.1), MOMENTUM), W)
     params = {"bias": np.ones((W, 3), "f"), "kernel": np.ones((W, 2, 3), "f")}
@@ -80,7 +80,7 @@ def test_any_optax_optimizer_can_be_applied():
 
 
 def test_a_step_may_widen_the_state(monkeypatch):
-    monkeypatch.setattr(_in_place, "_MIN_SPLIT_SIZE", 0)
+    monkeypatch.setattr(_optimizer, "_MIN_SPLIT_SIZE", 0)
     optimizer = cases.optimizer_of("elastic_gossip", MOMENTUM, W)
 
     def step(params):
@@ -168,7 +168,7 @@ def bare_passes(backend):
 @pytest.mark.parametrize("looped_size", [0, 2**30], ids=["with loops", "without"])
 @pytest.mark.slow
 def test_a_silent_step_writes_no_more_arrays_than_the_bare_optimizer(name, looped_size, monkeypatch):
-    monkeypatch.setattr(_in_place, "_MIN_LOOPED_SIZE", looped_size)
+    monkeypatch.setattr(_optimizer, "_MIN_LOOPED_SIZE", looped_size)
     optimizer = cases.optimizer_of(name, MOMENTUM, W)
     assert 4 <= silent_passes(compile_step(optimizer, "pmap")) <= bare_passes("pmap")
 

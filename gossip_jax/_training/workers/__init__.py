@@ -14,7 +14,7 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
 from gossip_jax._base import _groups, axis, limits
 from gossip_jax._base._mesh import on_own_mesh
-from gossip_jax._training.workers import _explicit, _mapping, _shard_map
+from gossip_jax._training.workers import _mapping, _shard_map
 from gossip_jax._training.workers._pmap import Pmapped
 
 Backend = Literal["auto", "pmap", "vmap", "shard_map"]
@@ -240,7 +240,11 @@ class Placement:
         in_axes, function = _mapping.checked_axes(in_axes), _mapping.with_result_checks(function)
 
         def jitted(mapped: Callable[..., Any]) -> Any:
-            checked = _mapping.with_argument_checks(mapped, in_axes, self.num_workers)
+            @functools.wraps(mapped)
+            def checked(*arguments: Any, **keywords: Any) -> Any:
+                _mapping.check_arguments(arguments, keywords, in_axes, self.num_workers)
+                return mapped(*arguments)
+
             compiled = jax.jit(checked, donate_argnums=_as_tuple(donate_argnums))
             has_inner_axes = self.mesh is not None and len(self.mesh.axis_names) > 1
             is_renamed = has_inner_axes and self.mesh_axis != self.axis_name
@@ -255,7 +259,7 @@ class Placement:
         auto, explicit = (
             jitted(self._sharded(function, in_axes, mesh, renamed)) for mesh in (self.mesh, renamed)
         )
-        return _explicit.ExplicitMapped(given, self.axis_name, self.mesh, auto, explicit)
+        return _shard_map.ExplicitMapped(given, self.axis_name, self.mesh, auto, explicit)
 
     def pmap(
         self,
@@ -388,9 +392,9 @@ class Placement:
         return jax.device_put(tree, sharding)
 
     def _for_caller(self, tree: Any, is_stacked: bool = True) -> Any:
-        if self.explicit_mesh is None or not _explicit.is_set(self.explicit_mesh):
+        if self.explicit_mesh is None or not _shard_map.is_set(self.explicit_mesh):
             return tree
-        return _explicit.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
+        return _shard_map.on_mesh(tree, self.explicit_mesh, self.axis_name, is_stacked)
 
 
 _join_rows = on_own_mesh(jax.jit(_groups.join_rows))

@@ -55,19 +55,6 @@ def as_arrays(owner: str, tree: Any) -> Any:
     return jax.tree_util.tree_map_with_path(checked, tree)
 
 
-def with_argument_checks(
-    mapped: Callable[..., Any], in_axes: Axes, num_workers: int
-) -> Callable[..., Any]:
-    """Wraps a function of stacked values so that it first runs `check_arguments`."""
-
-    @functools.wraps(mapped)
-    def checked(*arguments: Any, **keywords: Any) -> Any:
-        check_arguments(arguments, keywords, in_axes, num_workers)
-        return mapped(*arguments)
-
-    return checked
-
-
 def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a function of one worker: its results must be arrays, and no mutation may be lost.
 
@@ -91,7 +78,12 @@ def with_result_checks(function: Callable[..., Any]) -> Callable[..., Any]:
                 raise  # not flax's error about mutating a closed-over object
             raise ValueError(_lost_mutation("an nnx object that it closes over")) from error
         _check_mutations_returned(before, jax.tree.leaves(result))
-        _check_result(result)
+        for path, leaf in jax.tree_util.tree_leaves_with_path(result):
+            if not isinstance(leaf, _ARRAYS):
+                raise ValueError(
+                    f"map: the results of a mapped function are stacked, so they must be arrays; "
+                    f"result{jax.tree_util.keystr(path)} is {leaf!r}, of type {type(leaf).__name__}"
+                )
         return result
 
     return checked
@@ -142,15 +134,6 @@ def _lost_mutation(what: str) -> str:
         f"function of the state that merges it (nnx.merge(graph, state)) and returns the new one, as "
         f"nnx.vmap does"
     )
-
-
-def _check_result(result: Any) -> None:
-    for path, leaf in jax.tree_util.tree_leaves_with_path(result):
-        if not isinstance(leaf, _ARRAYS):
-            raise ValueError(
-                f"map: the results of a mapped function are stacked, so they must be arrays; "
-                f"result{jax.tree_util.keystr(path)} is {leaf!r}, of type {type(leaf).__name__}"
-            )
 
 
 def check_arguments(

@@ -13,7 +13,7 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax.protocols import SPECS
-from gossip_jax.protocols._outer_mean import compression_options, compressor_from_options
+from gossip_jax.protocols.diloco import compression_options, compressor_from_options
 from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords
