@@ -138,6 +138,25 @@ def test_a_legacy_encoding_is_found_after_a_long_ascii_start(read, monkeypatch):
 def test_a_broken_utf8_character_is_replaced_with_a_warning(read, capsys):
     assert read("a.txt", PLAIN + "€".encode()[:2]) == PLAIN + "\ufffd".encode()
     assert f"at byte {len(PLAIN):,}" in capsys.readouterr().err
+    assert read("a.txt", PLAIN + b"\xff" + PLAIN) == PLAIN + "\ufffd".encode() + PLAIN
+
+
+@pytest.mark.parametrize("word", ["naïve", "Müller", "5 €", "à la", "5 × 3", "Straße"])
+def test_one_western_word_is_read_rightly_or_else_refused_in_a_very_short_text(word, read):
+    long = "The ferry left the harbour at noon, and came back late in the evening.\n" * 40
+    assert read("a.txt", f"{long}{word}\n{long}".encode("cp1252")) == f"{long}{word}\n{long}".encode()
+    try:
+        outcome = read("a.txt", f"The {word} is here\n".encode("cp1252")).decode()
+    except ValueError as error:
+        outcome = str(error)
+    assert outcome == f"The {word} is here\n" or "--text-encoding" in outcome
+
+
+@pytest.mark.parametrize(
+    ("stored", "given"), [("utf-16-be", "utf-16"), ("utf-16", "cp1252"), ("utf-8-sig", "cp1252")]
+)
+def test_a_byte_order_overrides_or_completes_a_named_encoding(stored, given, read):
+    assert read("a.txt", TEXT.encode(stored), encoding=given) == PLAIN
 
 
 def test_ambiguous_json_fields_are_listed_and_can_be_named(read):
