@@ -3,6 +3,7 @@
 # ruff: noqa: RUF001
 
 import bz2
+import functools
 import gzip
 import io
 import json
@@ -12,7 +13,7 @@ import zipfile
 
 import numpy as np
 import pytest
-import zstandard
+from xopen import xopen
 
 from gossip_jax.runner.tasks.records import containers, json_lines
 from gossip_jax.runner.tasks.records import reader as record_reader
@@ -44,6 +45,13 @@ def tarred(files):
     return buffer.getvalue()
 
 
+def zstd(content):
+    buffer = io.BytesIO()
+    with xopen(buffer, "wb", threads=0, format="zst") as file:
+        file.write(content)
+    return buffer.getvalue()
+
+
 def records(make):
     return "".join(json.dumps(make(line)) + "\n" for line in LINES).encode()
 
@@ -52,13 +60,13 @@ VARIANTS = {
     "plain.txt": PLAIN,
     "a.txt.gz": gzip.compress(PLAIN),
     "gzip-without-extension": gzip.compress(PLAIN[:999]) + gzip.compress(PLAIN[999:]),
-    "not-compressed.gz": PLAIN,
     "a.bz2": bz2.compress(PLAIN),
     "a.xz": lzma.compress(PLAIN),
-    "a.zst": zstandard.compress(PLAIN[:999]) + zstandard.compress(PLAIN[999:]),
+    "a.zst": zstd(PLAIN[:999]) + zstd(PLAIN[999:]),
     "a.zip": zipped({"a.txt": PLAIN, "__MACOSX/._a.txt": b"junk", "logo.png": NOISE}),
     "parts.zip": zipped(PARTS),
     "parts.tar.gz": tarred(PARTS),
+    "inner.zip": zipped({"a.tar.gz": tarred({"a.txt.xz": lzma.compress(PLAIN)})}),
     "crlf.txt": PLAIN.replace(b"\n", b"\r\n"),
     "cr.txt": PLAIN.replace(b"\n", b"\r"),
     "notepad.txt.gz": gzip.compress(TEXT.replace("\n", "\r\n").encode("utf-16")),
@@ -177,6 +185,8 @@ REFUSED = {
         f"cut-{name}": (VARIANTS[name][:-20], "damaged or incomplete")
         for name in ("a.txt.gz", "a.bz2", "a.xz", "a.zst", "a.zip", "parts.tar.gz")
     },
+    "not-compressed.gz": (PLAIN, "Not a gzipped file"),
+    "twice.gz": (gzip.compress(gzip.compress(PLAIN)), "binary"),
     "cut-utf16.txt": (TEXT.encode("utf-16")[:-1], "not valid utf-16"),
     "pointer.jsonl": (b"version https://git-lfs.github.com/spec/v1\nsize 9\n", "Git LFS pointer"),
     "chat.jsonl": (b'{"id": "a", "messages": [{"role": "user", "content": "b"}]}', "chat"),
@@ -189,9 +199,9 @@ REFUSED = {
     "bomb.gz": (gzip.compress(b"a" * 2**21), "expands to more than"),
     "bomb.zip": (zipped({"a": b"a" * 2**21}), "expands to more than"),
     "bomb.jsonl.gz": (gzip.compress(b"\n" * 2**19), "expands to more than"),
-    "bomb.zst": (zstandard.compress(b"a" * 2**21), "expands to more than"),
+    "bomb.zst": (zstd(b"a" * 2**21), "expands to more than"),
     "nested.zip": (
-        zipped({"a": gzip.compress(gzip.compress(VARIANTS["parts.tar.gz"]))}),
+        functools.reduce(lambda inner, _: zipped({"a": inner}), range(5), PLAIN),
         "packed more",
     ),
 }

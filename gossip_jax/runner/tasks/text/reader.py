@@ -61,7 +61,7 @@ def is_plain(path: Path, is_legacy: bool = False) -> bool:
         head = stream.read(_PROBE_BYTES)
         is_json = json_lines.is_json(path.name, head.decode(errors="replace"))
         is_table = not is_legacy and reader.is_table(path.name, head)
-        if is_json or is_table or containers.is_container(head):
+        if is_json or is_table or containers.is_archive(head):
             return False
         probes = [head]
         for number in range(1, _NUM_PROBES):
