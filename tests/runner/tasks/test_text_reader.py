@@ -150,14 +150,8 @@ def test_a_broken_utf8_character_is_replaced_with_a_warning(read, capsys):
 
 
 @pytest.mark.parametrize("word", ["naïve", "Müller", "5 €", "à la", "5 × 3", "Straße"])
-def test_one_western_word_is_read_rightly_or_else_refused_in_a_very_short_text(word, read):
-    long = "The ferry left the harbour at noon, and came back late in the evening.\n" * 40
-    assert read("a.txt", f"{long}{word}\n{long}".encode("cp1252")) == f"{long}{word}\n{long}".encode()
-    try:
-        outcome = read("a.txt", f"The {word} is here\n".encode("cp1252")).decode()
-    except ValueError as error:
-        outcome = str(error)
-    assert outcome == f"The {word} is here\n" or "--text-encoding" in outcome
+def test_a_single_western_word_is_read_as_cp1252(word, read):
+    assert read("a.txt", f"The {word} is here\n".encode("cp1252")) == f"The {word} is here\n".encode()
 
 
 @pytest.mark.parametrize(

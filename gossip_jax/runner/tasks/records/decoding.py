@@ -2,12 +2,23 @@
 
 import codecs
 import itertools
+import re
 from collections.abc import Iterator
 
 from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.spelling import flag
 
-_BOMS = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
+_BOMS = {  # UTF-32-LE first: its mark starts with that of UTF-16-LE
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+    codecs.BOM_UTF8: "utf-8",
+}
+_WESTERN_LETTERS = "àáâãäåæçèéêëìíîïñòóôõöøœùúûüÿß"
+_WESTERN_SYMBOLS = "€‚„…†‡‰‹›‘’“”•–—™\xa0¡¢£¥§©ª«\xad®°±²³´µ¶·º»¼½¾¿×÷"  # noqa: RUF001
+# A symbol between two letters, or many accented letters in a row, is another code page's text.
+_NOT_WESTERN = re.compile(r"[a-zA-Z][¡¢£¥§©ª®±²³µ¶º¼½¾¿‡‰†™][a-z]|[À-ÿ]{4,}|[a-z][À-Þ]")
 _CONFIDENT = 0.2  # chardet's own threshold
 
 
@@ -43,7 +54,7 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
 def is_plain(sample: bytes) -> bool:
     """Whether a piece of a file is UTF-8 with LF line endings, but for stray bytes."""
     has_few_returns = 2 * sample.count(b"\r") <= sample.count(b"\n")
-    return _is_utf8(sample) and has_few_returns and not sample.startswith(_BOMS)
+    return _is_utf8(sample) and has_few_returns and not sample.startswith(tuple(_BOMS))
 
 
 def check_encoding(encoding: str) -> None:
@@ -86,14 +97,15 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
 
 def _encoding(sample: bytes, name: str, given: str | None, is_start: bool) -> str:
     """Returns the encoding of a piece of a file. Raises like `decode`."""
+    for mark, encoding in _BOMS.items():
+        if is_start and sample.startswith(mark):
+            return encoding
     if _is_utf8(sample):
-        return "utf-8" if given is None or sample.startswith(_BOMS) else given
+        return given or "utf-8"
     import chardet
 
     guess = chardet.detect(sample, max_bytes=len(sample), prefer_superset=True, compat_names=False)
     found = guess["encoding"]
-    if found and sample.startswith(_BOMS):
-        return found
     if given and (wide := codecs.lookup(given).name).startswith(("utf-16", "utf-32")):
         order = "-be" if str(found).endswith("-be") else "-le"
         return wide if wide.endswith("e") else wide + order
@@ -101,12 +113,11 @@ def _encoding(sample: bytes, name: str, given: str | None, is_start: bool) -> st
         raise NotTextError(f"{name} is a binary file, not a text")
     if given or found is None or found.startswith("utf"):
         return given or found or "utf-8"
-    # chardet is never confident of a short Western text, which is by far the most common case.
-    if sample.decode(found, "replace") == sample.decode("cp1252", "replace"):
+    if _is_western(sample):
         return "cp1252"
     if guess["confidence"] < _CONFIDENT:
         raise ValueError(
-            f"{name} is not UTF-8, and its encoding is ambiguous (it may be {found} or cp1252); save "
+            f"{name} is not UTF-8, and its encoding is ambiguous (it may be {found}); save "
             f"it as UTF-8, or name the encoding with {flag('text_encoding')}"
         )
     progress.warn(f"{name} is read as {found}; if that is wrong, give {flag('text_encoding')}")
@@ -124,3 +135,14 @@ def _is_utf8(sample: bytes) -> bool:
     invalid = text.count("\ufffd") - sample.count("\ufffd".encode())
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid
     return valid >= 2 * invalid
+
+
+def _is_western(sample: bytes) -> bool:
+    """Whether this reads well as cp1252. With few accents, chardet takes it for other code pages."""
+    lines = [line for line in sample.splitlines(keepends=True) if not line.isascii()]
+    text = b"".join(lines)[: 2**16].decode("cp1252", "replace")
+    special = [character for character in text.lower() if not character.isascii()]
+    unusual = sum(character not in _WESTERN_LETTERS + _WESTERN_SYMBOLS for character in special)
+    is_hungarian = "õ" in special and "á" in special and "ã" not in special  # ő in cp1250
+    suspects = unusual + len(_NOT_WESTERN.findall(text))
+    return suspects <= len(special) / 50 and len(special) < len(text) / 2 and not is_hungarian
