@@ -1,6 +1,7 @@
 """The same records give the same result in every container, and only training data is read."""
 
 import csv
+import functools
 import gzip
 import http.server
 import io
@@ -128,9 +129,8 @@ def test_tables_without_quotes_keep_their_quotation_marks_and_commas(read):
     assert read("a.csv", b"text\none, two\nthree; four\n") == ["one, two", "three; four"]
 
 
-def test_a_row_longer_than_a_block_is_read_once(read, monkeypatch):
-    monkeypatch.setattr(delimited, "_BLOCK_BYTES", 256)
-    texts = [*TEXTS, "long\n" * 300, *TEXTS]
+def test_a_cell_may_be_longer_than_the_csv_module_allows_by_default(read):
+    texts = [*TEXTS, "long\n" * 30_000, *TEXTS]
     assert read("a.csv", as_csv([{"id": 1, "text": text} for text in texts])) == texts
 
 
@@ -219,9 +219,9 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_bad_records_are_refused_in_one_line_with_file_and_place(read, name, monkeypatch):
+def test_bad_records_are_refused_in_one_line_with_file_and_place(read, name, monkeypatch, request):
+    request.addfinalizer(functools.partial(csv.field_size_limit, csv.field_size_limit()))
     monkeypatch.setattr(json_lines, "MAX_RECORD_CHARACTERS", 4096)
-    monkeypatch.setattr(delimited, "_BLOCK_BYTES", 256)
     data, cause = REFUSED[name]
     with pytest.raises(ValueError, match=rf"\A.*{name}.*{cause}.*\Z"):
         read(name, data)

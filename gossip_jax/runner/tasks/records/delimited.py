@@ -1,4 +1,8 @@
-"""Reads the rows of CSV and TSV files as spreadsheets and data frames save them."""
+"""Reads the rows of CSV and TSV files as spreadsheets and data frames save them.
+
+The `csv` module parses them. The header and the delimiter are found here, since the sniffers of DuckDB
+and pandas silently misread titles, empty rows and single columns.
+"""
 
 import collections
 import csv
@@ -10,18 +14,13 @@ import tempfile
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-import pyarrow as pa
-import pyarrow.csv
-
 from gossip_jax.runner.tasks.records import json_lines
-from gossip_jax.runner.util.files import brief
 
 _DELIMITERS = ",;\t|"
 _NO_DELIMITER = "\x1f"  # for a single column, whose commas need no quotes
 _SAMPLE_CHARACTERS = 2**16
 _MAX_TITLE_ROWS = 20
-_BLOCK_BYTES = 2**18  # pyarrow reads many blocks ahead
-_END = "\x1e"  # fills a row that is added last: an unclosed quote swallows it
+_END = "\x1e"  # a row that is added last: an unclosed quote swallows it
 _COLUMN_NAME = re.compile(r"([^\W\d][\w-]*( \w+){0,2})?")
 
 
@@ -54,18 +53,14 @@ def records(
     if not head.strip():
         return
     dialect = _sniff(head[:_SAMPLE_CHARACTERS], name, known, strips)
-    # Through a file, since pyarrow would call a Python stream from threads that outlive an error.
+    csv.field_size_limit(json_lines.MAX_RECORD_CHARACTERS)
+    # Through a file, since it takes all rows to tell whether quotes are quoting.
     with tempfile.NamedTemporaryFile("w", encoding="utf-8", newline="") as copy:
-        last = "\n"
-        for piece in filter(None, itertools.chain([head[dialect.start :]], pieces)):
-            copy.write(last := piece)
-        copy.write("\n" * (last[-1] != "\n") + dialect.delimiter.join(_END * len(dialect.header)))
+        copy.writelines(itertools.chain([head[dialect.start :]], pieces, [f"\n{_END}"]))
         copy.flush()
         if dialect.is_padded:
             _strip_cells(copy.name, dialect.delimiter)
-        for number, row in _rows(copy.name, name, dialect):
-            if "".join(row).strip(f" \n{_DELIMITERS}") and list(row) != dialect.header:
-                yield f"{name}, row {number}", dict(zip(dialect.header, row, strict=True))
+        yield from _rows(copy.name, name, dialect)
 
 
 def _sniff(sample: str, name: str, known: Collection[str], strips: bool) -> _Dialect:
@@ -117,7 +112,7 @@ def _dialect(
 
 
 def _strip_cells(path: str, delimiter: str) -> None:
-    """Removes the spaces around each cell from a file, since pyarrow ignores a quote after a space."""
+    """Removes the spaces around each cell from a file, but not those within its quotes."""
     ends = re.escape(delimiter) + "\n"
     cell = re.compile(f' *+((?:"[^"]*+")*+[^{ends}]*+)([{ends}]?)'.encode())
     with open(path, "r+b") as file:
@@ -133,75 +128,30 @@ def _is_quoted(path: str, delimiter: str) -> bool:
     with open(path, encoding="utf-8", newline="") as file:
         try:
             collections.deque(csv.reader(file, delimiter=delimiter, strict=True), maxlen=0)
-        except csv.Error as error:
-            return "field limit" in str(error)  # which says nothing about quotes
+        except csv.Error:
+            return False
     return True
 
 
-def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[int, tuple[str, ...]]]:
-    """Yields the rows with their numbers in a spreadsheet. It starts again if one exceeds a block."""
-    last, block = dialect.header_row, _BLOCK_BYTES
-    while True:
+def _rows(path: str, name: str, dialect: _Dialect) -> Iterator[tuple[str, object]]:
+    delimiter, header, number = dialect.delimiter, dialect.header, dialect.header_row
+    quoting = csv.QUOTE_MINIMAL if _is_quoted(path, delimiter) else csv.QUOTE_NONE
+    with open(path, encoding="utf-8", newline="") as file:
         try:
-            for number, row in _parse(path, name, dialect, block):
-                if row[0] == _END:
-                    return
-                if row[-1].endswith(_END):
-                    break
-                if number > last:
-                    yield (last := number), row
+            for row in csv.reader(file, delimiter=delimiter, quoting=quoting):
+                place = f"{name}, row {(number := number + 1)}"
+                if row and row[-1].endswith(f"\n{_END}"):
+                    raise ValueError(f"{place} is damaged or incomplete: a quote is never closed")
+                if row in (header, [_END]) or not "".join(row).strip(f" \n{_DELIMITERS}"):
+                    continue
+                if len(row) != len(header):
+                    raise ValueError(
+                        f"{place} has {len(row)} cells, but the header has {len(header)}; put quotes "
+                        f"around a text that contains {delimiter!r}"
+                    )
+                yield place, dict(zip(header, row, strict=True))
+        except csv.Error as error:  # without `strict`, only for a cell past the limit
             raise ValueError(
-                f"{name}, row {last + 1} is damaged or incomplete: a quote is never closed"
-            )
-        except pa.ArrowInvalid as error:
-            if "straddl" not in str(error) and "Empty CSV" not in str(error):
-                raise ValueError(f"{name} is damaged after row {last}: {brief(error)}") from error
-            if block >= json_lines.MAX_RECORD_CHARACTERS:
-                raise ValueError(
-                    f"{name}, row {last + 1} has more than {json_lines.MAX_RECORD_CHARACTERS:,} bytes, "
-                    f"which is the limit, or a quote that is never closed"
-                ) from error
-            block *= 16
-
-
-def _parse(
-    path: str, name: str, dialect: _Dialect, block: int
-) -> Iterator[tuple[int, tuple[str, ...]]]:
-    columns = [str(index) for index in range(len(dialect.header))]
-    uneven: dict[int, pyarrow.csv.InvalidRow] = {}
-
-    def note(row: pyarrow.csv.InvalidRow) -> str:
-        uneven[dialect.header_row + row.number] = row
-        return "skip"
-
-    def skip_empty(number: int) -> int:
-        while row := uneven.pop(number, None):
-            if _END in row.text:
-                raise ValueError(
-                    f"{name}, row {number} is damaged or incomplete: a quote is never closed"
-                )
-            if row.text.strip(f' "{dialect.delimiter}'):
-                raise ValueError(
-                    f"{name}, row {number} has {row.actual_columns} cells, but the header has "
-                    f"{len(columns)}; put quotes around a text that contains {dialect.delimiter!r}"
-                )
-            number += 1
-        return number
-
-    with pyarrow.csv.open_csv(
-        pa.OSFile(path),
-        pyarrow.csv.ReadOptions(use_threads=False, block_size=block, column_names=columns),
-        pyarrow.csv.ParseOptions(
-            delimiter=dialect.delimiter,
-            quote_char='"' if _is_quoted(path, dialect.delimiter) else False,
-            newlines_in_values=True,
-            ignore_empty_lines=False,
-            invalid_row_handler=note,
-        ),
-        pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(columns, pa.string())),
-    ) as batches:
-        number = dialect.header_row
-        for batch in batches:
-            for row in zip(*(column.to_pylist() for column in batch.columns), strict=True):
-                yield (number := skip_empty(number + 1)), row
-        skip_empty(number + 1)
+                f"{name}, row {number + 1} has more than {json_lines.MAX_RECORD_CHARACTERS:,} "
+                f"characters, which is the limit, or a quote that is never closed"
+            ) from error

@@ -12,6 +12,7 @@ from gossip_jax.runner.tasks.records import (
     card,
     containers,
     decoding,
+    delimited,
     formats,
     json_lines,
     layout,
@@ -206,9 +207,6 @@ def _open(
         is_json = json_lines.is_json(name, head) or (repairs and json_lines.starts_with_turns(head))
         is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
         if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_legacy:
-            extras.require("pyarrow", "finetune", name)
-            from gossip_jax.runner.tasks.records import delimited
-
             strips = repairs and not source.keeps_padding
             rows = delimited.records(pieces, name, formats.known_fields(source.field), strips)
         elif is_json or has_fields:
