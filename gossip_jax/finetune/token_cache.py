@@ -2,14 +2,12 @@
 
 import contextlib
 import dataclasses
-import fcntl
 import hashlib
 import itertools
 import json
 import mmap
 import os
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from stat import S_ISREG
 from typing import BinaryIO, NamedTuple
@@ -23,6 +21,7 @@ from gossip_jax.runner.tasks.records import reader
 from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.reader import Reading, Source
 from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util.files import locked
 
 _FORMAT = 5  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
@@ -116,7 +115,7 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
     cached = directory / f"{name}-{version}.tokens"
-    with _locked(directory / f"{name}.lock"):
+    with locked(directory / f"{name}.lock"):  # other processes wait while the first tokenises
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
             if (tokens := Tokens(file)).packed_by in packed_by:
                 return tokens
@@ -201,12 +200,3 @@ def versions(path: Path) -> list[tuple[object, ...]]:
 
 def _key(content: object) -> str:
     return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:20]
-
-
-@contextlib.contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Makes the processes of one machine wait while the first of them tokenises."""
-    with path.open("a") as file:
-        with contextlib.suppress(OSError):  # some network file systems have no locks
-            fcntl.flock(file, fcntl.LOCK_EX)
-        yield

@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import fcntl
 import functools
 import hashlib
 import os
@@ -10,10 +9,11 @@ import re
 import secrets
 import shutil
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import Any, TypeVar
+
+import filelock
 
 from gossip_jax.runner.util.spelling import flag
 
@@ -22,7 +22,6 @@ LOCK = ".lock"
 
 T = TypeVar("T")
 
-_RETRY_SECONDS = 0.1
 _STALE_HANDLES = 3  # in a row: those of the file, and of folders above it
 _NEW_FOLDERS = 4  # above a file, whose entries may be new: as in RESULTS/runs/GROUP/ROW
 _FILES_IN_A_FOLDER = 6  # as in a checkpoint; a mount may rename only smaller ones
@@ -63,17 +62,8 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
       ValueError: another process holds the lock and `patience` is None, or `directory` is a URL.
       OSError: the directory cannot be created or written to.
     """
-    require_local(directory, flag("out"))
-    try:
-        directory.mkdir(parents=True, exist_ok=True)
-        flags = os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW  # a link must not lead to another file
-        lock = os.fdopen(os.open(directory / LOCK, flags, 0o666), "w")
-    except OSError as error:
-        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
-    with lock:
-        deadline = time.monotonic() + (patience or 0.0)
-        while not (is_acquired := _try_lock(lock, directory)) and time.monotonic() < deadline:
-            time.sleep(_RETRY_SECONDS)
+    make_directory(directory, flag("out"))
+    with locked(directory / LOCK, patience or 0.0) as is_acquired:
         if patience is None and not is_acquired:
             raise ValueError(
                 f"another process is writing to {directory}; name another directory, or wait until it "
@@ -82,16 +72,29 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
         yield is_acquired
 
 
-def _try_lock(lock: TextIO, directory: Path) -> bool:
-    """Returns True if the lock was acquired, or if the file system has no locks."""
+@contextlib.contextmanager
+def locked(file: Path, patience: float = -1) -> Iterator[bool]:
+    """Locks a file, waiting for so many seconds or, by default, as long as it takes.
+
+    Yields:
+      False if another process still holds the lock. True also if the file system has no locks.
+
+    Raises:
+      OSError: the file cannot be created or locked.
+    """
+    # A soft lock would outlive a process that is killed on another machine.
+    lock, is_free = filelock.FileLock(file, fallback_to_soft=False), True
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
+        lock.acquire(patience)
+    except filelock.Timeout:
+        is_free = False
     except OSError as error:
         if error.errno not in _LOCKS_UNSUPPORTED:
-            raise OSError(f"{directory / LOCK} cannot be locked: {error.strerror}") from error
-    return True
+            raise OSError(f"{file} cannot be locked: {error.strerror}") from error
+    try:
+        yield is_free
+    finally:
+        lock.release()
 
 
 @contextlib.contextmanager
