@@ -1,7 +1,7 @@
 """JSON that every parser accepts (no NaN, no infinity), and reading JSON within fixed limits."""
 
 import json
-import math
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,8 @@ MAX_DEPTH = 32
 
 def dumps(content: Any, indent: int | None = None) -> str:
     """Like `json.dumps`, but writes paths as strings, and NaN and infinity as null."""
-    return json.dumps(_plain(content), indent=indent, allow_nan=False)
+    finite = json.loads(json.dumps(content, default=os.fspath), parse_constant=lambda _: None)
+    return json.dumps(finite, indent=indent)
 
 
 def read(path: Path) -> Any:
@@ -44,7 +45,7 @@ def loads(text: bytes) -> Any:
         content = json.loads(text)
     except RecursionError:
         raise ValueError(too_deep) from None
-    if _depth(content) > MAX_DEPTH:
+    if depth(content) > MAX_DEPTH:
         raise ValueError(too_deep)
     return content
 
@@ -58,21 +59,12 @@ def differences(found: Mapping[str, Any], expected: Mapping[str, Any], where: st
     ]
 
 
-def _depth(content: Any) -> int:
-    depth, level = 0, [content]
+def depth(content: Any) -> int:
+    """Returns the levels of lists and dicts in a JSON value."""
+    levels, level = 0, [content]
     while containers := [value for value in level if isinstance(value, dict | list)]:
-        depth += 1
+        levels += 1
         level = [
             item for one in containers for item in (one if isinstance(one, list) else one.values())
         ]
-    return depth
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _plain(item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_plain(item) for item in value]
-    if isinstance(value, float) and not math.isfinite(value):
-        return None
-    return str(value) if isinstance(value, Path) else value
+    return levels

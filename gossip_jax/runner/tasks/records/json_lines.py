@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from gossip_jax.runner.tasks.records import turns
+from gossip_jax.runner.util import strict_json
 
 MAX_RECORD_CHARACTERS = 2**26
 """The longest line, and the largest file that is one JSON value."""
@@ -105,15 +106,9 @@ def _parse(text: str, name: str, line: int) -> Any:
         raise ValueError(too_deep) from None
     except MemoryError:
         raise ValueError(f"{name}, line {line}: the JSON value does not fit in memory") from None
-    if text.count("[") + text.count("{") <= MAX_NESTING:
-        return value
-    level = [value]
-    for _ in range(MAX_NESTING + 1):
-        nested = [one for one in level if isinstance(one, dict | list)]
-        if not nested:
-            return value
-        level = [child for one in nested for child in (one.values() if isinstance(one, dict) else one)]
-    raise ValueError(too_deep)
+    if text.count("[") + text.count("{") > MAX_NESTING and strict_json.depth(value) > MAX_NESTING:
+        raise ValueError(too_deep)
+    return value
 
 
 def _integer(digits: str) -> int | float:
