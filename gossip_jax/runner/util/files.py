@@ -62,7 +62,11 @@ def lock_directory(directory: Path, patience: float | None = None) -> Iterator[b
       ValueError: another process holds the lock and `patience` is None, or `directory` is a URL.
       OSError: the directory cannot be created or written to.
     """
-    make_directory(directory, flag("out"))
+    require_local(directory, flag("out"))
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise OSError(f"{flag('out', directory)} cannot be used: {error.strerror}") from error
     with locked(directory / LOCK, patience or 0.0) as is_acquired:
         if patience is None and not is_acquired:
             raise ValueError(
