@@ -12,8 +12,7 @@ from experiments import tables as named_tables
 from gossip_jax.runner.report import static_charts
 from gossip_jax.runner.sweep import options, sweep
 from gossip_jax.runner.sweep.devices import Devices
-from gossip_jax.runner.tasks import transfer
-from gossip_jax.runner.tasks.images import models
+from gossip_jax.runner.tasks.images import models, published
 from tests.cli.test_shared_table import all_figures, before
 from tests.support.commands import PATIENCE
 from tests.support.mirror import publish, serving
@@ -47,8 +46,8 @@ def thesis(folder, out, *flags):
     publish(folder / "mirror")
     before(sweep.Run, "of_seeds", fail)
     Devices.of_jax, options.make_cpu_devices = lambda: Devices("gpu", len(visible())), lambda _: None
-    named_tables.DIRECTORY, models.MLP, transfer._FIRST_PAUSE = folder, ShallowMLP, 0.0
-    transfer._TIMEOUT, static_charts.write_png = PATIENCE, lambda *_: None
+    named_tables.DIRECTORY, models.MLP = folder, ShallowMLP
+    published._TIMEOUT, static_charts.write_png = PATIENCE, lambda *_: None
     sys.argv = ["thesis", "--minutes", "60", "--tables", "mnist", "cifar10", "--seeds", "3", *flags]
     sys.argv += ["--out", str(folder / out)]
     reproduce.main()
@@ -61,7 +60,8 @@ def test_the_same_command_then_gives_the_records_of_an_undisturbed_one(fork, tmp
     def answer(to, content):
         if "cifar10" in to.path:
             may_send_cifar10.wait(PATIENCE)
-        to.send(content, most=len(content) * 6 // 10)
+        is_first = to.server.requested.count(to.path) == 1
+        to.send(content, most=len(content) * 6 // 10 if is_first else None)
 
     for name in ("mnist", "cifar10"):
         (tmp_path / f"{name}.toml").write_text(TABLE.format(name))

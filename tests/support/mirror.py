@@ -4,10 +4,11 @@ import contextlib
 import hashlib
 import http.server
 import threading
+from types import SimpleNamespace
 
 import numpy as np
+import pooch.core
 
-from gossip_jax.runner.tasks import transfer
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import published
 from tests.runner.tasks import test_cifar, test_idx
@@ -17,18 +18,13 @@ ARCHIVE = "cifar10/cifar-10-binary.tar.gz"
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
-        self.first = int(self.headers.get("Range", "bytes=0-")[6:-1])
         self.server.requested.append(self.path)
-        self.server.firsts.append(self.first)
         with contextlib.suppress(ConnectionError):
             self.server.answer(self, (self.server.root / self.path[1:]).read_bytes())
 
-    def send(self, content, first=None, most=None):
-        """Sends the requested range, or that from `first`, and drops the connection after `most`."""
-        first, size = self.first if first is None else first, len(content)
-        headers = {"Content-Length": size - first}
-        headers |= {"Content-Range": f"bytes {first}-{size - 1}/{size}"} if first else {}
-        self.respond(206 if first else 200, content[first:][:most], headers)
+    def send(self, content, most=None):
+        """Sends a file, and drops the connection after `most` bytes."""
+        self.respond(200, content[:most], {"Content-Length": len(content)})
 
     def respond(self, status, body, headers=()):
         self.send_response(status)
@@ -63,10 +59,9 @@ def serving(root, monkeypatch):
         examples = Examples(rng.integers(0, 256, (20, 28, 28, 1), np.uint8), np.arange(20) % 10)
         test_idx.write(root / name, {"train": examples, "test": examples}, ".gz")
     publish(root, monkeypatch.setitem)
-    for name in ("_FIRST_PAUSE", "_PATIENCE"):
-        monkeypatch.setattr(transfer, name, 0.0)
+    monkeypatch.setattr(pooch.core, "time", SimpleNamespace(sleep=lambda _: None))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.root, server.requested, server.firsts, server.answer = root, [], [], Handler.send
+        server.root, server.requested, server.answer = root, [], Handler.send
         monkeypatch.setenv(published.MIRROR, f"http://me:secret@127.0.0.1:{server.server_port}/")
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()

@@ -7,7 +7,6 @@ from gossip_jax.runner.sweep import claims
 from gossip_jax.runner.sweep.claims import Claim, Claims
 from gossip_jax.runner.sweep.table import digest
 from gossip_jax.runner.tasks.images import published
-from gossip_jax.runner.tasks.transfer import Control
 
 
 class Download:
@@ -25,7 +24,7 @@ class Download:
 
     def __init__(self, dataset: str, data_dir: Path | None, results: Path, command: str):
         self.error: Exception | None = None
-        self._control, self._claims, self._claim = Control(), Claims(command), list[Claim]()
+        self._control, self._claims, self._claim = published.Control(), Claims(command), list[Claim]()
         folder = results / "checkpoints" / f".{dataset}-{digest(str(data_dir))}.claims"
         # A daemon that nobody waits for, since a server may keep it in a system call.
         self._thread = threading.Thread(target=self._run, args=(dataset, data_dir, folder), daemon=True)
@@ -42,7 +41,7 @@ class Download:
         return self._control.trouble
 
     def stop(self) -> None:
-        """Ends it without waiting. What has arrived is kept for the next one."""
+        """Ends it without waiting."""
         self._control.stop.set()
         for claim in self._claim:
             claim.release()

@@ -28,7 +28,7 @@ _READ_AT_ONCE = 1_000  # examples decoded together, which bounds the memory
 def default_dir(name: str) -> Path:
     """Returns the first of $TFDS_DATA_DIR and ~/tensorflow_datasets that has the dataset."""
     home = Path.home() / "tensorflow_datasets"
-    places = [Path(os.environ.get("TFDS_DATA_DIR") or home), home]
+    places = [Path(os.path.expanduser(os.environ.get("TFDS_DATA_DIR") or home)), home]
     return next((place for place in places if os.path.isdir(_folder(name, place))), places[0])
 
 

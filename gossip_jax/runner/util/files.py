@@ -31,7 +31,7 @@ _URL_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+._:-]*:")
 
 def user_cache() -> Path:
     """Returns the user's cache directory, which may be deleted at any time."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "gossip_jax"
+    return Path(os.path.expanduser(os.environ.get("XDG_CACHE_HOME") or "~/.cache"), "gossip_jax")
 
 
 def require_local(path: Path, flag: str) -> None:

@@ -5,14 +5,12 @@ import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import tensorflow_datasets
 
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.tasks import transfer
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets, published
 from gossip_jax.runner.util import progress
@@ -58,6 +56,8 @@ def test_without_a_data_dir_the_files_go_where_they_are_looked_for(mirror, tmp_p
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.delenv("TFDS_DATA_DIR", raising=False)
     assert datasets.load("mnist", download=True).about == datasets.load("mnist").about
+    monkeypatch.setenv("TFDS_DATA_DIR", "~/data")  # as a Dockerfile leaves it
+    assert published.download("cifar10") == tmp_path / "home" / "data" / "cifar10"
 
 
 def test_only_missing_and_damaged_files_are_fetched_again(mirror, tmp_path):
@@ -85,20 +85,12 @@ def stalling(to, content):
     to.rfile.read()  # until the client gives up
 
 
-def ignoring_ranges(to, content):
-    to.respond(200, content)
-
-
-def refusing_ranges(to, content):
-    to.send_error(416) if "Range" in to.headers else to.send(content)
-
-
 def without_length(body):
     return lambda to, content: to.respond(200, body(content), {"Content-Length": None})
 
 
 BAD_SERVERS = {
-    "drops": [dropping],
+    "drops": [dropping, Handler.send],
     "stalls": [stalling, Handler.send],
     "is busy": [
         dropping,
@@ -106,59 +98,43 @@ BAD_SERVERS = {
         lambda to, _: to.send_error(429),
         Handler.send,
     ],
-    "ignores ranges": [dropping, ignoring_ranges],
-    "refuses ranges": [dropping, refusing_ranges],
-    "sends the rest as the whole": [dropping, lambda to, content: to.respond(200, content[to.first :])],
-    "sends the whole as the rest": [dropping, lambda to, content: to.respond(206, content)],
-    "begins earlier": [dropping, lambda to, content: to.send(content, first=to.first // 2)],
-    "begins later": [dropping, lambda to, content: to.send(content, first=to.first * 2)],
     "shows a login page": [dropping, without_length(lambda _: b"<html>"), Handler.send],
-    "flips bytes once": [lambda to, content: dropping(to, content[::-1]), Handler.send],
-    "calls it an encoding": [
-        lambda to, content: to.respond(200, content, {"Content-Encoding": "gzip"})
-    ],
+    "flips bytes once": [lambda to, content: to.send(content[::-1]), Handler.send],
 }
 
 
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("answers", BAD_SERVERS.values(), ids=BAD_SERVERS)
 def test_a_bad_server_still_gives_exactly_the_published_file(answers, mirror, tmp_path, monkeypatch):
-    monkeypatch.setattr(transfer, "_TIMEOUT", 0.5 if stalling in answers else PATIENCE)
-    monkeypatch.setattr(transfer, "_PATIENCE", PATIENCE)
+    monkeypatch.setattr(published, "_TIMEOUT", 0.5 if stalling in answers else PATIENCE)
     mirror.answer = in_turn(*answers)
     assert [*published.download("cifar10", tmp_path).iterdir()] == [tmp_path / ARCHIVE]
     assert (tmp_path / ARCHIVE).read_bytes() == (mirror.root / ARCHIVE).read_bytes()
 
 
-def test_the_next_command_continues_where_one_has_given_up(mirror, tmp_path):
-    mirror.answer = in_turn(dropping, lambda to, _: to.send_error(503))
-    with pytest.raises(OSError, match="HTTP 503"):
-        published.download("cifar10", tmp_path)
-    mirror.answer = Handler.send
-    published.download("cifar10", tmp_path)
-    assert mirror.firsts == [0, *[(tmp_path / ARCHIVE).stat().st_size * 3 // 10] * 4]
-
-
-def test_pauses_grow_follow_the_server_and_end_at_a_stop(mirror, tmp_path, monkeypatch):
-    for name, value in {"_FIRST_PAUSE": 1, "_PATIENCE": PATIENCE}.items():
-        monkeypatch.setattr(transfer, name, value)
-    busy = [lambda to, _: to.send_error(503)] * 3
-    mirror.answer = in_turn(*busy, lambda to, _: to.respond(429, b"", {"Retry-After": 30}))
-    pauses = []
-    control = transfer.Control(SimpleNamespace(wait=pauses.append, is_set=lambda: len(pauses) == 4))
+def test_a_stop_ends_the_attempts_and_their_trouble_is_known(mirror, tmp_path):
+    control = published.Control()
+    mirror.answer = lambda to, _: (control.stop.set(), to.send_error(503))
     with pytest.raises(OSError, match="stopped"):
         published.download("cifar10", tmp_path, control)
-    assert (pauses, control.trouble) == ([2, 4, 8, 30], "HTTP 429 Too Many Requests")
+    assert (len(mirror.requested), control.trouble) == (1, "HTTP 503 Service Unavailable")
+
+
+@pytest.mark.parametrize(("status", "says"), [(429, "retry after 600 s"), (404, "HTTP 404 Not Found")])
+def test_a_server_that_wants_no_further_request_gets_none(status, says, mirror, tmp_path):
+    mirror.answer = lambda to, _: to.respond(status, b"", {"Retry-After": 600})
+    with pytest.raises(OSError, match=says):
+        published.download("cifar10", tmp_path)
+    assert len(mirror.requested) == 1
 
 
 @pytest.mark.parametrize(
     ("answer", "says"),
     [
-        (without_length(lambda content: content[:100]), "closed before the end"),
+        (dropping, "closed before the end"),
         (without_length(lambda content: content + b"more"), "longer than the published"),
         (lambda to, content: to.send(content[::-1]), "another SHA-256 than the published"),
-        (lambda to, content: to.send(content + b"more"), "the server has .* bytes"),
-        (lambda to, content: to.send_error(404), "HTTP 404"),
+        (lambda to, content: to.send_error(503), "HTTP 503"),
         (lambda to, content: None, "closed connection"),
     ],
 )

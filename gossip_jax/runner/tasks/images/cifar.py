@@ -47,7 +47,7 @@ _PLACES = (
 
 def keras_dir() -> Path:
     """Returns the directory in which Keras keeps datasets."""
-    return Path(os.environ.get("KERAS_HOME") or Path.home() / ".keras") / "datasets"
+    return Path(os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras"), "datasets")
 
 
 def find(data_dir: Path) -> Path | None:

@@ -1,15 +1,50 @@
 """Downloads the files in which MNIST, Fashion-MNIST and CIFAR-10 were published."""
 
+import contextlib
+import dataclasses
 import gzip
 import os
+import re
+import ssl
+import tempfile
+import threading
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
-from gossip_jax.runner.tasks import tfds, transfer
+from rich.filesize import decimal
+
+from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.images import idx
-from gossip_jax.runner.tasks.transfer import Control, File
-from gossip_jax.runner.util import ownership
-from gossip_jax.runner.util.files import make_directory, reason, write_atomically
+from gossip_jax.runner.util import ownership, progress
+from gossip_jax.runner.util.files import brief, checksum, make_directory, reason, write_atomically
 from gossip_jax.runner.util.spelling import flag
+
+_TIMEOUT = 20.0  # seconds without a byte, after which a connection counts as stalled
+_RETRIES = 5  # pooch pauses for 1, 2, ... seconds before them
+_TEMPORARY_REFUSALS = {408, 425, 429}  # of the HTTP codes from 400 to 499
+
+
+class File(NamedTuple):
+    """A published file, with its size in bytes."""
+
+    name: str
+    size: int
+    sha256: str
+
+    def is_in(self, folder: Path) -> bool:
+        """Returns whether a folder has this very file. Raises OSError if it cannot be read."""
+        path = folder / self.name
+        return path.is_file() and path.stat().st_size == self.size and checksum(path) == self.sha256
+
+
+@dataclasses.dataclass
+class Control:
+    """How another thread follows a download, and ends it."""
+
+    stop: threading.Event = dataclasses.field(default_factory=threading.Event)
+    trouble: str = ""  # why the last attempt failed; empty once bytes arrive again
+
 
 MIRROR = "GOSSIP_JAX_DATA_MIRROR"
 """The variable that names a mirror. It serves each file as MIRROR/DATASET/FILE."""
@@ -86,27 +121,97 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
       OSError: a file cannot be fetched or stored, or is not the published one.
     """
     make_directory(folder := (data_dir or tfds.default_dir(dataset)) / dataset, flag("data_dir"))
-    mirror, contents = os.environ.get(MIRROR), dict[File, bytes | None]()
+    mirror, contents = os.environ.get(MIRROR), dict[File, bytes]()
     address = f"{mirror.rstrip('/')}/{dataset}" if mirror else ADDRESSES[dataset]
     for file in FILES[dataset]:
         url = f"{address}/{file.name}"
         try:
-            contents[file] = transfer.fetch(url, file, folder, control or Control())
+            if not file.is_in(folder):
+                tempfile.TemporaryFile(dir=folder).close()  # before a long download
+                contents[file] = _fetch(url, file, control or Control())
         except OSError as error:
             raise OSError(
-                f"{transfer.without_password(url)} cannot be downloaded to {folder}: {reason(error)}. "
+                f"{_without_password(url)} cannot be downloaded to {folder}: {reason(error)}. "
                 f"Run the command again, or set {MIRROR} to {'another' if mirror else 'a'} mirror"
             ) from error
-    for file, content in contents.items():
+    for file in FILES[dataset]:
         path = folder / file.name
-        if content is not None:
+        if file in contents:
             if os.path.lexists(path) and not file.is_in(folder):
                 ownership.set_aside(path, "is not the published file")
-            write_atomically(path, content)
-        if os.path.lexists(file.partial(folder)):  # the folder may be read-only
-            file.partial(folder).unlink(missing_ok=True)
+            write_atomically(path, contents[file])
         unpacked = path.with_suffix("")  # `idx` prefers it
         is_rival = dataset in idx.FOLDERS and unpacked.is_file()
         if is_rival and unpacked.read_bytes() != gzip.decompress(path.read_bytes()):
             ownership.set_aside(unpacked, f"would be read in place of {path.name}")
     return folder
+
+
+def _fetch(url: str, file: File, control: Control) -> bytes:
+    """Returns a file's verified content. Raises OSError if that fails, or the download is stopped."""
+    import pooch
+    import requests
+
+    pooch.get_logger().setLevel("WARNING")  # it would print a mirror's password
+
+    def attempt(url: str, path: str, _: object) -> None:
+        def write(chunk: bytes) -> None:
+            if control.stop.is_set():
+                raise OSError("the download was stopped")
+            if (size := stored.tell() + stored.write(chunk)) > file.size:
+                raise OSError("it is longer than the published file")
+            control.trouble = "" if chunk else control.trouble
+            report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
+
+        with open(path, "wb") as stored, contextlib.ExitStack() as responses:
+            hooks = [lambda response, **_: responses.enter_context(response), _require_retry]
+            get: Any = pooch.HTTPDownloader(
+                chunk_size=2**16, timeout=_TIMEOUT, hooks={"response": hooks}
+            )
+            report = progress.Reporter()
+            write(b"")  # to notice a stop during the pause
+            progress.note(f"downloading {_without_password(url)} ({decimal(file.size)})")
+            try:
+                get(url, SimpleNamespace(write=write, flush=stored.flush), None)
+            except requests.RequestException as error:
+                control.trouble = _cause(error)
+                progress.note(f"{file.name}: {control.trouble}")
+                raise
+
+    with tempfile.TemporaryDirectory() as staging:  # pooch would overwrite a user's file
+        source = pooch.Pooch(Path(staging), "", {file.name: file.sha256}, {file.name: url}, _RETRIES)
+        try:
+            return Path(source.fetch(file.name, downloader=attempt)).read_bytes()  # pyright: ignore
+        except requests.RequestException as error:
+            raise OSError(control.trouble) from error
+        except ValueError as error:
+            raise OSError("it has another SHA-256 than the published file") from error
+
+
+def _require_retry(response: Any, **_: object) -> None:
+    """Raises an OSError, which ends pooch's attempts, if a server does not want another one soon."""
+    status, pause = response.status_code, response.headers.get("Retry-After", "0")
+    is_final = 400 <= status < 500 and status not in _TEMPORARY_REFUSALS
+    if is_final or (status >= 400 and pause not in ("0", "1")):
+        wish = f", and the server asks to retry after {pause}{' s' * pause.isdecimal()}"
+        raise OSError(f"HTTP {status} {response.reason}{wish * (not is_final)}")
+
+
+def _cause(error: BaseException) -> str:
+    """One line for a failed request. requests wraps the cause in several exceptions."""
+    if (response := getattr(error, "response", None)) is not None and not response.ok:
+        return f"HTTP {response.status_code} {response.reason}"
+    while (inner := error.__cause__ or error.__context__) is not None:
+        error = inner
+    if type(error).__name__ == "IncompleteRead":
+        return "the connection was closed before the end of the file"
+    if isinstance(error, TimeoutError):
+        return f"the server sent nothing for {_TIMEOUT:g} s"
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{error.verify_message}; to trust a proxy, set REQUESTS_CA_BUNDLE to its certificate"
+    return getattr(error, "strerror", None) or _without_password(brief(error))
+
+
+def _without_password(text: str) -> str:
+    """Removes the user and password from the URLs in a text."""
+    return re.sub(r"//[^/]*@", "//", text)
