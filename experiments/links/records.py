@@ -5,8 +5,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import Resolved, completed
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.records import require_equal
 from gossip_jax.runner.util import numerics, strict_json
 from gossip_jax.runner.util.files import write_atomically
@@ -84,7 +85,7 @@ def read(path: Path) -> LinkRecord:
         content = json.loads(path.read_bytes())
         if content.pop("format") != FORMAT:
             raise ValueError("another format")
-        content["settings"] = {"straggler": 1.0} | _timed(completed(content["settings"]))
+        content["settings"] = {"straggler": 1.0} | _timed(upgrade(content["settings"]))
         return LinkRecord(**content)
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(

@@ -139,7 +139,7 @@ def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
     unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
     unset += [name for name in ("context", "eval_sequences") if getattr(own, name) == "auto"]
     unset += ["eval_file"] * datasets.is_pinned_as(before.eval_file, own.eval_file)
-    kept = {name: getattr(before, name) for name in (*unset, *settings.OF_EARLIER_RUNS)}
+    kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)}
     if training.steps is None and training.epochs is None:
         training = dataclasses.replace(training, steps=begun["steps"])
     if training.eval_every is None:

@@ -2,12 +2,13 @@
 
 import dataclasses
 import datetime
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal, get_args
+from collections.abc import Sequence
+from typing import Literal, get_args
 
 from tyro.conf import DisallowNone, Suppress
 
 from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
 
@@ -20,24 +21,8 @@ DEFAULT_STEPS = 1000
 DEFAULT_WARMUP = 10
 LORA_TARGETS = ("q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj")
 
-OF_EARLIER_RUNS = (
-    "legacy_reader",
-    "literal_reader",
-    "padded_reader",
-    "legacy_weights",
-    "shared_held_out",
-)
-"""The settings that are true only in the runs of earlier releases."""
-
-_STORED_BY_0_3 = {
-    "lora_rank",
-    "lora_alpha",
-    "context",
-    "dtype",
-    "remat",
-    "eval_sequences",
-    "sample_tokens",
-}
+KEPT = ("reader", "uninspected_weights")
+"""The settings that only a stored run sets, and that it keeps."""
 
 ComputeType = Literal["auto", "bfloat16", "float32"]
 LossOn = Literal["answers", "all"]
@@ -86,11 +71,8 @@ class FinetuneConfig:
     chat_template_text: Suppress[str] = ""
     """The content of `chat_template`, which a run stores in its place."""
 
-    legacy_reader: Suppress[bool] = False
-    """Read the data as version 0.3 did, so that its runs resume on the same tokens."""
-
-    literal_reader: Suppress[bool] = False
-    """Likewise for version 0.4, which repaired no record and held out other data."""
+    reader: Suppress[int] = Reader.WHOLE.value
+    """The `Reader` with which the run began, so that it resumes on the same tokens."""
 
     worker_texts: Suppress[str] = ""
     """The text of each worker, if machines have their own; see `passes.encode`."""
@@ -121,15 +103,9 @@ class FinetuneConfig:
     """Hold the frozen projections in 4 bits (NF4, as in QLoRA), in 28% of their memory in bfloat16.
     Default: as the model stores them."""
 
-    padded_reader: Suppress[bool] = False
-    """Keep the spaces around the cells of a CSV file, as version 0.5 did, for its runs."""
-
-    legacy_weights: Suppress[bool] = False
-    """For runs up to version 0.6: muon takes a weight's inputs for its outputs, and `base_bits` has no
-    effect if the config has a quantization_config, even beside weights that are not quantised."""
-
-    shared_held_out: Suppress[bool] = False
-    """For runs up to version 0.8: the test set may also be the validation set, or the training data."""
+    uninspected_weights: Suppress[bool] = False
+    """Muon takes a weight's inputs for its outputs, and `base_bits` has no effect if the config has a
+    quantization_config, even beside weights that are not quantised."""
 
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
@@ -159,18 +135,10 @@ class FinetuneConfig:
             raise ValueError(f"{flag('chat_date')} must be YYYY-MM-DD; got {self.chat_date}") from None
 
 
-def from_keywords(given: Mapping[str, Any]) -> FinetuneConfig:
-    """Returns the settings. Runs of version 0.3 give all of their own, but no `loss_on`."""
-    is_legacy = given.keys() >= _STORED_BY_0_3 and "loss_on" not in given
-    is_literal = is_legacy or "legacy_reader" in given  # later runs say so themselves
-    implied = dict.fromkeys(OF_EARLIER_RUNS, is_literal) | {"legacy_reader": is_legacy}
-    return FinetuneConfig(**{**implied, **given})
-
-
 def to_task_args(model: str, config: FinetuneConfig, begun: Sequence[str] = ()) -> tuple[str, ...]:
     """Returns the `--task-args` of a run. They include the defaults, which a release may change.
 
-    If an earlier release has `begun` the run, they keep that form, and differ only where settings do.
+    If the run has `begun` with fewer, they keep that form, and differ only where settings do.
     """
     values = {"model": model, **vars(config)}
     if begun and by_name(begun).keys() != values.keys():
@@ -194,4 +162,4 @@ def from_task_args(arguments: Sequence[str]) -> tuple[str, FinetuneConfig]:
         for one in dataclasses.fields(FinetuneConfig)
         if one.name in given
     }
-    return given.get("model", ""), from_keywords(values)
+    return given.get("model", ""), FinetuneConfig(**values)

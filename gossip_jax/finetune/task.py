@@ -34,13 +34,13 @@ from gossip_jax.finetune.settings import (
     DEFAULT_WARMUP,
     TRAITS,
     FinetuneConfig,
-    from_keywords,
 )
 from gossip_jax.finetune.token_cache import HoldOut
 from gossip_jax.finetune.tokenizer import Tokenizer
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.records.reader import Source
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import memory, numerics, progress
 from gossip_jax.runner.util.cli import DoesNotFitError
@@ -104,7 +104,7 @@ def finetune(
         "split": split,
         "worker_texts": worker_texts,
     }
-    config = from_keywords(texts | settings)
+    config = FinetuneConfig(**texts | settings)
     return Finetuning(Pretrained(model, revision or None), config).task()
 
 
@@ -143,16 +143,18 @@ class Finetuning:
         """The tokenizer and the chat template."""
         config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
         chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
-        if config.literal_reader:
+        if config.reader <= Reader.UNREPAIRED:
             tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
         longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
         context = longest if config.context == "auto" else config.context
-        return Encoder(tokenizer, chat, context, config.loss_on == "all", config.literal_reader)
+        return Encoder(
+            tokenizer, chat, context, config.loss_on == "all", config.reader <= Reader.UNREPAIRED
+        )
 
     @property
     def _quantises(self) -> bool:
         """Whether the projections are converted to 4 bits while they are loaded."""
-        described = self.base.architecture if self.config.legacy_weights else self.base
+        described = self.base.architecture if self.config.uninspected_weights else self.base
         return bool(self.config.base_bits) and not described.is_quantised
 
     def _eval_sequences(self, has_held_out: bool) -> int:
@@ -183,7 +185,7 @@ class Finetuning:
             export=self.export,
             eval_batch_size=1,
             stacked=lambda params: {name: name == "layers" for name in params},
-            outputs_first=None if self.config.legacy_weights else _outputs_first,
+            outputs_first=None if self.config.uninspected_weights else _outputs_first,
             defaults={
                 "optimizer": "adamw",
                 "learning_rate": 2e-5 if self.lora is None else 2e-4,
@@ -212,13 +214,15 @@ class Finetuning:
             Path(text_file),
             encoding,
             field,
-            is_legacy=config.legacy_reader,
-            is_literal=config.literal_reader,
+            is_legacy=config.reader <= Reader.JSON_OR_TEXT,
+            is_literal=config.reader <= Reader.UNREPAIRED,
             train_split=config.split,
-            keeps_padding=config.padded_reader,
+            keeps_padding=config.reader <= Reader.PADDED,
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
-        hold_out = HoldOut(self._eval_sequences(False), least=1 if config.shared_held_out else 2)
+        hold_out = HoldOut(
+            self._eval_sequences(False), least=1 if config.reader <= Reader.PARTIAL else 2
+        )
         if config.context != "auto":
             return splits.read(source, eval_file, self.encoder, hold_out)
         limit = self.base.architecture.max_position_embeddings
@@ -237,7 +241,11 @@ class Finetuning:
         """Returns the training stream, the validation set and the test set."""
         config, most = self.config, self._eval_sequences(bool(texts.held_out))
         dataset = splits.split(
-            texts, self.encoder.context, most, config.literal_reader, config.shared_held_out
+            texts,
+            self.encoder.context,
+            most,
+            config.reader <= Reader.UNREPAIRED,
+            config.reader <= Reader.PARTIAL,
         )
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0

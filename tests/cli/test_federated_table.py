@@ -10,8 +10,8 @@ import pytest
 
 from gossip_jax._base import keys
 from gossip_jax.cli import table
-from gossip_jax.runner.config import from_stored
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.partition import partition

@@ -319,8 +319,8 @@ def test_an_end_token_that_cannot_be_learnt_is_refused_unless_the_user_chose_it(
 
 
 def as_in_0_8_0(config):
-    later = ("shared_held_out", "worker_texts", "base_bits", "legacy_weights")
-    kept = [one for one in config["task_args"] if not one.startswith(later)]
+    later = ("reader", "worker_texts", "base_bits")
+    kept = [*(one for one in config["task_args"] if not one.startswith(later)), "reader=4"]
     return config.replace(
         **BEFORE_0_9_0, task_args=tuple(re.sub(r"^(revision=\w+)-\w+", r"\1", one) for one in kept)
     )
@@ -522,7 +522,7 @@ def test_a_process_loads_no_weights_that_exceed_its_share_of_the_machine(command
 
 def as_in_0_6_0(config, configured, tmp_path):
     """Stores a run with the task's arguments of that release, and resumes it."""
-    released = [one for one in config["task_args"] if not one.startswith("legacy_weights")]
+    released = [one.replace("_weights=False", "_weights=True") for one in config["task_args"]]
     store(config.replace(task_args=tuple(released)), tmp_path / "run")
     return configured("--resume", "run")[0]
 
@@ -561,7 +561,7 @@ def test_a_padded_csv_gives_the_clean_tokens_but_a_run_of_0_5_0_keeps_its_own(co
     for name, delimiter in (("clean.csv", ","), ("padded.csv", ", ")):
         (tmp_path / name).write_text("".join(delimiter.join(row) + "\n" for row in rows))
         configs.append(configured("model", "--text-file", name, "--context", 32)[0])
-    released = [one for one in configs[1]["task_args"] if not one.startswith("padded_reader")]
+    released = [one.replace("reader=5", "reader=3") for one in configs[1]["task_args"]]
     store(configs[1].replace(task_args=tuple(released)), tmp_path / "run")
     configs.append(configured("--resume", "run")[0])
     clean, padded, resumed = (config.load().about["sha256"] for config in configs)

@@ -16,13 +16,14 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.cli import train
-from gossip_jax.runner.config import Config, names_of
+from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
+from gossip_jax.runner.storage.migrations.settings import REQUIRED
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
@@ -217,8 +218,8 @@ def test_changing_a_fixed_setting_is_refused(arguments, words, stopped, train_cl
 def test_a_config_without_later_settings_resumes(stopped, train_cli):
     out = stopped(3)
     config = json.loads((out / "config.json").read_text())
-    later = [name for name, f in FIELDS.items() if "added" in f.metadata or name in names_of("place")]
-    older = {name: value for name, value in config.items() if name not in later or name in BEFORE_0_9_0}
+    later = FIELDS.keys() - {*REQUIRED, *BEFORE_0_9_0}
+    older = {name: value for name, value in config.items() if name not in later}
     assert len(older) < len(config)
     (out / "config.json").write_text(json.dumps(older))
     assert train_cli("--resume", str(out))[0] == 0

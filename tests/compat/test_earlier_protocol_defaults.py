@@ -2,8 +2,9 @@
 
 import pytest
 
-from gossip_jax.runner.config import Config, completed, from_stored, resolve, to_stored
+from gossip_jax.runner.config import Config, resolve, to_stored
 from gossip_jax.runner.storage.migrations import defaults
+from gossip_jax.runner.storage.migrations.settings import from_stored, upgrade
 
 
 @pytest.mark.parametrize(
@@ -25,4 +26,4 @@ def test_the_same_settings_continue_as_they_began(given, stored, earlier):
     del old["shuffle_intervals"]
     expected = stored | earlier
     assert resolve(from_stored(old)).select(expected) == expected
-    assert config.replace(**defaults.kept(config, completed(old))).select(expected) == expected
+    assert config.replace(**defaults.kept(config, upgrade(old))).select(expected) == expected

@@ -11,7 +11,9 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import train
+from gossip_jax.finetune.settings import TASK, from_task_args
 from gossip_jax.runner.storage.migrations import fingerprint
+from gossip_jax.runner.storage.migrations.settings import upgrade
 
 
 @pytest.mark.slow
@@ -79,3 +81,27 @@ def test_the_released_path_of_a_class_is_found(name):
     module, attribute = f"gossip_jax.{name}".split(":")
     found = gj.migration.Unpickler(io.BytesIO()).find_class(module, attribute)
     assert found.__name__ == attribute
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reader", "is_uninspected"),
+    [
+        ("lora_rank=2 lora_alpha=4 context=8 dtype=auto remat=True sample_tokens=0", 1, True),
+        ("legacy_reader=False", 2, True),
+        ("legacy_reader=False literal_reader=False", 3, True),
+        ("legacy_reader=False literal_reader=False padded_reader=False", 4, True),
+        ("legacy_reader=False literal_reader=False padded_reader=False legacy_weights=False", 4, False),
+        ("model=a/b", 4, False),
+    ],
+)
+def test_a_fine_tuning_run_keeps_the_reader_of_its_release(arguments, reader, is_uninspected):
+    stored = runner.Config().settings()
+    stored |= {
+        "task": "gossip_jax.runner.tasks.pretrained.task:finetune",
+        "task_args": arguments.split(),
+    }
+    found = upgrade(upgrade(stored))
+    _, config = from_task_args(found["task_args"])
+    assert (found["task"], config.reader, config.uninspected_weights) == (TASK, reader, is_uninspected)
+    del stored["overlap"]  # as before 0.5.0
+    assert from_task_args(upgrade(stored)["task_args"])[1].reader == min(reader, 2)

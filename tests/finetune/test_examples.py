@@ -158,13 +158,10 @@ def test_a_run_of_version_0_3_keeps_its_tokens(tmp_path):
         (tmp_path / "data" / name).write_text(text)
     model = str(tiny_llama.write(tmp_path / "model"))
     stored = {"lora_rank": 2, "lora_alpha": None, "context": 16, "dtype": "auto", "remat": True}
-    stored |= {"eval_sequences": 4, "sample_tokens": 0}
+    stored |= {"eval_sequences": 4, "sample_tokens": 0, "reader": 1}
     encode = Pretrained(model).tokenizer.encode
     expected = sum(len(encode(text)) + 2 for text in texts.values())
     assert finetune(model, **stored).data(tmp_path / "data").about["tokens"] == expected
-    assert settings.from_task_args([f"{key}={value}" for key, value in stored.items()])[1].legacy_reader
-    arguments = settings.to_task_args(model, settings.FinetuneConfig())
-    assert not settings.from_task_args(arguments)[1].legacy_reader
 
 
 def test_a_text_that_has_bos_and_eos_gets_no_second_ones(tmp_path):

@@ -9,9 +9,8 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import rendering, settings, stopping, summary
+from gossip_jax.finetune import rendering, stopping, summary
 from gossip_jax.finetune.examples import Tally
-from gossip_jax.runner.config import Config, completed, resolve
 from gossip_jax.runner.tasks.records import reader
 from tests.finetune.test_examples import counted_parts, encoded, examples_in, finetuning
 from tests.support import chats
@@ -130,13 +129,6 @@ def test_a_template_that_writes_calls_only_without_content_gets_none(tmp_path):
     assert counted_parts(task, encoded(task, [chats.TOOL_USE])[0])[0] == 'tide{"pier": 3}<end>'
 
 
-def test_a_run_of_0_4_that_named_the_task_itself_keeps_its_reader():
-    stored = resolve(Config()).settings() | {"task": settings.TASK, "task_args": ["model=a/b"]}
-    assert completed(stored)["task_args"] == ["model=a/b"]
-    del stored["overlap"]
-    assert settings.from_task_args(completed(completed(stored))["task_args"])[1].literal_reader
-
-
 ROW, TURNS = {"question": "the peer?", "answer": "it sends"}, chats.turns("the peer?", "it sends")
 LINES = "\n".join([json.dumps(ROW)] * 30)
 FILES = {
@@ -213,7 +205,7 @@ def test_no_record_is_both_validated_and_tested_on_but_in_a_run_of_0_8(count, nu
     ]
     assert all(sets)
     assert sum(map(len, sets)) == len(set().union(*sets)) == count + num_held
-    stored = finetuning(tmp_path / "old", shared_held_out=True, **options).data(path)
+    stored = finetuning(tmp_path / "old", reader=4, **options).data(path)
     assert (scored(stored.validation) == scored(stored.test)) == (count != 20)
 
 
@@ -250,10 +242,7 @@ def test_plain_text_is_held_out_from_all_over_but_at_its_end_in_runs_of_0_4(tmp_
             re.search(r" 1(\d)", task.encoder.tokenizer.decode(row.tolist()))[1] for row in dataset.test
         }
 
-    assert (len(held_out()), held_out(literal_reader=True)) == (10, {"9"})
-    arguments = settings.to_task_args("model", settings.FinetuneConfig())
-    assert not settings.from_task_args(arguments)[1].literal_reader
-    assert settings.from_task_args([one for one in arguments if "literal" not in one])[1].literal_reader
+    assert (len(held_out()), held_out(reader=2)) == (10, {"9"})
 
 
 def test_an_export_has_the_tokens_the_template_and_the_stop_tokens_of_training(tmp_path):

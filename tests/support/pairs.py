@@ -101,7 +101,7 @@ ACROSS_MACHINES = {
 EXEMPT = {
     "chooses the data or the model, which the loop does not look into": (
         "dataset task task_args task_dir task_info task_object data_dir image_size "
-        "text_file text_encoding text_field legacy_reader partial_reader text_bytes augment "
+        "text_file text_encoding text_field reader text_bytes augment "
         "validation_examples train_examples dirichlet_alpha model width dropout context layers features"
     ),
     "changes only the arithmetic of one exchange, which tests/protocols compares with NumPy": (

@@ -14,11 +14,10 @@ from gossip_jax.runner.config.groups import (
     ProtocolName,
     TrainingConfig,
 )
-from gossip_jax.runner.config.places import moved_task_args, portable, public
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.resolution import resolve
 from gossip_jax.runner.config.resolved import Resolved
-from gossip_jax.runner.config.stored import KINDS, completed, from_stored, to_stored, typed
+from gossip_jax.runner.config.stored import KINDS, moved_task_args, portable, public, to_stored, typed
 
 __all__ = [
     "DEFAULTS",
@@ -37,8 +36,6 @@ __all__ = [
     "ProtocolOptions",
     "Resolved",
     "TrainingConfig",
-    "completed",
-    "from_stored",
     "moved_task_args",
     "names_of",
     "names_that_may_change",

@@ -11,19 +11,18 @@ from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.roles import (
-    ADDED,
     COMPILED,
     MAY_CHANGE,
     NOT_STORED,
     PLACE,
     PLACE_COMPILED,
     RESULT,
-    added,
 )
 from gossip_jax.runner.config.schedules import GraphName, RoutesName
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.tasks.shards import Shards
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import IntOrAuto, or_own
 
@@ -56,21 +55,21 @@ class DataConfig:
     y_test), a folder with a subfolder for each class, or the name of a prepared tensorflow-datasets
     classification dataset."""
 
-    task: str | None = field(default=None, metadata=COMPILED | ADDED)
+    task: str | None = field(default=None, metadata=COMPILED)
     """Your own data, model and loss, as FILE.py:NAME or MODULE:NAME. NAME is a gossip_jax.runner.Task,
     or a function that returns one. It replaces --dataset and --model."""
 
-    task_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    task_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
     """Keyword arguments of the function that --task names, such as rank=8 dropout=0.1."""
 
     task_dir: Path | None = field(default=None, metadata=PLACE_COMPILED | MAY_CHANGE)
     """The directory in which your own code and relative paths of data are looked up. Default: the one
     in which the run was started."""
 
-    task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED | ADDED)
+    task_info: tyro.conf.Suppress[TaskInfo | None] = field(default=None, metadata=COMPILED)
     """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
 
-    plain_task: tyro.conf.Suppress[bool] = field(default=True, metadata=COMPILED | added(False))
+    plain_task: tyro.conf.Suppress[bool] = field(default=True, metadata=COMPILED)
     """False in the runs of a `task` that began before 0.9.0. All-reduce then ignores its counts, its
     optimizer gets a schedule's value and no loss, and the trained point is scored, also by a loss in
     training mode."""
@@ -89,30 +88,27 @@ class DataConfig:
     """Download mnist, fashion_mnist or cifar10 into --data-dir, unless it is there.
     $GOSSIP_JAX_DATA_MIRROR names a mirror."""
 
-    image_size: int | None = field(default=None, metadata=COMPILED | ADDED)
+    image_size: int | None = field(default=None, metadata=COMPILED)
     """Scale and crop your own images (a folder, or tensorflow-datasets) to a square of this side.
     Default: the size that most of them have, if that is at most 128; otherwise at most 64."""
 
-    text_file: Path | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    text_file: Path | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """With --dataset text: the text to train on. A file (plain, JSON, JSON Lines, CSV, TSV, Parquet
     or Arrow, optionally compressed), a folder, or a Hugging Face dataset as OWNER/NAME. Default: the
     source of Python's standard library."""
 
-    text_encoding: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    text_encoding: str | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """The encoding of --text-file, such as cp1250 or shift_jis; raw uses its bytes without any
     conversion. Default: detected."""
 
-    text_field: str | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    text_field: str | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """The field of each record that holds the text, or several, as in prompt,completion. Default:
     text, content or body, or else the only string."""
 
-    legacy_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=PLACE)
-    """Read --text-file as version 0.3 did, so that its runs continue on the same bytes."""
+    reader: tyro.conf.Suppress[int] = field(default=Reader.WHOLE.value, metadata=RESULT)
+    """The `Reader` of a user's files. A run keeps its own, so that it continues on the same data."""
 
-    partial_reader: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT | added(True))
-    """Leave out of a user's files what version 0.8 did, so that its runs continue on the same data."""
-
-    text_bytes: int | None = field(default=None, metadata=RESULT | added(200_000))
+    text_bytes: int | None = field(default=None, metadata=RESULT)
     """Bytes of text to train on, sampled from the whole text. Default: all of a --text-file, and
     200,000 of a built-in text."""
 
@@ -125,13 +121,13 @@ class DataConfig:
     train_examples: int | None = field(default=None, metadata=COMPILED)
     """Train on a random subset of this size, taken after the validation split. Default: all."""
 
-    shards: Shards = field(default="iid", metadata=RESULT | ADDED)
+    shards: Shards = field(default="iid", metadata=RESULT)
     """How training examples are partitioned. Into equal shards: at random (iid), with Dirichlet class
     proportions (dirichlet), or sorted by class (by_label). Or without dropping any: two sorted pieces a
     worker (two_pieces), each class in Dirichlet proportions over the workers (dirichlet_unequal), or by
     the task's own IDs (by_group)."""
 
-    dirichlet_alpha: float = field(default=1.0, metadata=RESULT | ADDED)
+    dirichlet_alpha: float = field(default=1.0, metadata=RESULT)
     """The concentration of Dirichlet --shards. 0.1 is strongly non-IID, 1 mildly so."""
 
 
@@ -148,17 +144,17 @@ class ModelConfig:
     width: int = field(default=1024, metadata=COMPILED)
     """Units in each hidden layer of the MLP."""
 
-    dropout: float = field(default=0.5, metadata=COMPILED | ADDED)
+    dropout: float = field(default=0.5, metadata=COMPILED)
     """Dropout rate after each hidden layer of the MLP. Its input has the same rate, but at most 0.2.
     0 turns dropout off."""
 
-    context: int = field(default=64, metadata=COMPILED | ADDED)
+    context: int = field(default=64, metadata=COMPILED)
     """Context length of the transformer, in bytes."""
 
-    layers: int = field(default=2, metadata=COMPILED | ADDED)
+    layers: int = field(default=2, metadata=COMPILED)
     """Number of transformer blocks."""
 
-    features: int = field(default=64, metadata=COMPILED | ADDED)
+    features: int = field(default=64, metadata=COMPILED)
     """Embedding size of the transformer, a multiple of 32."""
 
 
@@ -172,17 +168,17 @@ class TrainingConfig:
     epochs: int = field(default=20, metadata=RESULT | MAY_CHANGE)
     """Passes over the training set."""
 
-    steps: int | None = field(default=None, metadata=RESULT | MAY_CHANGE | ADDED)
+    steps: int | None = field(default=None, metadata=RESULT | MAY_CHANGE)
     """Train for this many steps instead of --epochs."""
 
-    eval_every: int | None = field(default=None, metadata=RESULT | ADDED)
+    eval_every: int | None = field(default=None, metadata=RESULT)
     """With --steps: steps between evaluations. This interval takes the place of an epoch in other
     flags. Default: a tenth of --steps, at most 500."""
 
     batch_size: int = field(default=128, metadata=COMPILED)
     """Global batch size: each worker takes batch-size / W examples a step."""
 
-    accumulate: int = field(default=1, metadata=COMPILED | MAY_CHANGE | ADDED)
+    accumulate: int = field(default=1, metadata=COMPILED | MAY_CHANGE)
     """Gradient accumulation: split each worker's batch into this many micro-batches, to save memory.
     It may differ between machines. Batch norm then sees one micro-batch at a time."""
 
@@ -195,15 +191,15 @@ class TrainingConfig:
     includes it, and so does every one on a single host."""
 
     aggregate_statistics: tyro.conf.DisallowNone[Literal["rank0", "mean"] | None] = field(
-        default=None, metadata=RESULT | added("rank0")
+        default=None, metadata=RESULT
     )
     """Model state of the mean replica, such as batch-norm statistics: the mean over workers, or that of
     worker 0, as in the thesis (rank0). Default: mean."""
 
-    shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT | added(True))
+    shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT)
     """Shuffle all examples between two evaluations together, as runs begun before 0.9.0 do."""
 
-    layer_metrics: bool = field(default=False, metadata=COMPILED | ADDED)
+    layer_metrics: bool = field(default=False, metadata=COMPILED)
     """At each validation, also record the norm of the workers' gradients, in total and for each layer,
     and each layer's consensus distance."""
 
@@ -232,11 +228,11 @@ class TrainingConfig:
 class OptimizerConfig:
     """Each worker's local optimizer and its learning rate."""
 
-    optimizer: str | None = field(default=None, metadata=COMPILED | added("sgd"))
+    optimizer: str | None = field(default=None, metadata=COMPILED)
     """sgd (with Nesterov momentum), adamw, muon, or any other optax optimizer that takes a learning
     rate. Default: a task's own (task), adamw for text, else sgd."""
 
-    optimizer_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    optimizer_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
     """Keyword arguments of the optimizer, such as weight_decay=0.1 b2=0.95."""
 
     learning_rate: float | None = field(default=None, metadata=RESULT)
@@ -247,29 +243,26 @@ class OptimizerConfig:
     """Nesterov momentum of SGD. Default: 0.99; 0.9 for diloco, streaming_diloco, noloco and slowmo; 0
     for quasi_global_momentum, which has its own."""
 
-    schedule: Literal["constant", "cosine", "task"] | None = field(
-        default=None, metadata=COMPILED | added("constant")
-    )
+    schedule: Literal["constant", "cosine", "task"] | None = field(default=None, metadata=COMPILED)
     """Learning-rate schedule; cosine decays to a tenth. Default: a task's own (task), cosine for text,
     else constant."""
 
-    warmup: int | None = field(default=None, metadata=COMPILED | added(0))
+    warmup: int | None = field(default=None, metadata=COMPILED)
     """Number of warm-up steps. Default: 20 for text, else 0."""
 
     halve_after: tuple[int, ...] = field(default=(), metadata=COMPILED)
     """Epochs after which the learning rate is halved."""
 
-    tenth_after: tuple[int, ...] = field(default=(), metadata=COMPILED | ADDED)
+    tenth_after: tuple[int, ...] = field(default=(), metadata=COMPILED)
     """Epochs after which the learning rate is divided by ten."""
 
-    clip: float | None = field(default=None, metadata=COMPILED | added(0.0))
+    clip: float | None = field(default=None, metadata=COMPILED)
     """Clip each worker's gradient (with all_reduce, the mean gradient) to this global norm; 0 disables
     clipping. Default: 1 for text, else 0."""
 
-    layerwise: bool | None = field(default=None, metadata=COMPILED | ADDED)
+    layerwise: bool | None = field(default=None, metadata=COMPILED)
     """With muon, lamb and other optimizers that work on a matrix or a layer: give them each of a
-    model's stacked layers by itself, and muon a convolution as a matrix. Default: True, except in runs
-    begun before 0.6.0."""
+    model's stacked layers by itself, and muon a convolution as a matrix. Default: True."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -288,12 +281,12 @@ class CommunicationConfig:
     """
 
     graph: Annotated[str, tyro.conf.arg(metavar=or_own(get_args(GraphName)))] = field(
-        default="ring", metadata=RESULT | ADDED
+        default="ring", metadata=RESULT
     )
     """With --peers graph: the topology. A torus is as square as possible; base is the Base-2 graph.
     Your own is a Graph, a networkx graph, edges, a mixing matrix, or a function of W giving one."""
 
-    routes: RoutesName | None = field(default=None, metadata=RESULT | ADDED)
+    routes: RoutesName | None = field(default=None, metadata=RESULT)
     """With --peers graph, the edges used at a step: all (every), round-robin (in_turn), a random set
     with probability p (at_random), or MATCHA's sample with budget p (matcha). Default: in_turn for
     base, else every.
@@ -301,43 +294,35 @@ class CommunicationConfig:
     With other peers: only the communicating workers send (pairs), or their whole matching does, which
     compiles faster (matchings). That is pairs for up to 16 workers."""
 
-    overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(
-        default=0, metadata=COMPILED | ADDED
-    )
+    overlap: Annotated[int, tyro.conf.arg(metavar="STEPS")] = field(default=0, metadata=COMPILED)
     """Run each exchange while training continues, and apply it this many steps later, or when the next
     one is due. For elastic_gossip, local_sgd, diloco and sparse_loco."""
 
-    balance: bool = field(default=False, metadata=COMPILED | ADDED)
+    balance: bool = field(default=False, metadata=COMPILED)
     """Let a slower machine take fewer local steps between exchanges, by its measured speed. --steps
     counts those of the fastest. For the same protocols as --overlap."""
 
-    shares: tuple[int, ...] = field(default=(), metadata=RESULT | ADDED)
+    shares: tuple[int, ...] = field(default=(), metadata=RESULT)
     """--balance with fixed shares, which is reproducible: one number a worker. With 4 1, the second
     takes one step for every four of the first."""
 
-    worker_weights: Literal["equal", "steps", "examples"] = field(
-        default="steps", metadata=COMPILED | ADDED
-    )
+    worker_weights: Literal["equal", "steps", "examples"] = field(default="steps", metadata=COMPILED)
     """What a replica counts in exchanges and in the mean replica: the same as the others, its share of
     the steps under --balance, or its number of training examples, as in FedAvg. examples is for the
     same protocols as --overlap."""
 
-    participation: Annotated[float, tyro.conf.arg(metavar="C")] = field(
-        default=1.0, metadata=COMPILED | ADDED
-    )
+    participation: Annotated[float, tyro.conf.arg(metavar="C")] = field(default=1.0, metadata=COMPILED)
     """Client sampling: in each period, only this random share of the workers trains and is averaged.
     Their number is rounded. For local_sgd, which is then FedAvg, and diloco."""
 
-    share_statistics: tyro.conf.DisallowNone[bool | None] = field(default=None, metadata=RESULT | ADDED)
+    share_statistics: tyro.conf.DisallowNone[bool | None] = field(default=None, metadata=RESULT)
     """Average the model state, such as batch-norm statistics, whenever all workers synchronise, as in
-    local_sgd or diloco. Default: on with --participation, except in runs begun before 0.7.0."""
+    local_sgd or diloco. Default: on with --participation."""
 
-    protocol_args: tuple[str, ...] = field(default=(), metadata=COMPILED | ADDED)
+    protocol_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
     """Keyword arguments of your own --protocol, such as radius=0.5."""
 
-    protocol_info: tyro.conf.Suppress[ProtocolInfo | None] = field(
-        default=None, metadata=COMPILED | ADDED
-    )
+    protocol_info: tyro.conf.Suppress[ProtocolInfo | None] = field(default=None, metadata=COMPILED)
     """Describes a user's protocol, as `task_info` does a task."""
 
 
@@ -345,7 +330,7 @@ class CommunicationConfig:
 class AsynchronousConfig:
     """Asynchronous Elastic Gossip: no worker waits for another."""
 
-    asynchronous: bool = field(default=False, metadata=RESULT | ADDED)
+    asynchronous: bool = field(default=False, metadata=RESULT)
     """Run each worker at its own speed, in a thread or with --ray on a cluster. The run ends when the
     steps of all workers add up to those of the synchronous run. Only with --protocol elastic_gossip."""
 
@@ -374,15 +359,15 @@ class AsynchronousConfig:
 class FaultConfig:
     """Workers that drop out, are slow, or diverge."""
 
-    drop_rate: float = field(default=0.0, metadata=RESULT | ADDED)
+    drop_rate: float = field(default=0.0, metadata=RESULT)
     """Worker dropout: the probability that a worker skips a step, without training or communicating.
     Not for protocols that need all workers."""
 
-    pace: tuple[int, ...] = field(default=(), metadata=RESULT | ADDED)
+    pace: tuple[int, ...] = field(default=(), metadata=RESULT)
     """Simulated stragglers, one number a worker: with 1 1 1 5, the last worker takes every fifth step
     and skips the others. Not for protocols that need all workers."""
 
-    on_nan: OnNan = field(default="stop", metadata=RESULT | MAY_CHANGE | ADDED)
+    on_nan: OnNan = field(default="stop", metadata=RESULT | MAY_CHANGE)
     """When a worker becomes NaN or infinite: stop and save the last healthy state; isolate it from
     later rounds and from the mean replica; restart it from a healthy worker; or continue with it.
     """

@@ -68,7 +68,7 @@ class Source(NamedTuple):
 class ProtocolInfo:
     """Describes a user's protocol in a run. It is stored, so that reports need not import the protocol.
 
-    The first fields are those of `Spec`. Release 0.6.0 stored none of those with a default.
+    The first fields are those of `Spec`. Those with a default may be missing from a file.
     """
 
     label: str
@@ -90,7 +90,7 @@ class ProtocolInfo:
     needs_learning_rate: bool = False
     """Whether the factory gets the run's learning rate also if that is constant."""
     keeps_learning_rate: bool = False
-    """Whether it keeps its default of that argument. Before 0.9.0, the run's schedule replaced that."""
+    """Whether it keeps its default of that argument. If not, the run's schedule replaces that."""
 
     @classmethod
     def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> "ProtocolInfo":

@@ -5,8 +5,6 @@ compiled into the `program`, or be an option of a `protocol`. Records store the 
 result.
 """
 
-from typing import Any
-
 RESULT = {"of": ("result",)}
 COMPILED = {"of": ("result", "program")}
 OPTION = {"of": ("result", "protocol")}  # the protocol's Spec says whether it is compiled
@@ -16,13 +14,5 @@ PLACE_COMPILED = {"of": ("place", "program")}
 MAY_CHANGE = {"may_change": True}
 """`--resume` may give it another value."""
 
-ADDED = {"added": True}
-"""Older records lack it; their runs had its default."""
-
 NOT_STORED = {"not_stored": True}
 """It is left out of `config.json`."""
-
-
-def added(value: Any) -> dict[str, Any]:
-    """Marks a setting that older records lack, and whose value in their runs was `value`."""
-    return {"added": True, "earlier": value}

@@ -1,20 +1,21 @@
-"""Settings in files: types of TOML and JSON values, and the settings that older formats lack."""
+"""Settings in files: their TOML and JSON values, and their paths.
+
+Checksums identify a model or a dataset, so the settings that say where it is may move.
+"""
 
 import functools
+import os
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
-from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import FIELDS, GROUPS, Config, as_json
-from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
-from gossip_jax.runner.config.places import earlier_task_args
-from gossip_jax.runner.config.resolved import Resolved
 from gossip_jax.runner.config.validation import BUILT_IN
 from gossip_jax.runner.tasks.custom import TaskInfo
-from gossip_jax.runner.util import numerics
+from gossip_jax.runner.tasks.registry import TASKS, arguments_of
 
 KINDS = {
     str: "a string",
@@ -26,29 +27,12 @@ KINDS = {
 }
 """The names of value types in error messages."""
 
-_STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
+STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
 
 
 def to_stored(config: Config) -> dict[str, Any]:
     """Returns the content of `config.json`."""
-    return {name: as_json(config[name]) for name in _STORED}
-
-
-def from_stored(settings: dict[str, Any]) -> Resolved:
-    """Returns the unchecked config of a `config.json` or of a record's settings, of any release.
-
-    Raises:
-      KeyError: a setting that affects the result is missing.
-      TypeError: `settings` is no dict.
-      ValueError: a setting has the wrong type.
-    """
-    found = completed(settings)
-    if "backend" in settings and "text_encoding" not in settings and found["text_file"] is not None:
-        found["text_encoding"] = "raw"  # a config.json of 0.2.0, whose run continues on the same bytes
-    if "backend" in settings and found["text_file"] is not None and found["task"] is None:
-        found.setdefault("legacy_reader", True)  # likewise for one of 0.3.0
-    names = [name for name in _STORED if name in found or "result" in FIELDS[name].metadata["of"]]
-    return Resolved(**{name: typed(name, found[name]) for name in names})
+    return {name: as_json(config[name]) for name in STORED}
 
 
 def typed(key: str, value: Any) -> Any:
@@ -84,61 +68,54 @@ def typed(key: str, value: Any) -> Any:
     return value
 
 
-def completed(settings: dict[str, Any]) -> dict[str, Any]:
-    """Returns stored settings in today's form.
-
-    Settings added since get the value that the run had, which for an option of its protocol is the
-    default. Unset options that no longer exist are dropped.
-
-    Raises:
-      TypeError: `settings` is no dict.
-      KeyError: the protocol is missing.
-    """
-    if not isinstance(settings, dict):
-        raise TypeError(f"settings must be a table; got {settings!r}")
-    found = {
-        name: value
-        for name, value in settings.items()
-        if name in FIELDS or name in numerics.STANDARD or not (value is None or value is False)
-    }
-    for name, one in FIELDS.items():
-        if "added" in one.metadata:
-            found.setdefault(name, as_json(one.metadata.get("earlier", one.default)))
-    if found["task"] == "gossip_jax.runner.tasks.pretrained.task:finetune":
-        found["task"] = "gossip_jax.finetune.task:finetune"
-    if found["task"] is None:
-        found["plain_task"] = True  # it changes nothing for a built-in task
-    if "overlap" not in settings and found["task"] is not None:
-        found["task_args"] = earlier_task_args(found["task"], typed("task_args", found["task_args"]))
-    if "layerwise" not in settings and found["optimizer"] in LAYERWISE:
-        found["layerwise"] = False
-    if "share_statistics" not in settings and typed("participation", found["participation"]) < 1:
-        found["share_statistics"] = False
-    if "shuffle_intervals" not in settings:
-        found |= _implied_before_0_9_0(found)
-    if own.is_own(settings["protocol"]) and found["protocol_info"] is None:
-        raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
-    spec = SPECS.get(settings["protocol"])
-    for option in spec.options if spec else ():
-        is_left = option.name in own.SIZES and own.is_own(found["compressor"])
-        if found.get(option.name) is None and not is_left:
-            found[option.name] = option.default_for(settings["workers"])
+def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the result of `Config.settings` without its paths, for comparing it between machines."""
+    found = {name: value for name, value in settings.items() if name != "text_file"}
+    if found.get("dataset") not in TASKS:
+        found["dataset"] = "(your own)"
+    if "task_args" in found:
+        special = arguments_of(found.get("task"))
+        found["task_args"] = [
+            f"{name}={'(a path)' if name in special.paths and os.path.isabs(text) else text}"
+            for name, _, text in (one.partition("=") for one in found["task_args"])
+            if name not in special.local
+        ]
+    for name in ("task", *own.SETTINGS):
+        if isinstance(found.get(name), str):
+            found[name] = os.path.basename(found[name])
     return found
 
 
-def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:
-    """Returns the values that such a run had without storing them."""
-    implied: dict[str, Any] = {}
-    has_peers = found["peers"] in ("uniform", "pairing") and not found["asynchronous"]
-    if has_peers and found["routes"] is None and 8 < typed("workers", found["workers"]) <= 16:
-        spec = SPECS.get(found["protocol"])
-        if spec is None or spec.needs_schedule:
-            implied["routes"] = "matchings"
-    if found["protocol"] == "quasi_global_momentum" and found["optimizer"] in ("adam", "adamw"):
-        arguments = typed("optimizer_args", found["optimizer_args"])
-        if not any(one.startswith("b1=") for one in arguments):
-            implied["optimizer_args"] = [*arguments, "b1=0.9"]
-    return implied
+def moved_task_args(
+    task: str | None, arguments: Sequence[str], old: Path | None, new: Path | None
+) -> tuple[str, ...]:
+    """Returns a task's arguments after the run's `task_dir` has moved, with all that it held."""
+    if old is None or new is None:
+        return tuple(arguments)
+
+    def moved(argument: str) -> str:
+        name, _, text = argument.partition("=")
+        if name not in arguments_of(task).paths or not Path(text).is_relative_to(old.absolute()):
+            return argument
+        there = new.absolute() / Path(text).relative_to(old.absolute())
+        return f"{name}={there}" if there.exists() else argument
+
+    return tuple(map(moved, arguments))
+
+
+def public(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the result of `Config.settings` for a file that others may get.
+
+    It names files without their folders, and a task's arguments without their values.
+    """
+    found = dict(settings)
+    for name in ("dataset", "text_file", "task", *own.SETTINGS):
+        if isinstance(found[name], str):
+            found[name] = Path(found[name]).name
+    found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
+    pairs = (one.partition("=") for one in found["protocol_args"])
+    found["protocol_args"] = [f"{name}={Path(text).name}" for name, _, text in pairs]
+    return found
 
 
 @functools.cache  # a report reads tens of thousands of settings

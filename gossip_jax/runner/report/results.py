@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, Resolved, from_stored, public
+from gossip_jax.runner.config import Config, Resolved, public
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep import table_file, tuning
 from gossip_jax.runner.sweep.planned_run import expected_settings

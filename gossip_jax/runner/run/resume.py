@@ -22,7 +22,7 @@ from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.spelling import flag
 
-_KEPT_UNLESS_GIVEN = ("legacy_reader", "workers_per_process")
+_KEPT_UNLESS_GIVEN = ("reader", "workers_per_process")
 """Their defaults depend on the release or on the devices with which a run began."""
 
 

@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from gossip_jax.runner.config import completed, names_that_may_change, portable
+from gossip_jax.runner.config import names_that_may_change, portable
 from gossip_jax.runner.storage import changes, leaves, parts, records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
@@ -208,8 +209,9 @@ class Journal:
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
-            changeable = {name: expected[name] for name in names_that_may_change() if name in expected}
-            found = completed(notes["settings"]) | changeable
+            free = {*names_that_may_change(), "reader"}  # the data's checksum decides
+            changeable = {name: expected[name] for name in free & expected.keys()}
+            found = upgrade(notes["settings"]) | changeable
             left = {name: found[name] for name in self.setup.config.left_to_factories}
             records.require_equal(path, portable(found), portable(expected | left))
             arguments.require_same(self.setup.config, found, path)

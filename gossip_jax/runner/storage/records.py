@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import completed
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.util import strict_json
@@ -94,7 +94,7 @@ def from_json(path: Path, content: Any) -> Record:
         if content.pop("sha256") != _digest(content):
             raise ValueError(f"{path} was changed after it was written, or is damaged; {_REMEDY}")
         return Record(
-            completed(content["settings"]),
+            upgrade(content["settings"]),
             result_from(content["result"]),
             tuple(metrics_from(metrics) for metrics in content["metrics"]),
             content["provenance"],

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
-from gossip_jax.runner.config import LogName, Resolved, from_stored, resolve, to_stored
+from gossip_jax.runner.config import LogName, Resolved, resolve, to_stored
 from gossip_jax.runner.storage import records, trust
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.group import ProcessGroup

@@ -6,10 +6,11 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Resolved, completed
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.migrations import defaults
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.util import numerics
@@ -79,7 +80,7 @@ def last_notes(checkpoints: Checkpoints) -> dict[str, Any] | None:
         for position in reversed(checkpoints.positions()):
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 notes = checkpoints.notes(position, WHOLE)
-                return {"settings": completed(notes["settings"]), "provenance": notes["provenance"]}
+                return {"settings": upgrade(notes["settings"]), "provenance": notes["provenance"]}
     return None
 
 

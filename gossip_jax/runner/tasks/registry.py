@@ -26,7 +26,6 @@ class Traits(NamedTuple):
 
     paths: tuple[str, ...] = ()  # arguments stored as absolute paths, with a checksum, so they may move
     local: tuple[str, ...] = ()  # arguments that suit a machine, and change no result
-    earlier: tuple[str, ...] = ()  # NAME=VALUE that a run from before 0.5.0 implies
     packs_frozen: bool = False  # its frozen uint16 are bits of bfloat16, and its uint8 are 4-bit codes
     quantised_by: str = ""  # the flags that give such codes
 
@@ -34,8 +33,7 @@ class Traits(NamedTuple):
 _PROVIDED = {
     FINETUNE: Traits(
         paths=("model", "eval_file", "adapter"),
-        local=("remat", "padded_reader"),
-        earlier=("literal_reader=True",),
+        local=("remat",),
         packs_frozen=True,
         quantised_by="LoRA with --base-bits 4",
     )

@@ -1,6 +1,7 @@
 """The trainer's view of a task, built in or a user's: how to load it and how to build its functions."""
 
 import dataclasses
+import enum
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -13,6 +14,16 @@ from gossip_jax._training.training import Loss
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.task import Task
+
+
+class Reader(enum.IntEnum):
+    """How a user's files are read. Each version also has the limits of all later ones."""
+
+    JSON_OR_TEXT = 1  # every file, as JSON or else as plain text
+    UNREPAIRED = 2  # records as they stand, from all files that a dataset's card may mean
+    PADDED = 3  # with the spaces around the cells of a CSV file
+    PARTIAL = 4  # skips what it cannot use, and may take one set for validation and test
+    WHOLE = 5
 
 
 class Learner(NamedTuple):

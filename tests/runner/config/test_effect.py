@@ -220,9 +220,7 @@ EXEMPT = {
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task",
     "matters only if a worker diverges; see tests/runner/recovery": "on_nan",
     "makes the result depend on timing; see tests/runner/asynchronous": "asynchronous",
-    "needs files; see tests/runner/tasks": (
-        "image_size text_file text_encoding text_field partial_reader"
-    ),
+    "needs files; see tests/runner/tasks": ("image_size text_file text_encoding text_field reader"),
     "needs a model that is slow to compile; see tests/runner/tasks": (
         "model text_bytes context layers features"
     ),

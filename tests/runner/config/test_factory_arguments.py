@@ -16,8 +16,9 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import cli, runner
 from gossip_jax.runner import Config
-from gossip_jax.runner.config import from_stored, resolve, to_stored
+from gossip_jax.runner.config import resolve, to_stored
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.migrations.starts import edited
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun

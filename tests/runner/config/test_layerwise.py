@@ -4,7 +4,8 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax.runner.config import Config, from_stored, optimizers, resolve, to_stored
+from gossip_jax.runner.config import Config, optimizers, resolve, to_stored
+from gossip_jax.runner.storage.migrations.settings import from_stored
 
 RANDOM = np.random.default_rng(0)
 LAYERS = (RANDOM.normal(size=(2, 4, 3)) * [[[1]], [[9]]]).astype(np.float32)

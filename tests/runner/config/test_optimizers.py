@@ -12,7 +12,8 @@ import optax
 import pytest
 
 import gossip_jax as gj
-from gossip_jax.runner.config import Config, completed, optimizers, resolve, typed
+from gossip_jax.runner.config import Config, optimizers, resolve, typed
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
@@ -224,7 +225,7 @@ def test_a_resumed_run_keeps_its_optimizer_and_cannot_extend_a_decay_schedule(sh
 def test_records_without_an_optimizer_default_to_sgd():
     now = resolve(Config()).settings()
     names = ("optimizer", "optimizer_args", "schedule", "warmup", "clip")
-    assert completed({key: value for key, value in now.items() if key not in names}) == now
+    assert upgrade({key: value for key, value in now.items() if key not in names}) == now
 
 
 def test_a_table_gives_optimizer_arguments_as_a_list_of_strings():

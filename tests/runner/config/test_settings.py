@@ -21,13 +21,13 @@ from gossip_jax.runner.config import (
     Config,
     Resolved,
     TrainingConfig,
-    completed,
     names_of,
     names_that_may_change,
     resolve,
     typed,
 )
 from gossip_jax.runner.config.validation import require_effect
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.schedules import traffic
@@ -49,7 +49,7 @@ def test_on_nan_is_a_result_setting():
     isolated = Config(on_nan="isolate").settings()
     assert isolated["on_nan"] == "isolate"
     old = {name: value for name, value in isolated.items() if name != "on_nan"}
-    assert completed(old)["on_nan"] == "stop"  # the default for older records
+    assert upgrade(old)["on_nan"] == "stop"  # the default for older records
 
 
 def test_a_resumed_run_may_change_only_the_listed_result_settings():

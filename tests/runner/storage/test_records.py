@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from gossip_jax.runner.config import Config, completed, resolve
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from tests.support.fabricated import accuracy_of
@@ -195,8 +196,8 @@ def test_options_may_be_added_and_removed(kept):
     settings = resolve(Config(protocol="choco", peers="graph")).settings()
     without = {name: value for name, value in settings.items() if name != "gamma"}
     gone: dict[str, Any] = {"patience": None, "is_slow": False}
-    assert completed(without | kept | gone) == settings
-    assert completed(settings | {"patience": 0}) == settings | {"patience": 0}, "it was set"
+    assert upgrade(without | kept | gone) == settings
+    assert upgrade(settings | {"patience": 0}) == settings | {"patience": 0}, "it was set"
 
 
 def test_a_record_without_a_drop_rate_had_none(path):

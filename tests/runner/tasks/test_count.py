@@ -11,7 +11,8 @@ import pytest
 
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.config.stored import to_stored
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer import accumulation, scoring
 from gossip_jax.runner.trainer.program import make_learner
 from gossip_jax.runner.trainer.steps import workload

@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from gossip_jax._base import keys
-from gossip_jax.runner.config import Config, completed, resolve
+from gossip_jax.runner.config import Config, resolve
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.registry import TASKS
@@ -124,7 +125,7 @@ def test_a_run_keeps_the_label_counts_of_its_workers_and_plots_them(train_cli):
 def test_older_records_have_iid_shards():
     now = resolve(Config()).settings()
     before = {key: value for key, value in now.items() if key not in ("shards", "dirichlet_alpha")}
-    assert completed(before) == now
+    assert upgrade(before) == now
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,9 @@ import tensorflow_datasets as tfds
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.config.stored import from_stored, to_stored
+from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import frontend
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, reader, windows
 from gossip_jax.runner.tasks.text import language as text
@@ -80,7 +81,7 @@ def test_a_texts_own_held_out_files_are_scored_but_not_in_a_run_of_0_8(names, tm
     assert {*map(bytes, found.test.text)}.isdisjoint(map(bytes, found.validation.text))
     (tmp_path / "test.txt").write_text("other " * 999)
     assert load(tmp_path).about["sha256"] != found.about["sha256"]
-    assert load(tmp_path, partial_reader=True).about["sha256"] == ALPHABET.sha256
+    assert load(tmp_path, reader=4).about["sha256"] == ALPHABET.sha256
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.gz"])
@@ -290,6 +291,6 @@ def test_a_run_of_0_3_continues_on_the_bytes_that_it_read_then(tmp_path):
     table = resolve(Config(dataset="text", text_file=tmp_path / "data.csv", context=16))
     stored = to_stored(table)
     assert from_stored(stored).load().about["sha256"] != hashlib.sha256(content).hexdigest()
-    del stored["legacy_reader"]
+    del stored["reader"], stored["shuffle_intervals"]
     resumed = from_stored(to_stored(from_stored(stored)))
     assert resumed.load().about["sha256"] == hashlib.sha256(content).hexdigest()

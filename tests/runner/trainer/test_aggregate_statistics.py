@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from gossip_jax._training import metrics
-from gossip_jax.runner.config import Config, completed, resolve
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.tasks.images import classification, datasets
 from gossip_jax.runner.trainer import evaluation
@@ -81,7 +82,7 @@ def test_the_mean_replica_is_evaluated_with_one_workers_statistics_or_their_mean
 def test_the_default_is_the_mean_except_in_earlier_records_and_in_the_thesis():
     settings = resolve(Config()).settings()
     assert settings.pop("aggregate_statistics") == "mean"
-    assert completed(settings)["aggregate_statistics"] == "rank0"
+    assert upgrade(settings)["aggregate_statistics"] == "rank0"
     (row, *_) = table_file.read(Path("thesis:cifar10_protocols")).rows
     assert row.config["aggregate_statistics"] == "rank0"
 

@@ -5,8 +5,9 @@ import numpy as np
 import pytest
 
 from gossip_jax import runner
-from gossip_jax.runner.config import from_stored, resolve, to_stored
+from gossip_jax.runner.config import resolve, to_stored
 from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.program import Programs

@@ -6,12 +6,13 @@ from typing import Any
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import registry, shards
+from gossip_jax.runner.tasks.spec import Reader
 
 _BEFORE_0_7_0 = {"layerwise": False, "share_statistics": False}
 BEFORE_0_9_0 = {
     "aggregate_statistics": "rank0",
-    "partial_reader": True,
     "plain_task": False,
+    "reader": Reader.PARTIAL.value,
     "routes": "matchings",
     "shuffle_intervals": True,
     "text_bytes": 200_000,
@@ -48,7 +49,7 @@ def kept(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
 def described(settings: Mapping[str, Any], config: Resolved) -> str:
     """Returns a note about those results of `kept` that can affect the runs, or "" if none can."""
     is_idle = {
-        "partial_reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
+        "reader": registry.is_published(config["task"], config["dataset"], config["text_file"]),
         "shuffle_intervals": config["steps"] is None and config["shards"] in shards.EQUAL,
     }
     shown = [f"{name} = {json.dumps(one)}" for name, one in settings.items() if not is_idle.get(name)]

@@ -16,6 +16,7 @@ from gossip_jax._base import keys
 from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, npz, prepared
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import exists, reason
 from gossip_jax.runner.util.spelling import flag
@@ -159,7 +160,7 @@ def load_own(
     task_dir: Path | None = None,
     image_size: int | None = None,
     built_in: Sequence[str] = NAMES,
-    partial_reader: bool = False,
+    reader: int = Reader.WHOLE,
 ) -> Images:
     """Loads an .npz file, a folder of images, or any prepared classification dataset.
 
@@ -171,14 +172,14 @@ def load_own(
       task_dir: the directory that a relative path starts from.
       image_size: the side of the square that images are scaled to, except in an .npz file.
       built_in: the names to suggest if nothing is found.
-      partial_reader: leave out what version 0.8 did, for its runs.
+      reader: the version of the reader.
 
     Raises:
       ValueError: it is not there, is damaged or past a limit, or is no classification dataset.
       OSError: a file cannot be read.
     """
     path, is_name = paths.locate(Path(dataset), task_dir), may_be_prepared(dataset)
-    where = data_dir or tfds.default_dir(dataset)
+    where, is_partial = data_dir or tfds.default_dir(dataset), reader <= Reader.PARTIAL
     version = tfds.find(dataset, where) if is_name and (data_dir or not os.path.lexists(path)) else None
     if version is None:
         with _errors_named(dataset):
@@ -188,11 +189,11 @@ def load_own(
             raise ValueError(_not_found(dataset, data_dir, built_in))
         if is_name and data_dir:
             progress.warn(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
-    splits = version and prepared.read(dataset, where, version, image_size, partial_reader)
+    splits = version and prepared.read(dataset, where, version, image_size, is_partial)
     with _errors_named(dataset):
         if not splits and path.is_dir():
-            splits = folder.read(path, image_size, partial_reader)
-        return arrays.to_dataset(path.name, splits or npz.read(path, partial_reader), partial_reader)
+            splits = folder.read(path, image_size, is_partial)
+        return arrays.to_dataset(path.name, splits or npz.read(path, is_partial), is_partial)
 
 
 def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> str:

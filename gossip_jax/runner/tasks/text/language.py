@@ -13,7 +13,7 @@ from jax import Array
 
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.metric import Metric
-from gossip_jax.runner.tasks.spec import Learner, TaskSpec
+from gossip_jax.runner.tasks.spec import Learner, Reader, TaskSpec
 from gossip_jax.runner.tasks.text import corpus, windows
 from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.tasks.text.windows import Windows
@@ -79,15 +79,19 @@ def _load_text(
     text_field: str | None,
     text_bytes: int | None,
     context: int,
-    legacy_reader: bool = False,
-    partial_reader: bool = False,
+    reader: int = Reader.WHOLE,
 ) -> Dataset:
     if text_file is None:
         text = corpus.standard_library()
     else:
         most = windows.most_bytes(context) if text_bytes is None else None
         text = corpus.from_path(
-            text_file, text_encoding, text_field, legacy_reader, partial_reader, most
+            text_file,
+            text_encoding,
+            text_field,
+            reader <= Reader.JSON_OR_TEXT,
+            reader <= Reader.PARTIAL,
+            most,
         )
     return windows.to_dataset(text, text_bytes, context)
 
@@ -123,7 +127,7 @@ TASKS = (
     _task(
         "text",
         _load_text,
-        ("text_file", "text_encoding", "text_field", "legacy_reader", "partial_reader"),
+        ("text_file", "text_encoding", "text_field", "reader"),
         uses_data_dir=False,
     ),
     _task("tiny_shakespeare", _load_shakespeare, (), uses_data_dir=True),

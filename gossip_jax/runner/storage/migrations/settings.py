@@ -1,0 +1,130 @@
+"""Brings stored settings into today's form: those of a `config.json`, a record or a checkpoint."""
+
+from typing import Any
+
+from gossip_jax.protocols import SPECS
+from gossip_jax.runner.config import Resolved, names_of, own, typed
+from gossip_jax.runner.config.config import FIELDS, as_json
+from gossip_jax.runner.config.optimizers import LAYERWISE
+from gossip_jax.runner.config.stored import STORED
+from gossip_jax.runner.tasks.registry import FINETUNE
+from gossip_jax.runner.tasks.spec import Reader
+from gossip_jax.runner.util import numerics
+
+REQUIRED = (
+    *("dataset", "augment", "validation_examples", "train_examples", "model", "width", "workers"),
+    *("epochs", "batch_size", "validate_every", "seed", "learning_rate", "momentum", "halve_after"),
+    *("protocol", "p", "peers", "alpha", "period", "variant"),
+)
+"""The settings that every release has stored. A run that lacks another had its default, or:"""
+EARLIER = {
+    "aggregate_statistics": "rank0",
+    "clip": 0.0,
+    "optimizer": "sgd",
+    "plain_task": False,
+    "schedule": "constant",
+    "shuffle_intervals": True,
+    "text_bytes": 200_000,
+    "warmup": 0,
+}
+
+_FINETUNE_UP_TO_0_8_0 = "gossip_jax.runner.tasks.pretrained.task:finetune"
+_ARGUMENTS_OF_0_3_0 = {"lora_rank", "lora_alpha", "context", "dtype", "remat", "sample_tokens"}
+_SWITCHES = ("legacy_reader", "literal_reader", "padded_reader", "legacy_weights")
+
+
+def from_stored(stored: dict[str, Any]) -> Resolved:
+    """Returns the unchecked config of a `config.json` or of a record's settings.
+
+    Raises:
+      KeyError: a setting that affects the result is missing.
+      TypeError: `stored` is no dict.
+      ValueError: a setting has the wrong type.
+    """
+    found = upgrade(stored)
+    names = [name for name in STORED if name in found or name in REQUIRED]
+    return Resolved(**{name: typed(name, found[name]) for name in names})
+
+
+def upgrade(stored: dict[str, Any]) -> dict[str, Any]:
+    """Returns stored settings in today's form.
+
+    Settings added since get the value that the run had, which for an option of its protocol is the
+    default. Unset options that no longer exist are dropped.
+
+    Raises:
+      TypeError: `stored` is no dict.
+      KeyError: the protocol is missing.
+    """
+    if not isinstance(stored, dict):
+        raise TypeError(f"settings must be a table; got {stored!r}")
+    found = {
+        name: value
+        for name, value in stored.items()
+        if name in FIELDS or name in numerics.STANDARD or not (value is None or value is False)
+    }
+    for name in names_of("result"):
+        if name not in found and name not in REQUIRED:
+            found[name] = EARLIER.get(name, as_json(FIELDS[name].default))
+    found = with_moved_task(found, is_before_0_5_0="overlap" not in stored)
+    if found["task"] is None:
+        found["plain_task"] = True  # it changes nothing for a built-in task
+    if "reader" not in stored and found["shuffle_intervals"]:
+        found["reader"] = Reader.PARTIAL.value
+        # Only a config.json has a backend. Its run continues on the same bytes.
+        if "backend" in stored and found["text_file"] is not None:
+            if "text_encoding" not in stored:  # 0.2.0
+                found["text_encoding"] = "raw"
+            if stored.get("legacy_reader", found["task"] is None):  # up to 0.3.0
+                found["reader"] = Reader.JSON_OR_TEXT.value
+    found.pop("legacy_reader", None)
+    if "layerwise" not in stored and found["optimizer"] in LAYERWISE:
+        found["layerwise"] = False
+    if "share_statistics" not in stored and typed("participation", found["participation"]) < 1:
+        found["share_statistics"] = False
+    if "shuffle_intervals" not in stored:
+        found |= _implied_before_0_9_0(found)
+    if own.is_own(stored["protocol"]) and found["protocol_info"] is None:
+        raise KeyError("protocol_info")  # without it, reading the run would run the protocol's code
+    spec = SPECS.get(stored["protocol"])
+    for option in spec.options if spec else ():
+        is_left = option.name in own.SIZES and own.is_own(found["compressor"])
+        if found.get(option.name) is None and not is_left:
+            found[option.name] = option.default_for(stored["workers"])
+    return found
+
+
+def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> dict[str, Any]:
+    """Gives the fine-tuning task, in a run or a table, its present name and arguments."""
+    if settings.get("task") != _FINETUNE_UP_TO_0_8_0:
+        return settings
+    arguments = typed("task_args", settings.get("task_args", []))
+    given = {name: text for name, _, text in (one.partition("=") for one in arguments)}
+    is_of_0_3_0 = given.keys() >= _ARGUMENTS_OF_0_3_0 and "loss_on" not in given
+    # Since 0.4.0, the command has stored each switch that its release knew.
+    implied = str(is_of_0_3_0 or "legacy_reader" in given)
+    is_on = {name: given.pop(name, implied) == "True" for name in _SWITCHES}
+    readers = {
+        Reader.JSON_OR_TEXT: is_on["legacy_reader"],
+        Reader.UNREPAIRED: is_on["literal_reader"] or is_before_0_5_0,
+        Reader.PADDED: is_on["padded_reader"],
+        Reader.PARTIAL: True,
+    }
+    given["reader"] = str(min(reader for reader, fits in readers.items() if fits))
+    given["uninspected_weights"] = str(is_on["legacy_weights"])
+    return settings | {"task": FINETUNE, "task_args": [*map("=".join, given.items())]}
+
+
+def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:
+    """Returns the values that such a run had without storing them."""
+    implied: dict[str, Any] = {}
+    has_peers = found["peers"] in ("uniform", "pairing") and not found["asynchronous"]
+    if has_peers and found["routes"] is None and 8 < typed("workers", found["workers"]) <= 16:
+        spec = SPECS.get(found["protocol"])
+        if spec is None or spec.needs_schedule:
+            implied["routes"] = "matchings"
+    if found["protocol"] == "quasi_global_momentum" and found["optimizer"] in ("adam", "adamw"):
+        arguments = typed("optimizer_args", found["optimizer_args"])
+        if not any(one.startswith("b1=") for one in arguments):
+            implied["optimizer_args"] = [*arguments, "b1=0.9"]
+    return implied
