@@ -106,7 +106,7 @@ def outcome(out: Path) -> tuple[Any, ...]:
     directory = RunDirectory(out)
     config = directory.read_config()
     setup = set_up(config, config.load())
-    (progress,) = restore.latest([Journal(setup, directory.checkpoints)], print)
+    (progress,) = restore.latest([Journal(setup, directory.checkpoints)])
     state = [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
     metrics = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
     return state, [line | {"seconds": 0} for line in metrics], result(out)
@@ -155,7 +155,7 @@ def distance_from_isolated(out: Path) -> float:
         step = setup.steps_after(progress.epoch) + 1
         isolated = {int(worker): since for worker, since in lost.items() if since <= step}
         progress, _ = next(loop.epochs_of_one(setup, progress._replace(isolated=isolated)))
-    (found,) = restore.latest([Journal(setup, directory.checkpoints)], print)
+    (found,) = restore.latest([Journal(setup, directory.checkpoints)])
     left = [worker for worker in range(config.training.workers) if str(worker) not in lost]
     both = (jax.tree.leaves(jax.device_get(one.state.params)) for one in (found, progress))
     return max(float(abs(a[left] - b[left]).max()) for a, b in zip(*both, strict=True))

@@ -1,6 +1,7 @@
 """`gossip-jax finetune`: fine-tunes a pretrained language model on text or chats."""
 
 import dataclasses
+import functools
 import secrets
 import sys
 from collections.abc import Mapping, Sequence
@@ -8,13 +9,14 @@ from typing import Any
 
 import tyro
 
-from gossip_jax.cli import _auto_workers, train
+from gossip_jax.cli import train
 from gossip_jax.cluster import discovery, rendezvous
 from gossip_jax.cluster.messages import Data
-from gossip_jax.cluster.options import ProcessOptions
+from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.finetune.passes import Reading, Text
 from gossip_jax.finetune.request import Request
 from gossip_jax.runner.config import Config
+from gossip_jax.runner.run import frontend
 from gossip_jax.runner.util import extras, memory
 from gossip_jax.runner.util.cli import make_console, reported
 
@@ -63,11 +65,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
         if (path := options.output.resume) is None:
             config = prepare.new_run(options, cluster if options.processes.is_distributed else None)
-            config = config.as_typed(sys.argv[1:] if arguments is None else arguments)
         else:  # parsed again, so that flags that were not given keep their stored values
             stored = prepare.stored_run(path)
             config = prepare.resumed_run(path, stored, _parse(arguments, Options.of_run(stored)))
     if not options.text.dry_run:
+        config = config.as_typed(sys.argv[1:] if arguments is None else arguments)
         is_scheduled = options.processes.process_id is None
         train.run(config, cluster.processes, is_scheduled=is_scheduled, largest_kept=_LARGEST_KEPT)
 
@@ -75,7 +77,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
     markers = (tyro.conf.OmitArgPrefixes,)
     given = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
-    training, processes = _auto_workers.resolved(
-        given.training, given.processes, given.asynchronous, given.output, not given.text.dry_run
-    )
+    if given.training.workers != AUTO:
+        return given
+    with reported(ValueError, OSError):  # the batch size and the steps depend on the number
+        found = discovery.resolve(given.processes.checked())
+        count = functools.partial(train.count_workers, found, may_wait=not given.text.dry_run)
+        config = Config(training=given.training, asynchrony=given.asynchronous, output=given.output)
+        training = dataclasses.replace(given.training, **frontend.auto_workers(config, count))
+    processes = found if given.processes.coordinator == AUTO else given.processes
     return dataclasses.replace(given, training=training, processes=processes)

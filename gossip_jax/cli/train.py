@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import functools
 import math
 import sys
 from collections.abc import Mapping, Sequence
@@ -12,12 +13,11 @@ from typing import Annotated
 import jax
 import tyro
 
-from gossip_jax.cli import _auto_workers
-from gossip_jax.cluster import discovery, division
-from gossip_jax.cluster.options import AUTO, ProcessOptions
+from gossip_jax.cluster import discovery, division, hardware
+from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.cluster.supervisor import Rescue
-from gossip_jax.runner.asynchronous import pool
+from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config, Resolved, portable
 from gossip_jax.runner.run import frontend, resume
 from gossip_jax.runner.storage import export
@@ -36,6 +36,7 @@ from gossip_jax.runner.util.cli import (
     require_devices,
 )
 from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.snapshots import SnapshotStore
 from gossip_jax.runner.util.stopwatch import Stopwatch, seconds_of_process
 
@@ -63,31 +64,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     supervisor's codes if a process is lost.
     """
     make_console()  # messages may hold any path
-    options = _parse(arguments, Options())
-    config = options.run.as_typed(sys.argv[1:] if arguments is None else arguments)
-    if config.output.resume is not None:
-        with reported(ValueError, OSError):
-            stored = resume.stored_config(config.output.resume)
-            # Parsed again, so that flags that were not given keep their stored values.
-            config = resume.checked(stored, _parse(arguments, Options(stored)).run)
-    run(config, options.processes, is_scheduled=options.processes.process_id is None)
+    options = parse(sys.argv[1:] if arguments is None else arguments)
+    run(options.run, options.processes, is_scheduled=options.processes.process_id is None)
 
 
-def _parse(arguments: Sequence[str] | None, defaults: Options) -> Options:
-    """Parses the flags, and resolves `--workers auto`, which rounds the default batch size up."""
-    arguments = sys.argv[1:] if arguments is None else arguments
+def parse(arguments: Sequence[str]) -> Options:
+    """Parses the flags. Only those that are typed override the settings of a run that is resumed."""
     markers = (tyro.conf.HelptextFromCommentsOff,)  # which would tokenise the source of each class
-    options = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=defaults, config=markers)
-    config = options.run
-    if config["workers"] != AUTO:
-        return options
-    training, processes = _auto_workers.resolved(
-        config.training, options.processes, config.asynchrony, config.output
-    )
-    is_given = "--batch-size" in {one.partition("=")[0].replace("_", "-") for one in arguments}
-    rounds_batch = not (is_given or config.output.resume)
-    config = config.replace(training=training)
-    return Options(frontend.with_workers(config, training.workers, rounds_batch, announce), processes)
+    options = tyro.cli(Options, prog=_PROGRAM, args=arguments, default=Options(), config=markers)
+    return Options(options.run.as_typed(arguments), options.processes)
+
+
+def count_workers(processes: ProcessOptions, given: Config, may_wait: bool = True) -> tuple[int, ...]:
+    """Returns the workers of each process, by its devices. Unless this one `may_wait`, each has one."""
+    devices_per_worker = max(given.training.devices_per_worker, 1)
+    if (num_processes := processes.num_processes or 1) > 1:
+        return division.by_devices(processes, devices_per_worker) if may_wait else (1,) * num_processes
+    return (frontend.workers_for(*hardware.probe(), devices_per_worker),)
 
 
 def run(
@@ -105,11 +98,11 @@ def run(
     memory.reuse_freed_blocks(largest_kept)
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
-        if not processes.is_distributed:
-            frontend.make_devices(given)
-        console = make_console(quiet=bool(processes.process_id))
-        config = frontend.configure(given, console, may_use_jax=not processes.is_distributed)
-        if frontend.finished(config, console, may_use_jax=not processes.is_distributed):
+        console, may_use_jax = make_console(bool(processes.process_id)), not processes.is_distributed
+        with redirected(log, console):
+            config = frontend.configure(given, functools.partial(count_workers, processes), may_use_jax)
+            has_finished = frontend.finished(config, console, may_use_jax)
+        if has_finished:
             if export.is_missing(config) and not processes.process_id:
                 _export_alone(config, frontend.directory_of(config))
             return
@@ -144,7 +137,7 @@ def run(
         return str(directory(proposal)) if is_left else None
 
     def save(store: SnapshotStore, proposal: str) -> None:
-        snapshots.save(store, RunDirectory(directory(proposal)).checkpoints, announce)
+        snapshots.save(store, RunDirectory(directory(proposal)).checkpoints)
 
     def hint(survivors: Mapping[int, str], proposal: str) -> str:
         flags = processes.continuation(survivors, has_coordinator=False)
@@ -210,19 +203,23 @@ def _train(config: Resolved, out: Path, group: ProcessGroup, flags: str, defers_
     """
     console = make_console(quiet=not group.is_first)
     watch = Stopwatch("reading", seconds_of_process())
-    with contextlib.ExitStack() as held:
-        with reported(ValueError, OSError):
-            require_devices()
-            started = frontend.prepare(config, out, console, held, watch.enter, group, flags)
-            hint = resume.hint(out, config, flags)
-            interrupts = held.enter_context(Interrupts(console, hint))
-            group.set_interruptible(hint)
-        with reported(OSError, DisagreementError, UserCodeError, kept=out):
-            record = frontend.train(started, console, interrupts, watch.enter, flags)
-    frontend.show_result(config, record, out, console)
-    watch.enter("saving")
-    exports = export.is_writer(config.output.export, group)
-    if exports and not defers_export:
-        _export(config, out)
-    console.print(f"took {watch}", soft_wrap=True)
+    with reported(ValueError, OSError):
+        require_devices()
+    with redirected(log, console):
+        with contextlib.ExitStack() as held:
+            with reported(ValueError, OSError):
+                started = frontend.prepare(config, out, console, held, watch.enter, group, flags)
+                hint = resume.hint(out, config, flags)
+                interrupts = held.enter_context(Interrupts(console, hint))
+                group.set_interruptible(hint)
+            with reported(OSError, DisagreementError, UserCodeError, kept=out):
+                record = frontend.train(
+                    started, console, interrupts, watch.enter, flags, source=driver.epochs
+                )
+        frontend.show_result(config, record, out, console)
+        watch.enter("saving")
+        exports = export.is_writer(config.output.export, group)
+        if exports and not defers_export:
+            _export(config, out)
+        log.info(f"took {watch}")
     return exports and defers_export

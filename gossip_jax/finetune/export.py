@@ -16,7 +16,7 @@ from gossip_jax.finetune import adapter, hub, stopping, template, weights
 from gossip_jax.finetune.examples import Encoder
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 # The default is float32, because a short run changes many weights by less than bfloat16 can represent.
@@ -92,7 +92,9 @@ def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
     trained_on = ours.read(name := "model.layers.0.mlp.down_proj.weight").astype(np.float32)
     distance = min(np.linalg.norm(theirs.read(name, bits) - trained_on) for bits in (False, True))
     if distance > _SAME_WEIGHTS * np.linalg.norm(trained_on):
-        progress.warn(f"{base.name} does not seem to be quantised from {model}: their weights differ")
+        progress.warning(
+            f"{base.name} does not seem to be quantised from {model}: their weights differ"
+        )
     return theirs
 
 
@@ -161,7 +163,7 @@ def _write_model(
     sizes = {name: stored.itemsize * math.prod(shape) for name, shape in shapes.items()}
     weights.save_sharded(folder, sizes, rounded)
     if sum(kept) < _LEAST_KEPT * sum(trained):
-        progress.warn(
+        progress.warning(
             f"rounding to {stored.name} kept only {sum(kept) / sum(trained):.0%} of what training "
             f"changed; {flag('dtype', 'float32')} keeps all"
         )

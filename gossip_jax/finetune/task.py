@@ -42,8 +42,9 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util import memory, numerics, progress
+from gossip_jax.runner.util import memory, numerics
 from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 LOSS = Metric(
@@ -266,7 +267,7 @@ class Finetuning:
                 + f", or {TRAITS.quantised_by}, which needs {decimal(least)}" * (least < limit)
             )
         if self.config.base_bits and not (self._quantises or self.base.is_quantised):
-            progress.warn(
+            progress.warning(
                 f"{flag('base_bits')} has had no effect in this run, which continues as it began"
             )
         return checkpoint.load(self._quantises)
@@ -322,7 +323,7 @@ class Finetuning:
             export.write_merged(self.base, self.lora, params, folder, dtype, self._quantises)
             if self._quantises or self.base.is_quantised:
                 original = "original" if self._quantises else "UNQUANTISED_MODEL"
-                progress.warn(
+                progress.warning(
                     f"merged the adapter into the 4-bit weights that it was trained on. The result has "
                     f"the run's loss, but quantising it again can round the tuning away: for a model "
                     f"that will be quantised, use --merge-into {original}"
@@ -330,17 +331,17 @@ class Finetuning:
         else:
             export.write_adapter(self.base, self.lora, params, folder, dtype)
             if self.base.is_local:
-                progress.note(
+                progress.info(
                     f"the adapter names its base {self.base.folder.name}, without its path: load it "
                     f"from the folder that holds that, or with PeftModel.from_pretrained(base, adapter)"
                 )
             if self._quantises:
-                progress.note(
+                progress.info(
                     "the adapter was trained on a 4-bit base: load it with quantization_config="
                     'BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")'
                 )
             elif self.base.is_quantised:
-                progress.note("the adapter's base is stored in 4 bits: load it in PEFT without a dtype")
+                progress.info("the adapter's base is stored in 4 bits: load it in PEFT without a dtype")
         export.write_as_trained(self.base, self.encoder, self.config.chat_template_text, folder)
 
     def _prompt(self) -> list[int]:

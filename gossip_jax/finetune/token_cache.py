@@ -20,8 +20,9 @@ from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import reader
 from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.reader import Reading, Source
-from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import locked
+from gossip_jax.runner.util.messages import Reporter
 
 _FORMAT = 5  # part of the cache key: raise it when the same data would give other tokens
 _DIGEST = hashlib.sha256().digest_size
@@ -143,7 +144,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         pieces = packing.pack(examples, encoder.context + 1)
         if hold_out:
             pieces = holdout.pack(examples, encoder.context + 1, *hold_out, held_out)
-    digest, total, counted, report = hashlib.sha256(), 0, 0, progress.Reporter()
+    digest, total, counted, report = hashlib.sha256(), 0, 0, Reporter()
     for piece in pieces:
         digest.update(piece.data)
         _append(file, piece.tobytes())

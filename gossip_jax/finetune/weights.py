@@ -20,7 +20,8 @@ from flax import traverse_util
 from gossip_jax.finetune import bnb, hub, llama, nf4
 from gossip_jax.finetune.architecture import Architecture
 from gossip_jax.runner.tasks import paths
-from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.messages import Reporter
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -116,7 +117,7 @@ class Checkpoint:
         bfloat16 arrays are viewed as uint16; `llama.cast` says why. `quantise` converts the projections
         to NF4, one at a time, unless the model was saved in NF4.
         """
-        loaded, report, counter = {}, progress.Reporter(), itertools.count(1)
+        loaded, report, counter = {}, Reporter(), itertools.count(1)
 
         def count() -> None:
             report(
@@ -163,7 +164,7 @@ class Checkpoint:
 
     def _checksum(self) -> str:
         """Files from the Hub's cache are verified on the way."""
-        combined, report = hashlib.sha256(), progress.Reporter()
+        combined, report = hashlib.sha256(), Reporter()
         for file in self._files:
             own, size = hashlib.sha256(), file.stat().st_size
             with file.open("rb") as opened:

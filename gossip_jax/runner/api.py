@@ -13,15 +13,18 @@ import jax
 from rich.console import Console
 
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.asynchronous import pool
+from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.run import caller, frontend, resume
 from gossip_jax.runner.run.console import python_terms
+from gossip_jax.runner.run.run import Callback
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util.interrupts import CallersInterrupts
+from gossip_jax.runner.util.cli import require_devices
+from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.messages import log
 from gossip_jax.spec import Protocol, Spec
 
 if TYPE_CHECKING:
@@ -78,7 +81,7 @@ def train(
     config: Config | None = None,
     *,
     quiet: bool = False,
-    callback: frontend.Callback | None = None,
+    callback: Callback | None = None,
     protocol: Callable[..., Protocol] | Protocol | Spec | str | None = None,
     compressor: Callable[..., Compressor] | Compressor | str | None = None,
     graph: object = None,
@@ -109,13 +112,10 @@ def train(
     """
     methods = {"protocol": protocol, "compressor": compressor, "graph": graph}
     with caller.call(quiet) as console:
-        config = _settings(task, config or Config(), methods, console)
-        return _train(config, console, callback, trust_network)
+        return _train(_given(task, config or Config(), methods), console, callback, trust_network)
 
 
-def _settings(
-    task: Task | str | None, config: Config, methods: dict[str, object], console: Console
-) -> Config:
+def _given(task: Task | str | None, config: Config, methods: dict[str, object]) -> Config:
     """Returns the settings as the command would have parsed them."""
     if not (isinstance(task, Task | str | None) and isinstance(config, Config)):
         raise ValueError(
@@ -127,49 +127,35 @@ def _settings(
     config = config.replace(**objects | {name: one for name, one in methods.items() if one is not None})
     task = config["task"] if task is None else task
     if isinstance(task, Task):
-        config = config.replace(task=task.name, task_object=task)
-    elif task is not None:
-        config = config.replace(task=task)
-    if config["workers"] == "auto":
-        config = _with_auto_workers(config, console)
-    if config.output.resume is None:
-        return config
-    stored = resume.stored_config(config.output.resume)
-    return resume.checked(stored, stored.replace(**config.given()))
+        return config.replace(task=task.name, task_object=task)
+    return config.replace(task=task)
 
 
-def _with_auto_workers(config: Config, console: Console) -> Config:
+def _count_workers(given: Config) -> tuple[int]:
     """Counts the devices in this process, since no other could use a TPU that it holds."""
-    if path := resume.stored_run(config.output):
-        workers = resume.stored_config(path).training.workers
-    else:
-        frontend.require_countable(config.asynchrony)
-        frontend.make_devices(config.replace(workers=frontend.MIN_WORKERS))
-        caller.start_devices(console)
-        counted = jax.default_backend(), jax.local_device_count()
-        workers = frontend.workers_for(*counted, config.training.devices_per_worker)
-    rounds_batch = not ("batch_size" in config.given() or config.output.resume)
-    return frontend.with_workers(config, workers, rounds_batch, console.print)
+    frontend.make_devices(given.replace(workers=frontend.MIN_WORKERS))
+    require_devices()
+    counted = jax.default_backend(), jax.local_device_count()
+    return (frontend.workers_for(*counted, given.training.devices_per_worker),)
 
 
 def _train(
-    given: Config, console: Console, callback: frontend.Callback | None, trust_network: bool
+    given: Config, console: Console, callback: Callback | None, trust_network: bool
 ) -> FinishedRun:
-    frontend.make_devices(given)
-    config = frontend.configure(given, console)
-    caller.start_devices(console)
+    config = frontend.configure(given, _count_workers)
+    require_devices()
     out = frontend.directory_of(config)
     with contextlib.ExitStack() as held:
         if (record := frontend.finished(config, console)) is None:
             if config.asynchrony.ray is not None:
                 pool.connect(config, trust_network)
             run = frontend.prepare(config, out, console, held)
-            interrupts = held.enter_context(CallersInterrupts(console, resume.hint(out, config)))
-            record = frontend.train(run, console, interrupts, callback=callback)
+            interrupts = held.enter_context(Interrupts(console, resume.hint(out, config), is_call=True))
+            record = frontend.train(run, console, interrupts, callback=callback, source=driver.epochs)
             frontend.show_result(config, record, out, console)
         if (path := config.output.export) is not None and export.is_missing(config):
             model = TrainedModel(out, task=config.data.task_object)
-            console.print(export.write(model, path), soft_wrap=True)
+            log.info(export.write(model, path))
     return FinishedRun(out, record)
 
 

@@ -25,6 +25,7 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks.task import Task
+from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.files import require_local
 
 _Path = str | os.PathLike[str]
@@ -125,7 +126,7 @@ def _table(
 ) -> TableResults:
     source = table_dict.source_of(given, task)
     options.make_devices(source.max_workers)
-    caller.start_devices(console)
+    require_devices()
     results, outlook = train_table(source, options, console, is_call=True)
     outlook.require_success()
     return TableResults(results)

@@ -1,5 +1,6 @@
 """The start of a run: its devices, `--workers auto`, a plugin that fails, and the memory check."""
 
+import functools
 import json
 import os
 import re
@@ -56,6 +57,12 @@ def with_devices(monkeypatch, answer: str) -> None:
     monkeypatch.setattr(rendezvous, "_ask", ask)
 
 
+def configured(flags):
+    options = train.parse(flags.split())
+    count = functools.partial(train.count_workers, options.processes)
+    return train.frontend.with_workers(options.run, count)
+
+
 SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"
 
 
@@ -77,8 +84,7 @@ SEVERAL = "--coordinator localhost:1 --num-processes 3 --process-id 0"
 def test_auto_is_a_worker_for_each_device(flags, devices, workers, monkeypatch):
     with_devices(monkeypatch, devices)
     monkeypatch.setenv("JAX_LOCAL_DEVICE_IDS", "2,3")  # only several processes read it
-    options = train._parse(flags.split(), train.Options())
-    assert resolve(options.run).training.workers == workers
+    assert configured(flags).training.workers == workers
 
 
 @pytest.mark.slow_but_one
@@ -89,7 +95,7 @@ def test_auto_is_a_worker_for_each_device(flags, devices, workers, monkeypatch):
 def test_auto_rounds_up_only_the_default_batch_size_of_a_new_run(flags, size, monkeypatch, capsys):
     monkeypatch.setattr(hardware, "probe", lambda: ("gpu", 3))
     monkeypatch.setattr(train.resume, "stored_config", lambda _: Config(workers=3))
-    config = train._parse(["--workers", "auto", *flags.split()], train.Options()).run
+    config = configured(f"--workers auto {flags}")
     assert (config["workers"], config["batch_size"]) == (3, size)
     assert ("rounded up to 129" in capsys.readouterr().out) == (size == 129)
 

@@ -132,7 +132,7 @@ def test_200_fuzzed_command_lines_end_with_a_message(ends, monkeypatch):
     def begun(*_: Any) -> None:
         raise SystemExit(0)
 
-    monkeypatch.setattr(frontend, "begin", begun)
+    monkeypatch.setattr(frontend.Run, "open", begun)
     codes = []
     for seed in range(200 * TIMES):
         arguments = odd_arguments(np.random.default_rng(seed))
@@ -154,7 +154,7 @@ def finished(tmp_path_factory, compiled_once) -> Path:
 @pytest.mark.slow
 def test_100_damaged_configs_end_with_a_message_or_resume(ends, finished, monkeypatch, tmp_path):
     # Other tests cover training with a valid config.
-    monkeypatch.setattr(frontend, "train", lambda *_: sys.exit(0))
+    monkeypatch.setattr(frontend, "train", lambda *_, **__: sys.exit(0))
     whole, codes = (finished / "config.json").read_bytes(), []
     for seed in range(100 * TIMES):
         path = tmp_path / f"é {seed}"

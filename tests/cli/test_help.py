@@ -10,7 +10,7 @@ import pytest
 import tyro
 
 from gossip_jax import cli
-from gossip_jax.cli import _auto_workers, _flags, finetune, train
+from gossip_jax.cli import _flags, finetune, train
 from gossip_jax.protocols import SPECS
 
 
@@ -91,12 +91,13 @@ def test_the_short_help_fits_a_screen_and_the_long_one_explains_the_protocols(co
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("module", [train, finetune])
 def test_the_examples_parse_as_they_are_printed(module, help_of, monkeypatch):
-    monkeypatch.setattr(_auto_workers.hardware, "probe", lambda: ("cpu", 1))
+    monkeypatch.setattr(train.hardware, "probe", lambda: ("cpu", 1))
     shown = help_of(module.__name__.rpartition(".")[2], "-h").replace("\\\n", "")
     examples = re.findall(r"^  gossip-jax \w+ (.*)", shown, re.MULTILINE)
     assert len(examples) >= 3
+    parse = train.parse if module is train else lambda words: finetune._parse(words, finetune.Options())
     for example in examples:
-        assert module._parse(shlex.split(example), module.Options()) != module.Options()
+        assert parse(shlex.split(example)) != module.Options()
 
 
 def test_launch_passes_on_a_request_for_help_that_follows_the_dashes(called, monkeypatch):

@@ -29,6 +29,7 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load
 from gossip_jax.runner.trainer.state import Epoch
 from gossip_jax.runner.util.interrupts import Interrupted
+from gossip_jax.runner.util.messages import log, redirected
 from tests.support.commands import stop_train, wait_for
 from tests.support.trainer import set_up
 
@@ -59,7 +60,7 @@ def last_state(directory: Path) -> list[bytes]:
     """The bytes of every leaf of the last checkpoint."""
     config = RunDirectory(directory).read_config()
     setup = set_up(config, load("digits"))
-    (progress,) = restore.latest([Journal(setup, RunDirectory(directory).checkpoints)], pytest.fail)
+    (progress,) = restore.latest([Journal(setup, RunDirectory(directory).checkpoints)])
     assert progress.epoch == config.training.epochs
     return [np.asarray(leaf).tobytes() for leaf in jax.tree.leaves(progress.state)]
 
@@ -88,14 +89,16 @@ def go(config: Config, out: Path, dataset: Any, keep_all: bool = False) -> str:
     console = Console(file=shown, width=300)
     directory = RunDirectory(out)
     setup = set_up(config, dataset)
-    course = frontend.begin(setup, directory, console)
+    with redirected(log, console):
+        course = Run.open(setup, directory)
     if keep_all:
         checkpoints = course.journals[0].checkpoints
         save = checkpoints.start_save_parts
         checkpoints.start_save_parts = lambda epoch, state, notes, spared: save(  # pyright: ignore
             epoch, state, notes, spared=checkpoints.positions()
         )
-    frontend.train(course, console)
+    with redirected(log, console):
+        frontend.train(course, console)
     return shown.getvalue()
 
 
@@ -331,12 +334,12 @@ def test_a_signal_in_the_last_epoch_stops_nothing(digits, tmp_path):
 
     directory, console = RunDirectory(tmp_path), Console(file=io.StringIO())
     short = set_up(Config(width=8, epochs=1, backend="vmap"), digits)
-    course = frontend.begin(short, directory, console)
+    course = Run.open(short, directory)
     frontend.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert directory.has_result
     directory = RunDirectory(tmp_path)
     longer = set_up(Config(width=8, epochs=3, backend="vmap"), digits)
-    course = frontend.begin(longer, directory, console)
+    course = Run.open(longer, directory)
     with pytest.raises(Interrupted, match=r"resume with: gossip-jax train --resume \S+ --epochs 3$"):
         frontend.train(course, console, Received())  # pyright: ignore[reportArgumentType]
     assert not directory.has_result

@@ -67,7 +67,8 @@ def test_a_task_may_compute_with_jax_while_it_is_imported(command, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("text", "message"), [("1 / 0", "task.py, line 1"), ("import os; os._exit(0)", "ended the process")]
+    ("text", "message"),
+    [("1 / 0", "task.py, line 1"), ("import os; os._exit(0)", "exited with code 0")],
 )
 def test_one_of_several_processes_reports_a_task_that_cannot_be_imported(text, message, tmp_path):
     processes = ["--coordinator", "localhost:1", "--num-processes", "2", "--process-id", "0"]

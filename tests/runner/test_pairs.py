@@ -24,7 +24,7 @@ from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.partition import partition
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.steps import workload
-from gossip_jax.runner.util.interrupts import CallersInterrupts
+from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import pairs
 from tests.support.numpy_trainer import (
     BATCH,
@@ -145,7 +145,7 @@ class Life:
 
         monkeypatch.setattr(setup, "Programs", lambda *_: programs)  # a resumed run compiles nothing
         monkeypatch.setattr(Polls, "poll", polled)
-        monkeypatch.setattr(CallersInterrupts, "received", property(received))
+        monkeypatch.setattr(Interrupts, "received", property(received))
         monkeypatch.setattr(evaluation, "result", tested)
         if "HEAVY" in settings:
             monkeypatch.setattr(workload, "_LIGHT_OPERATIONS", 0)

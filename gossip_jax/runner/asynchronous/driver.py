@@ -29,7 +29,7 @@ from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
-from gossip_jax.runner.util.streams import Say
+from gossip_jax.runner.util.messages import log
 from gossip_jax.schedules.traffic import Traffic
 
 COUNTERS = "worker_counters"
@@ -45,7 +45,6 @@ def epochs(
     progress: Progress,
     out: Path,
     is_saved: Callable[[int], bool],
-    say: Say,
     enter: Callable[[str], object],
 ) -> Generator[list[Epoch], None, None]:
     """Trains epoch by epoch, like `loop.epochs`. Also writes `events.jsonl` and `timeline.png`.
@@ -55,22 +54,21 @@ def epochs(
       progress: the state to start from.
       out: the run directory.
       is_saved: says whether an epoch gets a checkpoint.
-      say: prints a line.
       enter: called with the name of each phase.
 
     Raises:
       Diverged: a worker became NaN or infinite, and --on-nan is stop.
       OSError: a worker failed, or the Ray head node was lost.
     """
-    setup, log = journal.setup, EventLog(out / "events.jsonl")
+    setup, events = journal.setup, EventLog(out / "events.jsonl")
     counters = _stored_counters(journal)
     journal.provenance[-1][COUNTERS] = counters
     if progress.epoch == setup.config.training.epochs:  # stopped between its checkpoint and its result
         return
     enter("compiling")
     is_on_ray = setup.config.asynchrony.ray is not None
-    pool = RayPool(setup, say) if is_on_ray else ThreadPool(setup)
-    with _Driver(setup, pool, _checkpoints(setup, progress, counters), log, say) as driver:
+    pool = RayPool(setup) if is_on_ray else ThreadPool(setup)
+    with _Driver(setup, pool, _checkpoints(setup, progress, counters), events) as driver:
         driver.release()
         seconds_before = progress.seconds
         for epoch in range(progress.epoch + 1, setup.config.training.epochs + 1):
@@ -83,9 +81,9 @@ def epochs(
             counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
             progress = after.progress
             yield [after]
-    log.draw(out / "timeline.png")
+    events.draw(out / "timeline.png")
     for name in ("steps", "exchanges", "failures"):
-        say(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
+        log.info(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
 
 
 def _needs_mean(setup: Setup, epoch: int) -> bool:
@@ -168,10 +166,9 @@ class _Driver:
         setup: Setup,
         pool: RayPool | ThreadPool,
         start: list[Report],
-        log: Callable[[Event], object],
-        say: Say,
+        record: Callable[[Event], object],
     ):
-        self._pool, self._log, self._say = pool, log, say
+        self._pool, self._log = pool, record
         self._timeout = setup.config.asynchrony.exchange_timeout
         self._links = [_Link([report], report) for report in start]
         self._steps = [report.counters.get("steps", 0) for report in start]
@@ -284,7 +281,7 @@ class _Driver:
                     if starts > _MAX_FRUITLESS_STARTS:
                         raise OSError(f"worker {worker} died {starts - 1} times without making a step")
                     if steps_at_start >= 0:
-                        self._say(f"worker {worker} was restarted")
+                        log.info(f"worker {worker} was restarted")
                     link.is_ready, link.must_fetch = False, self._last_epoch > 0
                     steps_at_start = self._steps[worker]
                     start, link.wanted = link.reports[-1]._replace(state=link.with_state.state), 0

@@ -20,6 +20,7 @@ from gossip_jax.runner.asynchronous.worker import LocalTraining, Worker
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.runner.util.streams import flush_output
 
@@ -101,16 +102,14 @@ class RayPool:
     Ray places the actors, keeps them pending while resources are missing, and restarts those that die.
     """
 
-    def __init__(self, setup: Setup, say: Callable[[str], object]):
+    def __init__(self, setup: Setup):
         ray = self._ray = import_ray()
         stated = parse_resources(setup.config.asynchrony.worker_resources)
         needed = self._needed = with_defaults(stated, ray.cluster_resources())
-        self._say, self._pending = say, set(setup.workers)
-        say(f"each worker takes {_amounts(needed, needed)} ({flag('worker_resources')})")
+        self._pending = set(setup.workers)
+        log.info(f"each worker takes {_amounts(needed, needed)} ({flag('worker_resources')})")
         if (room := self._room()) < len(setup.workers):
-            say(
-                f"warning: only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}"
-            )
+            log.warning(f"only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}")
         actor = ray.remote(Worker).options(
             num_cpus=needed["CPU"],
             num_gpus=needed.get("GPU", 0),
@@ -183,7 +182,7 @@ class RayPool:
                 if now > reminded + _PENDING_SECONDS and (pending := sorted(self._pending)):
                     reminded = now
                     why = "Ray has room, but is slow to start them" if self._room() else self._waiting()
-                    self._say(f"not started: worker {', '.join(map(str, pending))}. {why}")
+                    log.info(f"not started: worker {', '.join(map(str, pending))}. {why}")
 
 
 def _exit_without_ray() -> None:

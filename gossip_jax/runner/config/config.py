@@ -23,7 +23,6 @@ from gossip_jax.runner.config.groups import (
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.tasks import custom
-from gossip_jax.runner.util.spelling import flag
 
 
 @dataclasses.dataclass(frozen=True, init=False)
@@ -69,7 +68,8 @@ class Config:
             given = settings.get(group) or kind()
             changed = dataclasses.replace(given, **changes[group]) if changes[group] else given
             object.__setattr__(self, group, changed)
-        object.__setattr__(self, "_named", frozenset(settings.keys() & FIELDS.keys()))
+        named = (name for name in settings.keys() & FIELDS.keys() if settings[name] is not None)
+        object.__setattr__(self, "_named", frozenset(named))
 
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, _GROUP_OF[name]), name)
@@ -79,7 +79,7 @@ class Config:
         if settings.get("protocol", self["protocol"]) != self["protocol"]:
             settings.setdefault("protocol_info", None)
         copy = dataclasses.replace(self, **settings)
-        vars(copy)["_named"] |= vars(self)["_named"]
+        vars(copy)["_named"] |= self.named - settings.keys()
         return copy
 
     def given(self) -> dict[str, Any]:
@@ -88,18 +88,20 @@ class Config:
         return self.select(name for name in FIELDS if name in named or self[name] != DEFAULTS[name])
 
     @property
-    def named(self) -> set[str]:
+    def named(self) -> frozenset[str]:
         """The settings that were given a value by name, and not by `resolve`."""
-        return {name for name in vars(self)["_named"] if self[name] is not None}
+        return vars(self)["_named"]
 
     def as_typed(self, arguments: Iterable[str]) -> Self:
-        """Returns a copy in which the protocols' options count as named if a command line has them.
+        """Returns a copy in which exactly the flags of a command line count as named.
 
         A parser fills in the others, and `--no-nesterov` would look like no flag at all.
         """
-        flags = {one.partition("=")[0].replace("_", "-").replace("--no-", "--") for one in arguments}
-        options, copy = vars(self.options).keys(), self.replace()
-        vars(copy)["_named"] = (self.named - options) | {one for one in options if flag(one) in flags}
+        flags = (one.partition("=")[0].replace("-", "_") for one in arguments if one.startswith("--"))
+        copy = self.replace()
+        vars(copy)["_named"] = frozenset(one[2:].removeprefix("no_") for one in flags).intersection(
+            FIELDS
+        )
         return copy
 
     def select(self, names: Iterable[str]) -> dict[str, Any]:

@@ -10,8 +10,8 @@ from gossip_jax.runner.config.config import GROUPS, Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
 from gossip_jax.runner.tasks.custom import TaskInfo
-from gossip_jax.runner.tasks.loading import in_child
 from gossip_jax.runner.tasks.metric import with_directions
+from gossip_jax.runner.util import children
 from gossip_jax.runner.util.spelling import flag
 
 _MAX_DEFAULT_EVAL_EVERY = 500
@@ -30,17 +30,17 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
     """
     validation.check_ranges(given)
     config = Resolved(**{group: getattr(given, group) for group in GROUPS})
-    vars(config)["_named"] = vars(given)["_named"]
+    vars(config)["_named"] = given.named
     for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
         is_own = config["task"] is not None if name == "task" else own.is_own(config[name])
         if is_own and config[f"{name}_info"] is None:
-            ask = functools.partial(describe, config)
-            info = ask() if may_use_jax else in_child(ask, flag(name, config[name]))
+            ask, what = functools.partial(describe, config), f"the import of {flag(name, config[name])}"
+            info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
             config = config.replace(**{f"{name}_info": info})
     config = _filled(config)
     validation.check_ranges(config)  # a task's own defaults
     validation.check_compatible(config)
-    vars(config)["_named"] = vars(given)["_named"]
+    vars(config)["_named"] = given.named
     return config
 
 

@@ -1,8 +1,8 @@
 """What all Python calls that train have in common: the process belongs to their caller."""
 
 import contextlib
+import functools
 import gc
-import sys
 import traceback
 import warnings
 from collections.abc import Iterator
@@ -16,11 +16,10 @@ from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.run.console.cell import Cell
 from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.sources import is_library
-from gossip_jax.runner.util import memory, progress, xla
-from gossip_jax.runner.util.cli import require_devices
+from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util.messages import WARNING, log, print_line, progress, redirected
 
 _CELL_WIDTH = 100  # characters
-_WARNING = "warning: "
 
 
 class _Console(Console):
@@ -34,8 +33,8 @@ class _Console(Console):
     def print(self, *objects: Any, **options: Any) -> None:
         reworded = [python_terms.reworded(one) if isinstance(one, str) else one for one in objects]
         for one in reworded if self.quiet else ():
-            if isinstance(one, str) and one.startswith(_WARNING):
-                warnings.warn(one.removeprefix(_WARNING), stacklevel=2)
+            if isinstance(one, str) and one.startswith(WARNING):
+                warnings.warn(one.removeprefix(WARNING), stacklevel=2)
         super().print(*reworded, **options)
 
 
@@ -48,14 +47,9 @@ def call(quiet: bool) -> Iterator[Console]:
         with python_terms.in_errors(), contextlib.ExitStack() as held:
             cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
             console = _Console(quiet, cell)
-
-            def note(text: str) -> None:
-                if cell is not None:
-                    console.print(text, soft_wrap=True)
-                elif not quiet or text.startswith(_WARNING):  # as when a file is set aside
-                    print(python_terms.reworded(text), file=sys.stderr, flush=True)
-
-            held.enter_context(progress.redirected(note))
+            held.enter_context(redirected(log, console))
+            stderr = functools.partial(print_line, stream="stderr")
+            held.enter_context(redirected(progress, console if quiet or cell else stderr))
             held.enter_context(jax.set_mesh(None))  # a run has a mesh of its own
             yield console
     except BaseException as error:
@@ -72,11 +66,6 @@ def free_memory() -> None:
     xla.forget_programs()
     gc.collect()  # programs are in reference cycles, and the collector does not know their size
     memory.trim()
-
-
-def start_devices(console: Console) -> None:
-    """Has JAX create its devices, unless it has. Raises ValueError if there are none."""
-    require_devices(lambda text: console.print(text, soft_wrap=True))
 
 
 def _clear_frames(raised: BaseException) -> None:

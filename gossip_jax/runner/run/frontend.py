@@ -5,7 +5,7 @@ import functools
 import json
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -15,61 +15,104 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from gossip_jax.runner.config import Config, Resolved, resolve
-from gossip_jax.runner.config.groups import AsynchronousConfig
 from gossip_jax.runner.config.validation import check_ranges, require_effect
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.run.console import advice, estimates
 from gossip_jax.runner.run.console.display import EpochProgress, format_rate, result_grid
-from gossip_jax.runner.run.run import OnPhase, Run
+from gossip_jax.runner.run.run import Callback, EpochSource, OnPhase, Run
 from gossip_jax.runner.storage import changes, export, logs
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
-from gossip_jax.runner.tasks.loading import in_child
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import arguments, evaluation, layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.profiling import profile
-from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup, set_up
-from gossip_jax.runner.trainer.state import Epoch
-from gossip_jax.runner.util import cache, strict_json
+from gossip_jax.runner.util import cache, children, strict_json
 from gossip_jax.runner.util.cli import DoesNotFitError, make_cpu_devices, new_path
 from gossip_jax.runner.util.files import lock_directory, make_directory
 from gossip_jax.runner.util.grids import UNKNOWN, percent
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
-from gossip_jax.runner.util.streams import Say
 
-Callback = Callable[[EpochMetrics], object]
+CountWorkers = Callable[[Config], tuple[int, ...]]
+"""Returns the workers that `--workers auto` gives to each process, by its devices."""
 
 MIN_WORKERS = 2
 """Of `--workers auto`. A single one would have nobody to communicate with."""
 
 
-def configure(given: Config, console: Console, may_use_jax: bool = True) -> Resolved:
-    """Validates the settings, warns of those without effect, turns on the cache, and finds the run."""
+def configure(given: Config, count_workers: CountWorkers, may_use_jax: bool = True) -> Resolved:
+    """Returns the settings with which a run trains. Nothing changes them afterwards.
+
+    It counts the workers, merges the settings of a run that continues, creates the CPU devices that
+    they need, resolves them, warns of those without effect, and turns on the cache.
+
+    Args:
+      given: what the user said.
+      count_workers: called for `--workers auto`.
+      may_use_jax: False in a supervisor, whose children create the devices.
+
+    Raises:
+      ValueError: the settings are invalid, or do not fit the run that they continue.
+      OSError: that run cannot be read or copied.
+    """
+    given = with_workers(given, count_workers)
+    if (path := given.output.resume) is not None:
+        stored = resume.stored_config(path)
+        given = resume.checked(stored, stored.replace(**given.given()))
+    if may_use_jax:
+        make_devices(given)
     config = resolve(given, may_use_jax)
-    if config.output.resume is None:
+    if path is None:
         require_effect(config)
         if unused := ", ".join(map(flag, config.without_effect(given))):
-            console.print(f"warning: without an effect in this run: {unused}", soft_wrap=True)
+            log.warning(f"without an effect in this run: {unused}")
         for warning in config.not_passed(given.given()):
-            console.print(f"warning: {warning}", soft_wrap=True)
+            log.warning(warning)
     logs.require_installed(config.output.log)
     if config.output.cache:
         cache.use()
     return resume.located(config, given)
 
 
+def with_workers(given: Config, count_workers: CountWorkers) -> Config:
+    """Replaces `--workers auto` by a number, and rounds a new run's default batch size up to suit."""
+    if given["workers"] != "auto":
+        return given
+    settings, size = auto_workers(given, count_workers), given.training.batch_size
+    is_default = "batch_size" not in given.given() and given.output.resume is None
+    if is_default and (missing := -size % (workers := settings["workers"])):
+        settings["batch_size"] = size + missing
+        log.info(f"with {workers} workers, {flag('batch_size')} is rounded up to {size + missing}")
+    return given.replace(**settings)
+
+
+def auto_workers(given: Config, count_workers: CountWorkers) -> dict[str, Any]:
+    """Returns the settings that `--workers auto` stands for. A run that continues keeps its number."""
+    if path := resume.stored_run(given.output):
+        return resume.stored_config(path).select(["workers"])
+    if given.asynchrony.ray:
+        raise ValueError(
+            f"{flag('workers', 'auto')} cannot count the devices of a {flag('ray')} cluster: give a "
+            "number"
+        )
+    if counts := given.training.workers_per_process:
+        return {"workers": max(sum(counts), 1)}
+    counts = count_workers(given)
+    return {"workers": sum(counts)} | ({"workers_per_process": counts} if len({*counts}) > 1 else {})
+
+
 def make_devices(config: Config) -> None:
     """On CPU, creates the devices of a single process if the settings need them.
 
-    Call it before `configure`, which imports a user's task: its code may use JAX, which fixes the
+    Call it before `resolve`, which imports a user's task: its code may use JAX, which fixes the
     number of devices.
     """
     check_ranges(config)
@@ -83,29 +126,11 @@ def make_devices(config: Config) -> None:
         make_cpu_devices(settings.workers)
 
 
-def require_countable(asynchrony: AsynchronousConfig) -> None:
-    """Raises ValueError if `--workers auto` has no meaning."""
-    if asynchrony.ray:
-        raise ValueError(
-            f"{flag('workers', 'auto')} cannot count the devices of a {flag('ray')} cluster: give a "
-            "number"
-        )
-
-
 def workers_for(platform: str | None, num_devices: int, devices_per_worker: int) -> int:
     """Returns the number that `--workers auto` stands for in a single process."""
     # Sharded workers cannot share devices, and only those of a CPU can be created.
     fewest = MIN_WORKERS if devices_per_worker == 1 or platform == "cpu" else 1
     return max(num_devices // devices_per_worker, fewest)
-
-
-def with_workers(config: Config, workers: int, rounds_batch: bool, say: Say) -> Config:
-    """Returns the settings with that number of workers, and perhaps a batch size that they divide."""
-    size = config.training.batch_size
-    if rounds_batch and size % workers:
-        size += -size % workers
-        say(f"with {workers} workers, {flag('batch_size')} is rounded up to {size}")
-    return config.replace(workers=workers, batch_size=size)
 
 
 def directory_of(config: Resolved) -> Path:
@@ -142,7 +167,7 @@ def prepare(
         make_directory(config.output.profile, flag("profile"))
     if config.output.export is not None:
         export.require_free(config)
-    console.print(f"reading {config.task.name}", soft_wrap=True)
+    log.info(f"reading {config.task.name}")
     dataset = config.load()
     on_phase("compiling")
     setup = set_up(config, dataset, group=group)
@@ -152,27 +177,27 @@ def prepare(
     if directory.writes and not group.is_first:
         console.quiet = False
     if config.asynchrony.ray is None:
-        console.print(layout.describe(setup.program.placement, group), soft_wrap=True)
+        log.info(layout.describe(setup.program.placement, group))
     for line in arguments.describe(setup.config):
-        console.print(line, soft_wrap=True)
+        log.info(line)
     for warning in (*(arguments.warnings(setup.config) if is_new else ()), *advice.warnings(setup)):
-        console.print(f"warning: {warning}", soft_wrap=True)
+        log.warning(warning)
     # The previous first process may be about to exit, or hang for good.
     if directory.writes and not held.enter_context(lock_directory(out, patience=group.lock_timeout)):
-        console.print(f"warning: a process that was lost still holds {out}", soft_wrap=True)
+        log.warning(f"a process that was lost still holds {out}")
     if is_new:
         directory.make()
-    return begin(setup, directory, console, flags)
+    return Run.open(setup, directory, flags)
 
 
-def write_profile(setup: Setup, console: Console) -> None:
+def _write_profile(setup: Setup) -> None:
     """Writes the trace of `--profile`, if it was asked for, at the first start of the trainer."""
     if setup.config.output.profile is None or setup.group.has_restarted:
         return
     if setup.are_all_there:
         profile(setup, setup.config.output.profile)
     else:
-        console.print(f"there is no {flag('profile')}, since processes are missing")
+        log.info(f"there is no {flag('profile')}, since processes are missing")
 
 
 def require_same_data(setup: Setup) -> None:
@@ -187,11 +212,6 @@ def require_same_data(setup: Setup) -> None:
         )
 
 
-def begin(setup: Setup, directory: RunDirectory, console: Console, flags: str = "") -> Run:
-    """`Run.open`, printing to a console."""
-    return Run.open(setup, directory, lambda text: console.print(text, soft_wrap=True), flags)
-
-
 def train(
     run: Run,
     console: Console,
@@ -199,10 +219,11 @@ def train(
     on_phase: OnPhase = lambda phase: None,
     flags: str = "",
     callback: Callback | None = None,
+    source: EpochSource | None = None,
 ) -> Record:
-    """Trains to the end, showing progress. `flags` end each command that is suggested for resuming.
+    """`Run.train` for a run with a directory: it adds the estimates, the notes, and how to resume.
 
-    A `callback` can end the training early; it is for a single process.
+    `flags` end each command that is suggested for resuming.
 
     Raises:
       Interrupted: a signal arrived; the run has been saved.
@@ -212,56 +233,46 @@ def train(
     assert run.directory is not None
     setup, config, out = run.setup, run.setup.config, run.directory.path
     hint = resume.hint(out, config, flags)
-    write_profile(setup, console)
+    _write_profile(setup)
     is_estimate_due = estimates.are_useful(setup)
-
-    def say(text: str) -> None:
-        console.print(text, soft_wrap=True)
-
-    def on_epoch(after: Sequence[Epoch]) -> bool:
-        log(after)
-        answer = callback(after[0].metrics) if callback and after[0].metrics else None
-        is_array = isinstance(answer, np.generic | np.ndarray | jax.Array)
-        return answer.dtype == bool and bool(answer) if is_array else answer is True
 
     def enter(phase: str) -> None:
         nonlocal is_estimate_due
         if is_estimate_due and phase == "training":  # the program has just been compiled
             is_estimate_due = False
-            say(estimates.describe(setup))
+            log.info(estimates.describe(setup))
         on_phase(phase)
 
-    with logs.make_log(config.output.log, run.journals[0], run.progress[0], out, say) as log:
-        shown = EpochProgress(console, config.spec.name, setup, run.step)
-        try:
-            records = run.train(shown, interrupts, enter, on_epoch, may_end=callback is not None)
-        except Diverged as diverged:
-            can_isolate = config.spec.tolerates_dropout and config.faults.on_nan == "stop"
-            can_isolate &= not config.asynchrony.asynchronous
-            remedy = resume.hint(out, config, flags, on_nan="isolate" if can_isolate else "continue")
-            raise Diverged(f"{diverged}; {remedy}") from None
-        except DoesNotFitError:
-            if config.output.resume is None and not run.step:  # the advised command needs its --out
-                run.directory.clear()
-            raise
-        except OSError as error:
-            raise OSError(f"{error}; {hint}") from error
-        if not records:
-            raise Interrupted(run.signal, hint)
-        (record,) = records
-        log.end(record.result)
+    shown = EpochProgress(console, config.spec.name, setup, run.step)
+    try:
+        records = run.train(shown, interrupts, enter, callback=callback, source=source)
+    except Diverged as diverged:
+        can_isolate = config.spec.tolerates_dropout and config.faults.on_nan == "stop"
+        can_isolate &= not config.asynchrony.asynchronous
+        remedy = resume.hint(out, config, flags, on_nan="isolate" if can_isolate else "continue")
+        raise Diverged(f"{diverged}; {remedy}") from None
+    except DoesNotFitError:
+        if config.output.resume is None and not run.step:  # the advised command needs its --out
+            run.directory.clear()
+        raise
+    except OSError as error:
+        raise OSError(f"{error}; {hint}") from error
+    if not records:
+        raise Interrupted(run.signal, hint)
     (progress,) = run.progress
     for worker, step in progress.isolated.items():
-        say(f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}")
+        log.info(
+            f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}"
+        )
     shares = progress.shares  # those that never changed were described at the start
     if shares and len(shares.history) > 1 and (cost := advice.unequal_data(setup, shares, run.step)):
-        say(f"warning: {cost}")
+        log.warning(cost)
     if setup.has_own_data:
-        say("each worker is scored on its own process's data, and the mean replica on that of all")
+        log.info("each worker is scored on its own process's data, and the mean replica on that of all")
     if (text := evaluation.sample(setup, progress)) is not None:
-        say(f"the mean replica writes:\n{as_text(text)}")
+        log.info(f"the mean replica writes:\n{as_text(text)}")
     setup.group.barrier("the result")  # until then, a signal ends no process
-    return record
+    return records[0]
 
 
 def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Record | None:
@@ -275,10 +286,10 @@ def finished(config: Resolved, console: Console, may_use_jax: bool = True) -> Re
         return None
     directory = RunDirectory(directory_of(config))
     compare = functools.partial(_compare_finished, config, directory)
-    if found := compare() if may_use_jax else in_child(compare, "the run's code"):  # a supervisor
-        console.print(f"warning: {found}; the stored result is used", soft_wrap=True)
+    if found := compare() if may_use_jax else children.ask(compare, "the run's code", on_cpu=True):
+        log.warning(f"{found}; the stored result is used")
     record = directory.read_result()
-    console.print(f"the run in {directory.path} has finished already", soft_wrap=True)
+    log.info(f"the run in {directory.path} has finished already")
     show_result(config, record, directory.path, console)
     return record
 
@@ -307,29 +318,24 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
     result = record.result
     grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
     console.print(grid.rich(console.width))
-    _show_improvement(config.task.metric, result.scores, console)
+    _show_improvement(config.task.metric, result.scores)
     if (needed := result.bytes_needed_per_worker) is not None and needed < result.bytes_sent_per_worker:
-        console.print(
+        log.info(
             f"of those bytes, the protocol's contacts need {decimal(round(needed))}, "
-            f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's",
-            soft_wrap=True,
+            f"{percent(result.needed_share_of_all_reduce_bytes or 0)} of All-reduce's"
         )
     if (other := result.other_bytes_sent_per_worker) is not None:
         sizes = result.bytes_sent_per_worker, other, result.bytes_sent_per_worker + other
         protocol, beside, total = (decimal(round(size)) if size >= 0 else UNKNOWN for size in sizes)
-        console.print(
-            f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all",
-            soft_wrap=True,
+        log.info(
+            f"sent by each worker: {protocol} by the protocol and {beside} beside it, {total} in all"
         )
     if not math.isfinite(result.consensus_distance):
-        console.print("training diverged: a replica holds NaN or infinity")
-    console.print(
-        f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}",
-        soft_wrap=True,
-    )
+        log.info("training diverged: a replica holds NaN or infinity")
+    log.info(f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}")
 
 
-def _show_improvement(metric: Metric, scores: dict[str, Any], console: Console) -> None:
+def _show_improvement(metric: Metric, scores: dict[str, Any]) -> None:
     """Compares the mean replica with the initial model, if that was evaluated."""
     if (before := scores.get(f"aggregate_initial_{metric.name}")) is None:
         return
@@ -339,4 +345,4 @@ def _show_improvement(metric: Metric, scores: dict[str, Any], console: Console) 
         with np.errstate(over="ignore"):
             lines.append(("perplexity", f"{np.exp(before):.2f}", f"{np.exp(after):.2f}"))
     for label, first, last in lines:
-        console.print(f"held-out {label}: {first} before, {last} after", soft_wrap=True)
+        log.info(f"held-out {label}: {first} before, {last} after")

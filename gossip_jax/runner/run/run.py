@@ -1,15 +1,16 @@
-"""`Run`: the life of a run, for the workers of this process."""
+"""`Run`: the one driver of training, for the command, `runner.train` and the rows of a table."""
 
 import contextlib
 import functools
 from collections.abc import Callable, Generator, Iterator, Sequence
+from pathlib import Path
 
 import jax
+import numpy as np
 
-from gossip_jax.runner.asynchronous import driver
 from gossip_jax.runner.run import resume
 from gossip_jax.runner.run.console.display import EpochProgress
-from gossip_jax.runner.storage import parts
+from gossip_jax.runner.storage import logs, parts
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
@@ -20,17 +21,25 @@ from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.loop import Hooks
+from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import require_renames
 from gossip_jax.runner.util.interrupts import Interrupts, Stopped
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
-from gossip_jax.runner.util.streams import Say
 
 OnPhase = Callable[[str], object]
 """Called with the name of each phase: "compiling", "training", "scoring", "saving"."""
+
+Callback = Callable[[EpochMetrics], object]
+
+EpochSource = Callable[
+    [Journal, Progress, Path, Callable[[int], bool], OnPhase], Generator[list[Epoch], None, None]
+]
+"""Trains in place of `loop.epochs`, as `asynchronous.driver.epochs` does."""
 
 
 class Run:
@@ -48,26 +57,25 @@ class Run:
         self,
         journals: Sequence[Journal],
         progress: Sequence[Progress],
-        say: Say,
         directory: RunDirectory | None = None,
     ):
-        """Use `open` or `of_seeds`. `say` prints a line."""
+        """Use `open` or `of_seeds`."""
         self.journals, self.progress = [*journals], [*progress]
-        self.directory, self._say = directory, say
+        self.directory = directory
         # No method of this object: in a cycle, the states would outlive the run.
         on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
         self._saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
 
     @classmethod
-    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints], say: Say) -> "Run":
+    def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> "Run":
         """Starts or resumes a table's runs that differ only in their seed. Raises like `open`."""
         journals = [Journal(*pair) for pair in zip(setups, checkpoints, strict=True)]
-        progress = restore.latest(journals, say)
+        progress = restore.latest(journals)
         _require_usable_disk(journals[0])
-        return cls(journals, progress, say)
+        return cls(journals, progress)
 
     @classmethod
-    def open(cls, setup: Setup, directory: RunDirectory, say: Say, flags: str = "") -> "Run":
+    def open(cls, setup: Setup, directory: RunDirectory, flags: str = "") -> "Run":
         """Starts, resumes or rejoins the run in a directory. `flags` end each suggested command.
 
         Raises:
@@ -84,7 +92,7 @@ class Run:
                 else resume.hint(directory.path, config, flags, abandon=marks)
             )
 
-        progress, left_behind, has_snapshot = restore.one_run(journal, say, directory.read_name(), hint)
+        progress, left_behind, has_snapshot = restore.one_run(journal, directory.read_name(), hint)
         if progress.position > Position(config.training.epochs):
             raise ValueError(
                 f"the run in {directory.path} has reached {progress.position}: {flag('epochs')} must "
@@ -93,10 +101,10 @@ class Run:
         if not (is_new or progress.position or group.has_snapshots):
             if not config.output.abandon:
                 directory.require_checkpoints()
-            say("there is no checkpoint to resume from: the run begins again at epoch 0")
+            log.info("there is no checkpoint to resume from: the run begins again at epoch 0")
         _require_usable_disk(journal)
         if left_behind and directory.writes:  # the next saves could replace or delete them
-            say(f"warning: {directory.set_aside(left_behind)}")
+            log.warning(directory.set_aside(left_behind))
             directory.rewrite(journal)
         memory.trim()  # of what was read, to make room for the snapshot
         # Before any file exists, which a restarted trainer would take for another run's.
@@ -106,7 +114,7 @@ class Run:
             directory.rewrite(journal)
             if setup.label_counts is not None and config.data.shards != "iid":
                 directory.draw_shards(setup.label_counts)
-        return cls([journal], [progress], say, directory)
+        return cls([journal], [progress], directory)
 
     @property
     def setup(self) -> Setup:
@@ -133,19 +141,22 @@ class Run:
         shown: EpochProgress,
         interrupts: Interrupts | None = None,
         on_phase: OnPhase = lambda phase: None,
-        on_epoch: Callable[[Sequence[Epoch]], bool | None] = lambda after: None,
-        may_end: bool = False,
         should_stop: Callable[[], bool] = lambda: False,
+        callback: Callback | None = None,
+        log_folders: Sequence[Path] = (),
+        source: EpochSource | None = None,
     ) -> list[Record]:
-        """Trains, validates and saves up to the last epoch, and tests the run.
+        """Trains, validates, logs and saves up to the last epoch, and tests the run.
 
         Args:
           shown: shows the progress.
           interrupts: after a signal to any process, the run is saved and stops within a few steps.
           on_phase: called with each phase.
-          on_epoch: called with all seeds after each epoch. It ends the run by returning True.
-          may_end: whether `on_epoch` may do that, so that each epoch needs all states.
           should_stop: polled from any thread. True has the effect of a signal.
+          callback: gets each validation, and ends the run by returning True. It is for one seed in a
+            single process.
+          log_folders: where `--log` writes, for each seed. Default: the run's directory, if it has one.
+          source: trains the epochs. Default: the synchronous loop.
 
         Returns:
           The record of each seed, or an empty list if the run has stopped for either.
@@ -160,11 +171,18 @@ class Run:
             shown.enter(phase)
 
         self._saver.interrupts, self._saver.should_stop = interrupts, should_stop
-        hooks = Hooks(enter, shown.step, self._saver.wish, self._say)
-        with self._saved_after_errors(), shown:
+        hooks, config = Hooks(enter, shown.step, self._saver.wish), self.setup.config
+        folders = log_folders or ([self.directory.path] if self.directory else [])
+        with contextlib.ExitStack() as held:
+            writers = [
+                held.enter_context(logs.make_log(config.output.log, *of_seed))
+                for of_seed in zip(self.journals, self.progress, folders, strict=False)
+            ]
+            held.enter_context(self._saved_after_errors())
+            held.enter_context(shown)
             with (
-                contextlib.closing(self._epochs(hooks, may_end)) as epochs,
-                snapshots.saved_if_stuck(self.journals[0], interrupts, self._say) as writing,
+                contextlib.closing(self._epochs(hooks, source, callback is not None)) as epochs,
+                snapshots.saved_if_stuck(self.journals[0], interrupts) as writing,
             ):
                 for after in epochs:
                     enter("saving")
@@ -172,17 +190,22 @@ class Run:
                     with writing:
                         self._record(after)
                         self._saver(self.progress)
-                    if is_epoch := not self.progress[0].offset:
+                    if not self.progress[0].offset:
                         shown.update(after)
+                    for seed, writer in enumerate(writers):
+                        writer([after[seed]])
                     if after[0].metrics is not None and len(self.journals[0].metrics) == 1:
                         for warning in evaluation.batching_warnings(self.setup, self.progress[0]):
-                            self._say(f"warning: {warning}")
-                    if (is_epoch and on_epoch(after)) or self._saver.is_stopped:
+                            log.warning(warning)
+                    if _ends_run(callback, after[0].metrics) or self._saver.is_stopped:
                         break
-                    if self.epoch < self.setup.config.training.epochs:  # steps need the mean's memory
+                    if self.epoch < config.training.epochs:  # steps need the mean's memory
                         self.progress = [one._replace(mean=None) for one in self.progress]
                         after.clear()
-            return [] if self._saver.is_stopped else self._finish(enter)
+            records = [] if self._saver.is_stopped else self._finish(enter)
+            for writer, record in zip(writers, records, strict=False):
+                writer.end(record.result)
+        return records
 
     @contextlib.contextmanager
     def _saved_after_errors(self) -> Iterator[None]:
@@ -219,19 +242,20 @@ class Run:
             if metrics is not None and self.directory is not None:
                 self.directory.append_metrics(metrics)
 
-    def _epochs(self, hooks: Hooks, may_end: bool) -> Generator[list[Epoch], None, None]:
+    def _epochs(
+        self, hooks: Hooks, source: EpochSource | None, may_end: bool
+    ) -> Generator[list[Epoch], None, None]:
+        """If a callback `may_end` the run, each epoch needs all states."""
+
+        def is_saved(epoch: int) -> bool:
+            return may_end or self._saver.is_due(Position(epoch))
+
         if self.setup.config.asynchrony.asynchronous:
+            assert source is not None
             assert self.directory is not None
-            journal, progress, out = self.journals[0], self.progress[0], self.directory.path
-            return driver.epochs(
-                journal,
-                progress,
-                out,
-                lambda epoch: may_end or self._saver.is_due(Position(epoch)),
-                self._say,
-                hooks.on_phase,
-            )
-        setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals, self._say)
+            (journal,), (progress,) = self.journals, self.progress
+            return source(journal, progress, self.directory.path, is_saved, hooks.on_phase)
+        setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals)
         return loop.epochs(setups, self.progress, recover, hooks)
 
     def _finish(self, on_phase: OnPhase) -> list[Record]:
@@ -274,6 +298,13 @@ class Run:
         best = journal.ranking.best(journal.checkpoints.epochs())
         for epoch in (self.epoch, None if best == self.epoch else best):
             parts.collect_replicas(self.setup, journal.checkpoints, epoch)
+
+
+def _ends_run(callback: Callback | None, metrics: EpochMetrics | None) -> bool:
+    """Calls the callback after a validation. Only True counts, also NumPy's or JAX's."""
+    answer = callback(metrics) if callback and metrics else None
+    is_array = isinstance(answer, np.generic | np.ndarray | jax.Array)
+    return answer.dtype == bool and bool(answer) if is_array else answer is True
 
 
 def _require_usable_disk(journal: Journal) -> None:

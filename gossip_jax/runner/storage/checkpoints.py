@@ -25,8 +25,9 @@ import numpy as np
 from gossip_jax.runner.storage import checkpoint_files, leaves
 from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT
 from gossip_jax.runner.storage.migrations.states import from_format_1, from_format_4
-from gossip_jax.runner.util import progress, strict_json
+from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import brief, copy_contents, past_stale_handles, reason, sync
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
 
@@ -387,7 +388,7 @@ class Checkpoints:
         except OSError:  # it is gone, or nothing is known of it
             return
         if foreign and (kept := self._set_aside(path.name, "set-aside")):
-            progress.warn(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
+            progress.warning(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
         elif renamed := self._set_aside(path.name, "old.unfinished"):
             shutil.rmtree(renamed, ignore_errors=True)
 

@@ -15,6 +15,7 @@ from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 Write = Callable[[int, dict[str, float]], object]
@@ -24,11 +25,10 @@ _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"
 
 
 class Log:
-    """Logs the metrics of a run. If logging fails, training continues.
+    """Logs the metrics of a run. If logging fails, it warns once, and training continues.
 
     Args:
       writer: opens the logger.
-      say: prints a warning, at the first failure only.
       step: the step at which the run starts or resumes.
       seconds: the training time until that step.
     """
@@ -36,11 +36,10 @@ class Log:
     def __init__(
         self,
         writer: contextlib.AbstractContextManager[Write],
-        say: Callable[[str], object],
         step: int,
         seconds: float,
     ):
-        self._writer, self._say, self._previous = writer, say, (step, seconds)
+        self._writer, self._previous = writer, (step, seconds)
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
         self._has_failed = False
@@ -77,7 +76,7 @@ class Log:
         except Exception as error:  # a logger may raise anything
             self._write = None
             if not self._has_failed:
-                self._say(f"warning: logging failed, and training continues without it: {error}")
+                log.warning(f"logging failed, and training continues without it: {error}")
             self._has_failed = True
 
 
@@ -125,7 +124,6 @@ def make_log(
     journal: Journal,
     progress: Progress,
     directory: Path,
-    say: Callable[[str], object],
 ) -> Log:
     """Returns the log of a run. Without a name, and in all but the first process, it does nothing.
 
@@ -134,7 +132,6 @@ def make_log(
       journal: the run.
       progress: the point at which the run starts or resumes.
       directory: the run's directory; the logger writes into a subfolder with its name.
-      say: prints a warning if logging fails.
     """
     step = journal.setup.steps_after(progress.epoch) + progress.offset
     if name is None or not journal.setup.group.is_first:
@@ -143,7 +140,7 @@ def make_log(
         writer = _tensorboard(directory / name, step)
     else:
         writer = _wandb(directory, journal.setup.config.settings(), journal.provenance[0])
-    return Log(writer, say, step, progress.seconds)
+    return Log(writer, step, progress.seconds)
 
 
 @contextlib.contextmanager

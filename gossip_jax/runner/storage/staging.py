@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import FrameType
 
-from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import lock_directory, make_directory, reason, sync, utf8_path
 from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 _PREFIX, _SUFFIX = ".export-", ".partial"
@@ -53,7 +53,9 @@ def _clear_leftovers(directory: Path, prefix: str) -> None:
             if is_unused and folder.name.startswith(prefix):
                 shutil.rmtree(folder)
             elif is_unused:
-                progress.warn(f"{folder} holds an unfinished export; delete it unless that is running")
+                progress.warning(
+                    f"{folder} holds an unfinished export; delete it unless that is running"
+                )
 
 
 @contextlib.contextmanager

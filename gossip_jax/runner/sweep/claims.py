@@ -24,8 +24,9 @@ import msgspec
 import psutil
 
 from gossip_jax.runner.sweep.table import digest
-from gossip_jax.runner.util import awake, progress
+from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.files import past_stale_handles, reason
+from gossip_jax.runner.util.messages import progress
 
 T = TypeVar("T")
 
@@ -105,7 +106,7 @@ class Claim:
             except OSError as error:
                 if not has_warned and awake.seconds() - self._beaten_at > _TIMEOUT / 2:
                     has_warned = True
-                    progress.warn(f"another process may take this one's work over: {reason(error)}")
+                    progress.warning(f"another process may take this one's work over: {reason(error)}")
 
     def _write(self, **changes: str | int) -> None:
         if self._is_own():

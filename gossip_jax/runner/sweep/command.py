@@ -22,7 +22,7 @@ from gossip_jax.runner.sweep.outlook import RESUME_HINT, Failed, Outlook
 from gossip_jax.runner.sweep.pool import Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
-from gossip_jax.runner.util.interrupts import CallersInterrupts, Interrupted, Interrupts
+from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
 from gossip_jax.runner.util.spelling import flag
 
 Options = TypeVar("Options", bound=SweepOptions)
@@ -68,7 +68,7 @@ def train(
                 "a time"
             )
             console.print(hint, soft_wrap=True)
-        with (CallersInterrupts if is_call else Interrupts)(console, RESUME_HINT) as interrupts:
+        with Interrupts(console, RESUME_HINT, is_call) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:
                 raise Interrupted(interrupts.received, RESUME_HINT)

@@ -13,7 +13,7 @@ from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.sweep.planned_run import distinct
 from gossip_jax.runner.sweep.sweep import Plan
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import progress, redirected
 from gossip_jax.runner.util.spelling import flag
 
 
@@ -35,7 +35,7 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
 
     def survey() -> tuple[Devices, Needs]:
         # The jobs print the same again.
-        with contextlib.redirect_stdout(io.StringIO()), progress.redirected(lambda text: None):
+        with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
             plan, devices = start(), Devices.of_jax()
             return devices, needs_of(options, plan, devices)
 

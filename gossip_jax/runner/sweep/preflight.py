@@ -18,6 +18,7 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.util.messages import log, redirected
 
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
 """Each dataset with the programs compiled for it, by `Resolved.source`."""
@@ -72,7 +73,8 @@ def _try_resuming(run: PlannedRun, results: Path, datasets: Datasets) -> None:
     """Raises ValueError or OSError if a run has checkpoints that it cannot use."""
     if (checkpoints := run.checkpoints(results)).positions():
         setup = set_up(run.config, *datasets[run.config.source])
-        restore.latest([Journal(setup, checkpoints)], lambda text: None)
+        with redirected(log, lambda text: None):  # the run itself warns
+            restore.latest([Journal(setup, checkpoints)])
 
 
 def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:

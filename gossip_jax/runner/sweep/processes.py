@@ -16,9 +16,10 @@ from typing import Any, TypeVar
 
 from gossip_jax.runner.sweep.events import Event, Failure, Note, Report, is_bad_input
 from gossip_jax.runner.sweep.outlook import Failed
-from gossip_jax.runner.util import children, progress
+from gossip_jax.runner.util import children
 from gossip_jax.runner.util.children import how_it_ended as how_it_ended
 from gossip_jax.runner.util.interrupts import exit_code, stop_signals
+from gossip_jax.runner.util.messages import log, progress, redirected
 from gossip_jax.runner.util.streams import flush_output
 
 T = TypeVar("T")
@@ -125,9 +126,12 @@ def _serve(work: Work, messages: Connection, output: Connection, parent: int) ->
                     urgent.update(messages.recv())
         os.kill(os.getpid(), signal.SIGTERM)
 
+    def note(text: str) -> None:
+        send(Note(text, is_common=True))
+
     threading.Thread(target=listen, daemon=True).start()
     try:
-        with progress.redirected(lambda text: send(Note(text, is_common=True))):
+        with redirected(log, note), redirected(progress, note):
             work(send, urgent)
     except Exception as error:
         send(_failure(error))

@@ -29,6 +29,7 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.setup import set_up
 from gossip_jax.runner.util.files import exists_on_server, require_writable
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.stopwatch import Stopwatch
 
@@ -237,7 +238,7 @@ class Sweep:
         backlog, results, runs = self._backlog, self._results, [*held]
         label, entries = backlog.label(runs), backlog.entries(runs)
 
-        def say(text: str) -> None:
+        def note(text: str) -> None:
             self._report(Note(f"{label}: {text}"))
 
         def show(status: Status) -> None:
@@ -245,12 +246,13 @@ class Sweep:
 
         checkpoints = [_ClaimedCheckpoints(run.checkpoints(results).path, held[run]) for run in runs]
         setups = [set_up(run.config, *backlog.datasets[run.config.source]) for run in runs]
-        for line in arguments.describe(setups[0].config):
-            say(line)
-        seeds, watch = Run.of_seeds(setups, checkpoints, say), Stopwatch("compiling")
-        shown = EpochProgress(self._console, label, seeds.setup, seeds.step, show)
-        if not (finished := seeds.train(shown, on_phase=watch.enter, should_stop=must_stop)):
-            return False
+        with redirected(log, note):
+            for line in arguments.describe(setups[0].config):
+                log.info(line)
+            seeds, watch = Run.of_seeds(setups, checkpoints), Stopwatch("compiling")
+            shown = EpochProgress(self._console, label, seeds.setup, seeds.step, show)
+            if not (finished := seeds.train(shown, on_phase=watch.enter, should_stop=must_stop)):
+                return False
         for run, record, saved in zip(runs, finished, checkpoints, strict=True):
             held[run].require_held()
             records.write(run.record_path(results), record)

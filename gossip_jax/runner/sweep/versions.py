@@ -8,7 +8,6 @@ import dataclasses
 import functools
 import os
 import re
-import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,8 +27,7 @@ from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, di
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.program import Programs
-from gossip_jax.runner.util import progress
-from gossip_jax.runner.util.cli import BrokenPipeSafeStream
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 _VERSIONED = re.compile(r"(.*)-([0-9a-f]{8})")
@@ -152,7 +150,7 @@ class Matcher:
         if (source := config.source) not in self.datasets:
             if source in self._absent:
                 return None
-            progress.note(f"reading {config.task.name}", BrokenPipeSafeStream(sys.stdout))
+            log.info(f"reading {config.task.name}")
             if (dataset := changes.load(config)) is None:
                 self._absent.add(source)
                 return None

@@ -8,23 +8,18 @@ import importlib
 import importlib.machinery
 import importlib.util
 import inspect
-import multiprocessing
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
-
-import jax
+from typing import Any
 
 from gossip_jax.runner.tasks.sources import Sources, is_library
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
-
-T = TypeVar("T")
 
 _imported: dict[tuple[str, Path], tuple[ModuleType, Sources | None]] = {}  # by location and directory
 
@@ -141,37 +136,6 @@ def _forget(sources: Sources) -> None:
     for file in files:  # bytecode misses an edit that keeps the size, within the same second
         with contextlib.suppress(OSError):
             Path(importlib.util.cache_from_source(file)).unlink()
-
-
-def in_child(function: Callable[[], T], what: str) -> T:
-    """Calls a function in a forked process, so that a user's code creates no JAX backend in this one.
-
-    Raises:
-      ValueError: the function did, or the code of `what` ended the process.
-    """
-    reader, writer = multiprocessing.Pipe(duplex=False)
-
-    def answer() -> None:
-        jax.config.update("jax_platforms", "cpu")  # other processes may hold the accelerators
-        try:
-            writer.send(function())
-        except ValueError as error:
-            writer.send(ValueError(str(error)))
-        except KeyboardInterrupt:  # the parent reports it
-            pass
-
-    child = multiprocessing.get_context("fork").Process(target=answer)
-    with writer:
-        child.start()
-    try:
-        with reader:
-            result = reader.recv()
-    except EOFError:
-        result = ValueError(f"{what} ended the process that imported it")
-    child.join()
-    if isinstance(result, ValueError):
-        raise result
-    return result
 
 
 @functools.cache

@@ -1,6 +1,6 @@
 """`--balance`: sets the workers' shares by their speeds, and says why processes wait."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import jax
 import numpy as np
@@ -10,6 +10,7 @@ from gossip_jax.runner.trainer.group import Polls, Timing
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Shares, full_share
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 _SECONDS_BEFORE_SHARES, _SECONDS_BEFORE_ADVICE = 0.25, 10.0  # for which speeds are measured
@@ -23,8 +24,8 @@ class Balancer:
       may_advise: whether it may still say why processes wait, for which exchanges must be timed.
     """
 
-    def __init__(self, setup: Setup, say: Callable[[str], object], is_replay: bool = False):
-        self._setup, self._say, self._is_replay = setup, say, is_replay
+    def __init__(self, setup: Setup, is_replay: bool = False):
+        self._setup, self._is_replay = setup, is_replay
         self.may_advise = setup.group.size > 1 and setup.config.spec.can_overlap and not is_replay
         self.may_advise &= setup.config.communication.participation == 1  # or some wait by design
 
@@ -41,7 +42,7 @@ class Balancer:
             # If the fastest workers are lost or isolated, the next take every step.
             wanted = np.minimum(wanted, wanted[active].max()).tolist()
             if wanted != shares.latest.tolist():
-                self._say(
+                log.info(
                     f"from step {step + 1}, the workers take these of every {max(wanted)} steps: "
                     f"{flag('shares')} {' '.join(map(str, wanted))}"
                 )
@@ -49,7 +50,7 @@ class Balancer:
         is_advice_due = self.may_advise and polls.seconds >= _SECONDS_BEFORE_ADVICE
         if is_advice_due and (advice := why_waiting(setup, polls.timings)):
             self.may_advise = False
-            self._say(advice)
+            log.info(advice)
         return None
 
 

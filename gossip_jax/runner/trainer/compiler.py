@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 _SHORT = Form(steps=64, size=2**20)
@@ -91,7 +92,6 @@ class Compiler:
       blocks: their inputs, which get the form that the steps need.
       evaluates: whether evaluations must fit in memory too.
       on_compile: called before a program is compiled.
-      say: prints a line.
     """
 
     def __init__(
@@ -100,10 +100,9 @@ class Compiler:
         blocks: Blocks,
         evaluates: bool,
         on_compile: Callable[[], object],
-        say: Callable[[str], object],
     ):
         self._setups, self._setup, self._program = setups, setups[0], setups[0].program
-        self._blocks, self._evaluates, self._on_compile, self._say = blocks, evaluates, on_compile, say
+        self._blocks, self._evaluates, self._on_compile = blocks, evaluates, on_compile
         self._is_first = True
 
     def __call__(
@@ -150,7 +149,7 @@ class Compiler:
                 "a launch"
             )
             reason = "its program does not fit in memory" if len(ways) > 1 else reason
-            self._say(f"warning: {flag('steps_per_launch', wanted)} has no effect, since {reason}")
+            log.warning(f"{flag('steps_per_launch', wanted)} has no effect, since {reason}")
 
     def _compiled(
         self, way: Way, arguments: Arguments, exchange: capacity.Exchange | None, has_fallback: bool

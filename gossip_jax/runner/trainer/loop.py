@@ -41,7 +41,6 @@ class Hooks(NamedTuple):
     on_step: Callable[[int, float], object] = lambda step, loss: None
     """Gets the steps done, and the recent mean loss of this process's workers."""
     wish: Callable[[], Wish] = lambda: Wish.NONE
-    say: Callable[[str], object] = lambda line: None
 
 
 NO_HOOKS = Hooks()
@@ -127,8 +126,8 @@ class Loop:
         self._setups, self._setup, self._hooks = setups, setups[0], hooks
         self.blocks, self._polls = Blocks(setups), Polls(self._setup.group, hooks.wish)
         on_compile = functools.partial(hooks.on_phase, "compiling")
-        compiler = Compiler(setups, self.blocks, evaluates, on_compile, hooks.say)
-        self._options = _Options(self._setup, compiler, self.blocks, self._polls, hooks.say, is_replay)
+        compiler = Compiler(setups, self.blocks, evaluates, on_compile)
+        self._options = _Options(self._setup, compiler, self.blocks, self._polls, is_replay)
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
         self._read_before = self._read_after = 0.0
@@ -245,11 +244,10 @@ class _Options:
         compiler: Compiler,
         blocks: Blocks,
         polls: Polls,
-        say: Callable[[str], object],
         is_replay: bool,
     ):
         self._setup, self._compiler, self._blocks, self._polls = setup, compiler, blocks, polls
-        self._balancer = balance.Balancer(setup, say, is_replay)
+        self._balancer = balance.Balancer(setup, is_replay)
 
     def steps(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
         """Returns the steps up to the next pause, their first carry, and the innermost steps."""

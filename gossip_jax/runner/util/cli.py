@@ -19,8 +19,8 @@ from tyro.constructors import PrimitiveConstructorSpec
 from gossip_jax.runner.util import plugins, xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
-from gossip_jax.runner.util.streams import Say
 
 IntOrAuto = Annotated[
     int,
@@ -110,7 +110,7 @@ def make_cpu_devices(number: int, exactly: bool = False) -> None:
             jax.config.update("jax_num_cpu_devices", max(number, earlier))
 
 
-def require_devices(say: Say = announce) -> None:
+def require_devices() -> None:
     """Creates JAX's devices, and warns if those are CPUs although an accelerator plugin is installed.
 
     Raises:
@@ -127,7 +127,7 @@ def require_devices(say: Say = announce) -> None:
     if platform == "gpu" and not jax.distributed.is_initialized():
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "=lo")  # it listens even for one process's GPUs
     if warning := next(_fallback_warnings(), None):
-        say(f"warning: {warning}")
+        log.warning(warning)
 
 
 @functools.cache  # once in a process

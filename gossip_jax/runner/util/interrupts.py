@@ -11,6 +11,8 @@ from types import FrameType, TracebackType
 
 from rich.console import Console
 
+from gossip_jax.runner.util.spelling import either
+
 _REPEAT_WINDOW = 5.0  # seconds in which schedulers, and `timeout`, send one SIGTERM several times
 
 SAVING = "saving and stopping; Ctrl-C stops at once"
@@ -92,87 +94,37 @@ class Interrupted(Stopped):
 class Interrupts:
     """A context in which stop signals are only recorded; the program polls `received`.
 
-    A second signal ends the process, so this is for commands.
+    It does nothing outside the main thread.
+
+    Args:
+      console: shows that the first signal has arrived.
+      resume_hint: ends the error message after a second signal.
+      is_call: whether the process belongs to a Python caller. A second signal then does not end it, but
+        raises KeyboardInterrupt as soon as the main thread runs Python code. After a single one, the
+        context ends by calling the caller's own handler, if any, and by raising KeyboardInterrupt.
     """
 
-    def __init__(self, console: Console, resume_hint: str):
-        """Creates the context.
-
-        Args:
-          console: shows that the first signal has arrived.
-          resume_hint: ends the error message if a second signal forces an exit.
-        """
-        self._console, self._resume_hint = console, resume_hint
-        self._request = StopRequest()
+    def __init__(self, console: Console, resume_hint: str, is_call: bool = False):
+        self._console, self._lost, self._is_call = console, f"{_LOST}; {resume_hint}", is_call
+        self._handled, self._watched, self._is_active = StopRequest(), StopRequest(), False
 
     @property
     def received(self) -> int | None:
-        """The number of the first signal, if one has arrived."""
-        return self._request.signal
+        """The number of the first signal, which the handler or the thread may see first."""
+        return self._watched.signal or self._handled.signal
 
     def __enter__(self) -> "Interrupts":
-        # A Python handler runs only when the compiled program returns, which may take long. So the
-        # handler does nothing, and a thread reads the signals from the wakeup socket at once.
+        if threading.current_thread() is not threading.main_thread():
+            return self
+        # A Python handler runs only when the compiled program returns, which may take long. So a
+        # thread also reads the signals, at once, from the wakeup socket.
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         self._old_wakeup = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         self._old_handlers = {number: signal.signal(number, self._handle) for number in stop_signals()}
         self._thread = threading.Thread(target=self._watch, daemon=True)
         self._thread.start()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        signal.set_wakeup_fd(self._old_wakeup)
-        for number, handler in self._old_handlers.items():
-            signal.signal(number, handler or signal.SIG_DFL)
-        self._writer.close()  # ends the thread
-        self._thread.join()
-        self._reader.close()
-
-    def _watch(self) -> None:
-        while arrived := self._reader.recv(1):
-            number, is_first = arrived[0], self._request.signal is None
-            if number not in self._old_handlers:
-                continue
-            if self._request.add(number):
-                self._stop_at_once(number)
-            elif is_first:
-                with contextlib.suppress(OSError, SystemExit):  # Ctrl-C also ends the reader of a pipe
-                    self._console.print(SAVING, soft_wrap=True)
-
-    def _handle(self, number: int, frame: FrameType | None) -> None:
-        pass
-
-    def _stop_at_once(self, number: int) -> None:
-        try:
-            self._console.show_cursor(True)
-            print(f"error: {_LOST}; {self._resume_hint}", file=sys.stderr, flush=True)
-        finally:  # the main thread may be waiting for the compiled program
-            os._exit(128 + number)
-
-
-class CallersInterrupts(Interrupts):
-    """Like `Interrupts`, for a Python call. It does nothing outside the main thread.
-
-    A second signal raises KeyboardInterrupt as soon as the main thread runs Python code. After a single
-    one, the context ends by calling the caller's own handler, if any, and by raising KeyboardInterrupt.
-    """
-
-    def __init__(self, console: Console, resume_hint: str):
-        super().__init__(console, resume_hint)
-        self._handled, self._is_active = StopRequest(), False  # the thread counts signals separately
-
-    @property
-    def received(self) -> int | None:
-        """The number of the first signal, which the handler or the thread may see first."""
-        return self._handled.signal or self._request.signal
-
-    def __enter__(self) -> "CallersInterrupts":
-        if threading.current_thread() is threading.main_thread():
-            super().__enter__()
-            self._is_active = True
+        self._is_active = True
         return self
 
     def __exit__(
@@ -181,8 +133,13 @@ class CallersInterrupts(Interrupts):
         if not self._is_active:
             return
         self._is_active = False  # the handler must not interrupt its own removal
-        super().__exit__(kind, error, trace)
-        if (number := self.received) is None:
+        signal.set_wakeup_fd(self._old_wakeup)
+        for number, handler in self._old_handlers.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+        self._writer.close()  # ends the thread
+        self._thread.join()
+        self._reader.close()
+        if not self._is_call or (number := self.received) is None:
             return
         if callable(own := self._old_handlers[signal.Signals(number)]):
             with contextlib.suppress(KeyboardInterrupt):
@@ -191,8 +148,24 @@ class CallersInterrupts(Interrupts):
             raise KeyboardInterrupt(str(error or "interrupted after the last step")) from None
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self._handled.add(number) and self._is_active:
-            raise KeyboardInterrupt(f"{_LOST}; {self._resume_hint}")
+        if self._is_call and self._handled.add(number) and self._is_active:
+            raise KeyboardInterrupt(self._lost)
 
-    def _stop_at_once(self, number: int) -> None:
-        pass
+    def _watch(self) -> None:
+        while arrived := self._reader.recv(1):
+            number, is_first = arrived[0], self._watched.signal is None
+            if number not in self._old_handlers:
+                continue
+            if self._watched.add(number) and not self._is_call:
+                self._exit_at_once(number)
+            elif is_first:
+                line = either(SAVING, "saving and stopping; another interrupt stops at once")
+                with contextlib.suppress(OSError, SystemExit):  # Ctrl-C also ends the reader of a pipe
+                    self._console.print(line, soft_wrap=True)
+
+    def _exit_at_once(self, number: int) -> None:
+        try:
+            self._console.show_cursor(True)
+            print(f"error: {self._lost}", file=sys.stderr, flush=True)
+        finally:  # the main thread may be waiting for the compiled program
+            os._exit(128 + number)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote
 
-from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import reason, write_atomically
+from gossip_jax.runner.util.messages import progress
 
 _COMMENTS = {
     ".md": b"\n<!-- %s -->\n",
@@ -94,7 +94,7 @@ def set_aside(
             if not isinstance(error, FileNotFoundError):  # else another process has just moved it
                 raise OSError(f"{path} {why}, and cannot be set aside: {reason(error)}") from error
         else:
-            progress.warn(f"{path} {why}, so it was kept as {new.name}")
+            progress.warning(f"{path} {why}, so it was kept as {new.name}")
         return
 
 

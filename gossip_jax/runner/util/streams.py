@@ -2,10 +2,6 @@
 
 import contextlib
 import sys
-from collections.abc import Callable
-
-Say = Callable[[str], object]
-"""Prints a line."""
 
 
 def flush_output() -> None:

@@ -24,6 +24,7 @@ from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import arguments, inspection
 from gossip_jax.runner.trainer.optimizer import make_optimizer
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.spelling import flag
 
 W, KEY = 4, keys.run_key(0)
@@ -55,7 +56,8 @@ def configured(**settings):
     """Returns the checked settings and the warnings about them, or None and the error."""
     text = io.StringIO()
     try:
-        config = frontend.configure(Config(**settings, cache=False), Console(file=text))
+        with redirected(log, Console(file=text)):
+            config = frontend.configure(Config(**settings, cache=False), pytest.fail)
         inspection.check_options(config, KEY)
     except ValueError as error:
         return None, str(error)

@@ -177,7 +177,7 @@ class World:
                 one.memory.clear()
             case "cut off":
                 self.stop([one])
-                snapshots.save(one.memory, one.checkpoints, lambda text: None)
+                snapshots.save(one.memory, one.checkpoints)
             case "back up":
                 one.back_up()
             case "restore":
@@ -262,7 +262,7 @@ def test_a_machine_that_was_cut_off_one_step_ahead_rejoins_without_a_question(ne
     team = world.start(world.machines)
     team.save()
     team.train([ahead])
-    snapshots.save(ahead.memory, ahead.checkpoints, print)
+    snapshots.save(ahead.memory, ahead.checkpoints)
     (rest := world.start(others)).save()
     assert world.start(world.machines).work == rest.work
     assert team.work in ahead.exportable("set-aside-1/checkpoints")

@@ -35,6 +35,7 @@ from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.spec._delayed import InFlight
 from tests.support.stored import state_at
 from tests.support.trainer import set_up
@@ -129,7 +130,8 @@ def train(path, dataset, **changes: Any) -> str:
     console = Console(file=shown, width=300)
     config = dataclasses.replace(CONFIG, **changes)
     directory = RunDirectory(path)
-    frontend.train(frontend.begin(set_up(config, dataset), directory, console), console)
+    with redirected(log, console):
+        frontend.train(Run.open(set_up(config, dataset), directory), console)
     return shown.getvalue()
 
 
@@ -368,10 +370,10 @@ def test_seeds_that_train_together_stay_together_if_a_worker_of_one_diverges(poi
     setups = [set_up(config, digits) for config in configs]
     checkpoints = [RunDirectory(tmp_path / str(seed)).checkpoints for seed in (0, 1)]
     said, seen = list[str](), []
-    Run.of_seeds(setups, checkpoints, said.append).train(
-        EpochProgress(Console(quiet=True), "seeds", setups[0]),
-        on_epoch=lambda after: seen.append([epoch.progress.epoch for epoch in after]),
-    )
+    shown = EpochProgress(Console(quiet=True), "seeds", setups[0])
+    shown.update = lambda after: seen.append([epoch.progress.epoch for epoch in after])
+    with redirected(log, said.append):
+        Run.of_seeds(setups, checkpoints).train(shown)
     assert seen == [[1, 1], [2, 2], [3, 3]]
     assert any("worker 1 became NaN or infinite at step 12, in epoch 2" in text for text in said)
 

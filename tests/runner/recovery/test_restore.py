@@ -14,6 +14,7 @@ from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.trainer.exchange_state import InFlight
 from gossip_jax.runner.trainer.state import EpochLoss, Shares
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from tests.support.trainer import set_up
 
@@ -43,7 +44,8 @@ def write(journal, epoch, worker, origin="a", lost=(), spared=None):
 
 def resumed(journal):
     """Returns the value in each worker's parameters, and the warnings."""
-    (progress,) = restore.latest([journal], (said := []).append)
+    with redirected(log, (said := []).append):
+        (progress,) = restore.latest([journal])
     return [int(row.flat[0]) for row in np.asarray(jax.tree.leaves(progress.state.params)[0])], said
 
 
@@ -65,7 +67,8 @@ def test_a_run_resumes_within_an_epoch_with_the_state_of_its_loop(epoch, journal
         "shares": Shares(((0, (2, 1)),)),
     }
     journal.start_save(journal.start()._replace(epoch=epoch, offset=7, **loop))
-    (progress,) = restore.latest([journal], pytest.fail)
+    with redirected(log, pytest.fail):
+        (progress,) = restore.latest([journal])
     assert (progress.position, {name: getattr(progress, name) for name in loop}) == ((epoch, 7), loop)
     assert restore.before(journal, Position(epoch, 8)).offset == 7
     assert not restore.before(journal, Position(epoch, 7)).position
@@ -82,7 +85,7 @@ def test_a_run_does_not_begin_again_over_parts_that_it_cannot_use(part, journal)
     write(journal, 1, 0)
     (journal.checkpoints.path / "1.worker-0").rename(journal.checkpoints.path / f"1.{part}")
     with pytest.raises(ValueError, match=r"(?s)epoch 1 .* lacks worker.* 1\..*--abandon a@0"):
-        restore.latest([journal], pytest.fail)
+        restore.latest([journal])
 
 
 def test_a_damaged_part_that_its_process_has_written_anew_is_not_set_aside(journal, setup, tmp_path):

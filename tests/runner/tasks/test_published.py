@@ -13,7 +13,7 @@ import tensorflow_datasets
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import datasets, published
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util import messages
 from tests.runner.tasks import test_cifar, test_idx
 from tests.support.commands import PATIENCE
 from tests.support.mirror import ARCHIVE, Handler, serving
@@ -36,7 +36,7 @@ def test_the_addresses_and_checksums_are_those_of_tensorflow_datasets():
 def test_a_dataset_is_fetched_only_on_request_and_only_once(
     name, mirror, tmp_path, monkeypatch, capsys
 ):
-    monkeypatch.setattr(progress, "_INTERVAL", 0.0)
+    monkeypatch.setattr(messages, "_INTERVAL", 0.0)
     config = resolve(Config(dataset=name, data_dir=tmp_path / "new" / "data"))
     with pytest.raises(ValueError, match="--download"):
         config.load()

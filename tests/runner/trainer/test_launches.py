@@ -17,12 +17,13 @@ from gossip_jax._base.keys import Purpose
 from gossip_jax.runner import Dataset
 from gossip_jax.runner.config import resolve
 from gossip_jax.runner.trainer import batches, capacity, evaluation, loop, resident
-from gossip_jax.runner.trainer.loop import Hooks, Loop
+from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled, Looped
 from gossip_jax.runner.util import memory
-from gossip_jax.runner.util.interrupts import CallersInterrupts
+from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.messages import log, redirected
 from tests.runner.trainer.test_steps import CASES, Stream, by_the_library, lines
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
 
@@ -146,7 +147,7 @@ def test_a_run_that_is_stopped_within_a_launch_resumes_bit_exactly(
     launches.steps.clear()
     with monkeypatch.context() as patched:
         arrived = property(lambda _: signal.SIGTERM if sum(launches.steps) >= 3 else None)
-        patched.setattr(CallersInterrupts, "received", arrived)
+        patched.setattr(Interrupts, "received", arrived)
         with pytest.raises(KeyboardInterrupt):
             runner.train(TASK, config.replace(out=tmp_path / "run"))
     resumed = runner.train(TASK, runner.Config(resume=tmp_path / "run", steps_per_launch=7))
@@ -291,7 +292,8 @@ def test_a_device_without_a_limit_keeps_only_small_data():
 @pytest.mark.slow
 def test_a_setting_that_cannot_take_effect_is_named():
     said, setup = [], set_up(protocol="local_sgd", shares=(2, 1, 1, 1), steps_per_launch=4)
-    Loop([setup], Hooks(say=said.append)).prepare([initial_progress(setup)])
+    with redirected(log, said.append):
+        Loop([setup]).prepare([initial_progress(setup)])
     assert said[0].startswith("warning: --steps-per-launch 4 has no effect, since --balance")
 
 

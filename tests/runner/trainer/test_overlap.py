@@ -15,6 +15,7 @@ from gossip_jax.runner.trainer.balance import Balancer, why_waiting
 from gossip_jax.runner.trainer.group import Timing
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.state import Shares
+from gossip_jax.runner.util.messages import log, redirected
 from tests.support.regression import assert_close, configured, set_up, trained
 
 STEPS, EVERY, RATE = 24, 7, 0.25
@@ -144,7 +145,8 @@ class Balance:
 
     def adapt(self, step, timings, active=(0, 1)):
         said, polls = [], SimpleNamespace(seconds=1, timings=timings)
-        changed = Balancer(self.setup, said.append).follow(self.shares, step, np.array(active), polls)
+        with redirected(log, said.append):
+            changed = Balancer(self.setup).follow(self.shares, step, np.array(active), polls)
         self.shares = changed or self.shares
         return said[0] if said else None
 

@@ -27,7 +27,7 @@ from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import cpu, workload
 from gossip_jax.runner.trainer.steps.workload import Workload
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.interrupts import CallersInterrupts
+from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import hlo
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
 
@@ -221,7 +221,7 @@ def test_a_signal_saves_the_next_step_from_which_the_run_resumes_bit_exactly(
     config = configured(p=0.25, steps=20, eval_every=10)
     whole = runner.train(TASK, config.replace(out=tmp_path / "whole"))
     with monkeypatch.context() as patched:
-        patched.setattr(CallersInterrupts, "received", signal.SIGTERM)
+        patched.setattr(Interrupts, "received", signal.SIGTERM)
         with pytest.raises(KeyboardInterrupt):
             runner.train(TASK, config.replace(out=tmp_path / "run"))
     resumed = runner.train(TASK, runner.Config(resume=tmp_path / "run", checkpoint_seconds=0.0))

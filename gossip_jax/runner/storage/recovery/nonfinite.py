@@ -24,8 +24,8 @@ from gossip_jax.runner.trainer.plan import Muted
 from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.streams import Say
 
 
 class Diverged(Stopped):
@@ -57,9 +57,9 @@ class Fault(NamedTuple):
 class NanRecovery:
     """Applies --on-nan to runs that train together, as the `recover` argument of `loop.epochs`."""
 
-    def __init__(self, journals: Sequence[Journal], say: Say):
-        """Faults are recorded in the runs' `journals`, and reported through `say`."""
-        self._journals, self._say = journals, say
+    def __init__(self, journals: Sequence[Journal]):
+        """Faults are recorded in the runs' `journals`."""
+        self._journals = journals
 
     def __call__(self, began: Position, after: list[Progress]) -> list[Progress]:
         """Returns each run; if workers diverged since `began`, as it turns out without them.
@@ -76,14 +76,12 @@ class NanRecovery:
         diverged = _nonfinite_workers(setup, after)
         if diverged and setup.config.faults.on_nan != "continue":
             layout.release(after.state)  # the replay needs its memory
-            return _Replay(journal, *self._before(journal, began, after.shares), step, self._say).run(
-                diverged
-            )
+            return _Replay(journal, *self._before(journal, began, after.shares), step).run(diverged)
         known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
         for worker in sorted(set(diverged) - known):
             # There is no replay to find the step, so the last one is recorded.
             journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
-            self._say(f"worker {worker} is NaN or infinite since epoch {epoch}")
+            log.info(f"worker {worker} is NaN or infinite since epoch {epoch}")
         return after
 
     def _before(
@@ -114,7 +112,7 @@ class NanRecovery:
             )
         if saved.position == began:
             return saved, False
-        self._say(
+        log.info(
             f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
             f"the worker and the step"
         )
@@ -156,14 +154,9 @@ def _unhealthy(setup: Setup, progress: Progress, expected: measurements.Infinite
 class _Replay:
     """Repeats some steps until no further worker diverges, excluding those that do."""
 
-    def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int, say: Say):
+    def __init__(self, journal: Journal, before: Progress, is_unsaved: bool, end: int):
         """Trains from `before` to the step `end`. If that `is_unsaved`, a stop saves it."""
-        self._journal, self._setup, self._is_unsaved, self._say = (
-            journal,
-            journal.setup,
-            is_unsaved,
-            say,
-        )
+        self._journal, self._setup, self._is_unsaved = journal, journal.setup, is_unsaved
         self._end = end
         self._policy, self._epoch = journal.setup.config.faults.on_nan, before.epoch + 1
         # A run can be resumed from a non-finite state that --on-nan continue has saved.
@@ -224,7 +217,7 @@ class _Replay:
             for worker, step in self._excluded.items()
         ]
         for fault in faults:
-            self._say(str(fault))
+            log.info(str(fault))
         return faults
 
     def _report_transient(self, observed: Sequence[int]) -> None:
@@ -235,7 +228,7 @@ class _Replay:
         )
         if self._policy == "stop":
             self._stop(text)
-        self._say(f"warning: {text}; continuing from the replay")
+        log.warning(f"{text}; continuing from the replay")
 
     def _stop(self, reason: str) -> NoReturn:
         if self._is_unsaved:

@@ -30,8 +30,8 @@ from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, St
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
-from gossip_jax.runner.util.streams import Say
 
 
 class Restored(NamedTuple):
@@ -42,12 +42,11 @@ class Restored(NamedTuple):
     has_snapshot: bool  # of `progress`
 
 
-def one_run(journal: Journal, say: Say, name: str | None, hint: Hint) -> Restored:
+def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
     """Continues a run from memory or from disk, or starts it.
 
     Args:
       journal: the run.
-      say: prints warnings.
       name: of the run in this process's directory, if there is one.
       hint: for the message of a refusal.
 
@@ -56,16 +55,16 @@ def one_run(journal: Journal, say: Say, name: str | None, hint: Hint) -> Restore
       ValueError: the processes' runs or models differ; every way to continue gives up confirmed work;
         or the checkpoint has other settings, code or data, or a newer format.
     """
-    survey = _Survey(journal, say, name)
+    survey = _Survey(journal, name)
     chosen = survey.choose(hint)
     progress = survey.resume(chosen)
     left_behind = inventory.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
     return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
 
 
-def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
+def latest(journals: Sequence[Journal]) -> list[Progress]:
     """Like `one_run`, for seeds that train together: they continue at their last common checkpoint."""
-    surveys = [_Survey(journal, say) for journal in journals]
+    surveys = [_Survey(journal) for journal in journals]
     chosen = [survey.choose(explanations.plain_hint) for survey in surveys]
     while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves
         chosen = [survey.before(max(positions)) for survey in surveys]
@@ -74,10 +73,11 @@ def latest(journals: Sequence[Journal], say: Say) -> list[Progress]:
 
 def before(journal: Journal, position: Position) -> Progress:
     """Returns the run at its last complete state before a position, and leaves the journal as it is."""
-    survey = _Survey(journal, lambda text: None)
-    if not (chosen := survey.before(position)).parts:
-        return initial_progress(journal.setup)
-    return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
+    with redirected(log, lambda text: None):  # its warnings are about resuming
+        survey = _Survey(journal)
+        if not (chosen := survey.before(position)).parts:
+            return initial_progress(journal.setup)
+        return survey.load(chosen, journal.progress(chosen.position, survey.notes(chosen)))
 
 
 class _Offer(NamedTuple):
@@ -95,9 +95,9 @@ class _Survey:
       parts: of all processes, without those that were found damaged.
     """
 
-    def __init__(self, journal: Journal, say: Say, name: str | None = None):
+    def __init__(self, journal: Journal, name: str | None = None):
         setup, group = journal.setup, journal.setup.group
-        self._journal, self._setup, self._group, self._say = journal, setup, group, say
+        self._journal, self._setup, self._group = journal, setup, group
         self._process, total = group.processes[group.rank], setup.config.training.workers
         own = inventory.on_disk(
             journal.checkpoints, self._process, total, setup.local_workers, self._warn
@@ -141,7 +141,7 @@ class _Survey:
         """Continues the journal from a state, and returns the run there."""
         journal = self._journal
         for warning in explanations.warnings(self._setup, chosen, self.parts):
-            self._say(f"warning: {warning}")
+            log.warning(warning)
         if not chosen.parts:
             names = [*self._runs.values(), *(part.run for part in self.parts)]
             progress = journal.start(next(filter(None, names), None))
@@ -218,11 +218,9 @@ class _Survey:
                 (),
             )
         if found:
-            self._say(f"warning: {found}; the run continues, and records that")
+            log.warning(f"{found}; the run continues, and records that")
         elif is_outdated(setup.config.settings(), notes["provenance"]):
-            self._say(
-                f"warning: {setup.config.spec.name} was changed since this run began; {start_over}"
-            )
+            log.warning(f"{setup.config.spec.name} was changed since this run began; {start_over}")
         return str(found)
 
     def _decide(self, processes: Collection[int]) -> State | OtherRuns | Undecided:
@@ -288,4 +286,4 @@ class _Survey:
     def _warn(self, error: DamagedCheckpointError) -> None:
         is_alone = self._group.size == 1
         then = "trying the one before it, or starting from epoch 0" if is_alone else "it is skipped"
-        self._say(f"warning: {brief(error)}; {then}")
+        log.warning(f"{brief(error)}; {then}")

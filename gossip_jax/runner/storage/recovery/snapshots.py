@@ -14,9 +14,9 @@ from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.interrupts import Interrupts
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore, surviving_aborts
-from gossip_jax.runner.util.streams import Say
 
 _PATIENCE = 5.0  # seconds; a preemption notice may give only 30
 
@@ -64,7 +64,7 @@ def read_notes(journal: Journal) -> dict[str, Any]:
     return journal.setup.group.snapshots.metadata()["notes"]
 
 
-def save(snapshots: SnapshotStore, checkpoints: Checkpoints, say: Say) -> None:
+def save(snapshots: SnapshotStore, checkpoints: Checkpoints) -> None:
     """Saves the snapshot as parts of a checkpoint, unless they exist.
 
     It needs no other process and no device, deletes nothing, and only warns if it fails.
@@ -78,14 +78,14 @@ def save(snapshots: SnapshotStore, checkpoints: Checkpoints, say: Say) -> None:
         if WHOLE not in (saved := checkpoints.parts(position)) and not {*own} <= {*saved}:
             checkpoints.start_save_parts(position, own, metadata["notes"])
             checkpoints.finish()
-            say(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
+            log.info(f"saved this machine's workers at {position} in {checkpoints.path.parent}")
     except OSError as error:
-        say(f"warning: {error}")
+        log.warning(error)
 
 
 @contextlib.contextmanager
 def saved_if_stuck(
-    journal: Journal, interrupts: Interrupts | None, say: Say
+    journal: Journal, interrupts: Interrupts | None
 ) -> Iterator[contextlib.AbstractContextManager[bool]]:
     """Saves the snapshot if training does not pause soon after a signal, as when its data stalls.
 
@@ -105,7 +105,7 @@ def saved_if_stuck(
             while journal.checkpoints.is_writing and not has_ended.wait(_PATIENCE / 10):
                 pass
             if not has_ended.is_set():  # with another handle, so that the run still sees a failed save
-                save(snapshots, Checkpoints(journal.checkpoints.path), say)
+                save(snapshots, Checkpoints(journal.checkpoints.path))
 
     thread = threading.Thread(target=watch, daemon=True)
     thread.start()

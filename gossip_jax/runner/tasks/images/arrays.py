@@ -11,7 +11,8 @@ import numpy as np
 
 from gossip_jax.runner.tasks import data, paths
 from gossip_jax.runner.tasks.data import Examples, Images
-from gossip_jax.runner.util import memory, progress
+from gossip_jax.runner.util import memory
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 MAX_BYTES = 2**35
@@ -67,7 +68,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
     if len(train.label) < 2:
         raise ValueError("it has too few examples to train and validate on")
     if (unseen := np.setdiff1d(test.label, train.label)).size:
-        progress.warn(f"{name} has no training example of the class {classes[unseen[0]]!r}")
+        progress.warning(f"{name} has no training example of the class {classes[unseen[0]]!r}")
     mean, std = _statistics(train.image, white)
     about = {"dataset": name, "examples": len(train.label), "shape": list(train.image.shape[1:])}
     about |= {"classes": len(classes), "sha256": data.checksum((*train, *test, *(validation or ())))}

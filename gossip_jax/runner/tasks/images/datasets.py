@@ -17,8 +17,8 @@ from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
 from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, npz, prepared
 from gossip_jax.runner.tasks.spec import Reader
-from gossip_jax.runner.util import progress
 from gossip_jax.runner.util.files import exists, reason
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 
@@ -66,7 +66,7 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
         found = _read(name, data_dir)
     train, test, about = found or _read_published(name, data_dir)
     if about.get("is_standard") is False:
-        progress.warn(
+        progress.warning(
             f"this copy of {name} does not hold the standard images and labels, so results differ from "
             f"published ones. To get those, use {flag('download', True)} with an empty "
             f"{flag('data_dir')}"
@@ -188,7 +188,7 @@ def load_own(
         if not is_there:
             raise ValueError(_not_found(dataset, data_dir, built_in))
         if is_name and data_dir:
-            progress.warn(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
+            progress.warning(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
     splits = version and prepared.read(dataset, where, version, image_size, is_partial)
     with _errors_named(dataset):
         if not splits and path.is_dir():

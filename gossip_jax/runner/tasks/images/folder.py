@@ -20,8 +20,9 @@ from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import arrays, deep, layout, pixels, shades
 from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
-from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.messages import counted
 from gossip_jax.runner.util.spelling import flag
 
 MAX_PIXELS = 2**27
@@ -118,7 +119,7 @@ def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int)
             for start in range(0, len(files), _DECODED_AT_ONCE)
             for result in each(of_file, files[start : start + _DECODED_AT_ONCE])
         )
-        yield from progress.examples(results, len(files))
+        yield from counted(results, len(files))
 
 
 def _header(file: Path) -> _Header:

@@ -8,7 +8,7 @@ import numpy as np
 from PIL import Image, ImageOps
 
 from gossip_jax.runner.tasks.images import deep
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 MAX_KEPT_SIDE = 128
@@ -34,7 +34,7 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
         side = min(statistics.median_low(map(min, sizes)), DEFAULT_SIDE)
         size = side, side
     if any(other != size for other in sizes):
-        progress.note(
+        progress.info(
             f"images are scaled and cropped to {size[0]} × {size[1]}; see {flag('image_size')}"
         )
     return size

@@ -15,7 +15,8 @@ from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import arrays, layout, pixels, shades
 from gossip_jax.runner.tasks.images.pixels import Picture
 from gossip_jax.runner.tasks.images.shades import Shades
-from gossip_jax.runner.util import cache, progress
+from gossip_jax.runner.util import cache
+from gossip_jax.runner.util.messages import counted, progress
 from gossip_jax.runner.util.spelling import flag
 
 _SPLITS = ("train", "validation", "test")
@@ -89,7 +90,7 @@ def _decode(
             f"none of its splits {', '.join(others)} is named as a test set; write a {flag('task')}",
         )
     if others:
-        progress.note(f"{name}: left out the split(s) {', '.join(others)}")
+        progress.info(f"{name}: left out the split(s) {', '.join(others)}")
     return found
 
 
@@ -142,7 +143,7 @@ def _surveys(
         return
     for split in splits:
         total = builder.info.splits[split].num_examples
-        for example in progress.examples(tfds.examples(builder, split), total):
+        for example in counted(tfds.examples(builder, split), total):
             yield shades.survey(_picture(np.asarray(example[inputs])))
 
 
@@ -163,7 +164,7 @@ def _read_split(
 ) -> Examples:
     total = builder.info.splits[split].num_examples
     image, label = np.empty((total, *shape), dtype), np.empty(total, np.int32)
-    for index, example in enumerate(progress.examples(tfds.examples(builder, split), total)):
+    for index, example in enumerate(counted(tfds.examples(builder, split), total)):
         one = np.asarray(example[inputs])
         if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
             one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])

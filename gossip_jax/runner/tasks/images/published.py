@@ -16,8 +16,9 @@ from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.images import idx
-from gossip_jax.runner.util import ownership, progress
+from gossip_jax.runner.util import ownership
 from gossip_jax.runner.util.files import brief, checksum, make_directory, reason, write_atomically
+from gossip_jax.runner.util.messages import Reporter, progress
 from gossip_jax.runner.util.spelling import flag
 
 _TIMEOUT = 20.0  # seconds without a byte, after which a connection counts as stalled
@@ -168,14 +169,14 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
             get: Any = pooch.HTTPDownloader(
                 chunk_size=2**16, timeout=_TIMEOUT, hooks={"response": hooks}
             )
-            report = progress.Reporter()
+            report = Reporter()
             write(b"")  # to notice a stop during the pause
-            progress.note(f"downloading {_without_password(url)} ({decimal(file.size)})")
+            progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
             try:
                 get(url, SimpleNamespace(write=write, flush=stored.flush), None)
             except requests.RequestException as error:
                 control.trouble = _cause(error)
-                progress.note(f"{file.name}: {control.trouble}")
+                progress.info(f"{file.name}: {control.trouble}")
                 raise
 
     with tempfile.TemporaryDirectory() as staging:  # pooch would overwrite a user's file

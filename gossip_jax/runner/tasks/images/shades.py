@@ -8,7 +8,7 @@ import numpy as np
 from PIL import Image, ImageColor, ImageStat
 
 from gossip_jax.runner.tasks.images.pixels import Picture
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import progress
 
 _FULL_SCALES = (1, 255, 65_535)
 _LIGHT, _DARK = 208, 47  # mean values of content that vanishes on white, and on black
@@ -64,7 +64,7 @@ class Shades:
         background = "white"
         if any(one.is_light for one in found):
             background = "grey" if any(one.is_dark for one in found) else "black"
-            progress.note(f"transparent pixels become {background}, since some images are light")
+            progress.info(f"transparent pixels become {background}, since some images are light")
         return cls(ranges, background, rounds)
 
     @property
@@ -104,7 +104,7 @@ def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tu
     if fitting or low == high:
         low, high = (0, fitting[0]) if fitting else (low, low + max(abs(low), 1))
     else:
-        progress.note(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
+        progress.info(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
     if flat := np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution)):
         raise ValueError(
             f"its pixels range from {low:g} to {high:g}, beside which the content of {flat} image(s) "

@@ -5,7 +5,7 @@ import itertools
 import re
 from collections.abc import Iterator
 
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 _BOMS = {  # UTF-32-LE first: its mark starts with that of UTF-16-LE
@@ -88,7 +88,7 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
                     f"{problem}; name its encoding with {flag('text_encoding')}"
                 ) from error
             # Large corpora often have a few broken characters, or were cut within one.
-            progress.warn(f"{problem}; invalid bytes are replaced by U+FFFD")
+            progress.warning(f"{problem}; invalid bytes are replaced by U+FFFD")
             decoder.setstate(state)
             decoder.errors = "replace"
             yield decoder.decode(piece, final=not piece)
@@ -120,7 +120,7 @@ def _encoding(sample: bytes, name: str, given: str | None, is_start: bool) -> st
             f"{name} is not UTF-8, and its encoding is ambiguous (it may be {found}); save "
             f"it as UTF-8, or name the encoding with {flag('text_encoding')}"
         )
-    progress.warn(f"{name} is read as {found}; if that is wrong, give {flag('text_encoding')}")
+    progress.warning(f"{name} is read as {found}; if that is wrong, give {flag('text_encoding')}")
     return found
 
 

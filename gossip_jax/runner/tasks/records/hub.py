@@ -9,7 +9,8 @@ from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import downloads
 from gossip_jax.runner.tasks.records import card, layout
-from gossip_jax.runner.util import extras, progress
+from gossip_jax.runner.util import extras
+from gossip_jax.runner.util.messages import progress
 
 _NAME = re.compile(
     r"(?P<scheme>hf:/+datasets/)?(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[^/]+))?(/(?P<part>.+))?"
@@ -81,4 +82,4 @@ def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None
             repo, repo_type="dataset", revision=revision, allow_patterns=patterns, dry_run=True
         )
         if sizes := [file.file_size or 0 for file in files if file.will_download]:
-            progress.note(f"downloading {len(sizes):,} file(s) of {repo}: {decimal(sum(sizes))}")
+            progress.info(f"downloading {len(sizes):,} file(s) of {repo}: {decimal(sum(sizes))}")

@@ -20,8 +20,9 @@ from gossip_jax.runner.tasks.records import (
 )
 from gossip_jax.runner.tasks.records.containers import Member
 from gossip_jax.runner.tasks.records.formats import Document, Record
-from gossip_jax.runner.util import extras, progress
+from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import reason
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
@@ -124,7 +125,7 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
             else:
                 yield record
     if binary:
-        progress.warn(f"skipped {len(binary)} binary file(s), such as {binary[0]}")
+        progress.warning(f"skipped {len(binary)} binary file(s), such as {binary[0]}")
     reading.left_out += binary
     if reading.records == reading.empty:
         unread = [*itertools.chain(*reading.other_splits.values(), reading.left_out)]

@@ -15,7 +15,7 @@ from gossip_jax.runner.tasks.records import hub
 from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
 from gossip_jax.runner.tasks.text import reader
-from gossip_jax.runner.util import progress
+from gossip_jax.runner.util.messages import Reporter, progress
 from gossip_jax.runner.util.spelling import flag
 
 RAW = "raw"
@@ -120,7 +120,7 @@ def from_path(
     if unread := [
         name for names in (*reading.other_splits.values(), reading.left_out) for name in names
     ]:
-        progress.note(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
+        progress.info(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
     return text._replace(held_out=tuple(held_out))
 
 
@@ -211,7 +211,7 @@ def _streaming(read: Callable[[], Iterator[bytes]]) -> Callable[[np.ndarray, int
 
 
 def _with_progress(chunks: Iterable[bytes], action: str) -> Iterator[bytes]:
-    report, size = progress.Reporter(), 0
+    report, size = Reporter(), 0
     for chunk in chunks:
         size += len(chunk)
         report(f"{action}: {size // 10**6:,} MB read")
