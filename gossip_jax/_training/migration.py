@@ -9,7 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.protocols.streaming_diloco import InterleavedState, StreamingState
+from gossip_jax.protocols._fragments import differs_from_contiguous
+from gossip_jax.protocols.streaming_diloco import ChosenState, InterleavedState, StreamingState
 from gossip_jax.schedules.peers import _UniformPairing, _UniformPeers, uniform_peers
 from gossip_jax.schedules.rounds import Round
 
@@ -91,7 +92,7 @@ def upgrade_state(stored: Any, like: Any) -> Any:
     returned as they are, so it is safe to pass any state, old or current, through this function.
 
     Version 0.2.0 always used `pattern="contiguous"`, which is no longer the default for stacked layers.
-    Its state is refused if `like` is that of an optimizer whose named or default pattern splits the
+    Its state is refused if `like` is that of an optimizer whose named or default pattern may split the
     parameters differently.
 
     Args:
@@ -114,12 +115,14 @@ def upgrade_state(stored: Any, like: Any) -> Any:
       [2.0]
     """
     found, expected = dict(_by_path(stored)), _by_path(like)
+    leading = {np.shape(leaf)[:1] for _, leaf in expected}
+    is_stacked = len(leading) == 1 and () not in leading
     for path, node in jax.tree.leaves_with_path(
         like, is_leaf=lambda one: isinstance(one, StreamingState)
     ):
         if isinstance(node, StreamingState):
             prefix = (*_path(path), "optimizers")
-            _check_fragments(stored, prefix, node)
+            _check_fragments(stored, prefix, node, is_stacked)
             found = _merge_fragments(found, prefix, node)
     for path, leaf in expected:
         if path not in found:
@@ -142,10 +145,8 @@ def _by_path(tree: Any) -> list[tuple[Path, Any]]:
     return [(_path(keys), leaf) for keys, leaf in jax.tree.leaves_with_path(tree)]
 
 
-def _check_fragments(stored: Any, prefix: Path, like: Any) -> None:
+def _check_fragments(stored: Any, prefix: Path, like: StreamingState, is_stacked: bool) -> None:
     """Raises ValueError if a state of version 0.2.0 would continue with other fragments."""
-    if not isinstance(like, InterleavedState):
-        return
 
     def ends(tree: Any) -> set[Path]:
         """The paths of leaves and of empty containers, which are all that plain SGD stores."""
@@ -155,10 +156,19 @@ def _check_fragments(stored: Any, prefix: Path, like: Any) -> None:
         return {_path(keys) for keys, _ in nodes}
 
     below = {path[len(prefix) :] for path in ends(stored) if path[: len(prefix)] == prefix}
-    if below - ends(like.optimizers):
+    numbers = [int(path[0]) for path in below - ends(like.optimizers) if path and path[0].isdigit()]
+    if not numbers or isinstance(like, ChosenState):
+        return
+    shapes = (np.shape(leaf)[is_stacked:] for leaf in jax.tree.leaves(like.params))
+    params = [jax.ShapeDtypeStruct(shape, np.float32) for shape in shapes]
+    # A flat dictionary lacks the empty fragments at the end, which are at most half of all.
+    counts = range(max(numbers) + 1, 2 * max(numbers) + 3)
+    if isinstance(like, InterleavedState) or any(
+        differs_from_contiguous(params, one, None) for one in counts
+    ):
         raise ValueError(
             "upgrade_state: version 0.2.0 stored this state of streaming_diloco, with whole leaves as "
-            'fragments, but the optimizer splits this model differently. Pass pattern="contiguous" to '
+            'fragments, but the optimizer may split them differently. Pass pattern="contiguous" to '
             "streaming_diloco, and take `like` from that optimizer's init"
         )
 

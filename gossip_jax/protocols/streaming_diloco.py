@@ -25,7 +25,6 @@ from gossip_jax.protocols._fragments import (
     Pattern,
     Piece,
     check_pattern,
-    differs_from_contiguous,
     partition,
     read_pieces,
     write_pieces,
@@ -61,10 +60,19 @@ class StreamingState(NamedTuple):
     error: Any = None  # this worker's error-feedback buffer, like φ; None without a compressor
 
 
-class InterleavedState(StreamingState):
-    """The same state, if a named or default pattern gives other fragments than "contiguous" does."""
+class ChosenState(StreamingState):
+    """The same state, if the pattern is "contiguous" or the user's own. `upgrade_state` asks that."""
 
     __slots__ = ()
+
+
+class InterleavedState(StreamingState):
+    """Likewise, if it is "sliced" or "strided"."""
+
+    __slots__ = ()
+
+
+_STATES = {"auto": StreamingState, "sliced": InterleavedState, "strided": InterleavedState}
 
 
 def streaming_diloco(
@@ -184,8 +192,8 @@ class _Stream:
         start = _outer.float32_copy(_outer.common_start(params, self.axis_name))
         optimizers = _fragment_optimizer.init(self.outer, start, self.count)
         flight = jax.tree.map(jnp.zeros_like, start) if self.delay else None
-        is_interleaved = differs_from_contiguous(start, self.count, self.pattern)
-        kind = InterleavedState if is_interleaved else StreamingState
+        named = self.pattern if isinstance(self.pattern, str) else "auto" * (self.pattern is None)
+        kind = _STATES.get(named, ChosenState)
         return kind(start, optimizers, flight, self.mean.init_error(start))
 
     def update(self, updates: Any, state: Any, params: Any = None, *, round: Any = None, **_: Any):
