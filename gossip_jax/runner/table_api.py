@@ -1,15 +1,17 @@
 """`table` and `load_results`: tables of experiments, from Python."""
 
+import dataclasses
 import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
+import tomli_w
 from rich.console import Console
 
 from gossip_jax._training.workers import Backend
-from gossip_jax.runner.config import OnNan, values
+from gossip_jax.runner.config import DEFAULTS, Config, LogName, OnNan, own, values
 from gossip_jax.runner.report import single_runs, terminal
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
@@ -17,28 +19,38 @@ from gossip_jax.runner.run import caller
 from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.run.console.display import cell_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import command, table_dict, table_file
+from gossip_jax.runner.sweep import command, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
+from gossip_jax.runner.sweep.planned_run import model_path
+from gossip_jax.runner.sweep.rows import ARGUMENTS
 from gossip_jax.runner.sweep.sweep import Plan
-from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.sweep.table import Table, slug
 from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
+from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.files import require_local
+from gossip_jax.runner.util.spelling import flag
 
 _Path = str | os.PathLike[str]
+TableSource = _Path | Mapping[str, Any]
+
+_OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples", "aggregate_statistics")
 
 
 def table(
-    source: table_dict.TableSource,
+    source: TableSource,
     task: Task | str | None = None,
     *,
-    seeds: int = 1,
+    seeds: int | Sequence[int] = 1,
     out: _Path | None = None,
     quiet: bool = False,
     rows: Sequence[str] | str | None = None,
+    keep_models: bool = False,
+    log: LogName | None = None,
+    callback: Callable[..., object] | None = None,
     epochs: int | None = None,
     steps: int | None = None,
     train_examples: int | None = None,
@@ -60,12 +72,17 @@ def table(
 
     Args:
       source: a table file, a name such as "thesis:mnist_protocols", or a dict with the keys of a table
-        file. In a dict, `task`, `protocol`, `compressor` and `graph` may be objects.
+        file. In a dict, `task`, `protocol`, `compressor` and `graph` may be objects, and `p` and
+        `alpha` optax schedules.
       task: a `Task` or "FILE.py:NAME". It replaces the task or dataset in the table's settings.
-      seeds: the number of runs of each row, with the seeds 0, 1, ...
+      seeds: the number of runs of each row, with the seeds 0, 1, ...; or a list of seeds.
       out: the results folder. Default: "runs".
       quiet: print nothing. Warnings are then issued as Python's.
       rows: the labels of the rows to run. Default: all.
+      keep_models: keep each run's final replicas. `TableResults.model` finds them for `load_model`.
+      log: "tensorboard" or "wandb". Each run has a log of its own, below `out`/logs.
+      callback: as for `train`, in each run. It also gets the arguments `row` (the label), `seed` and
+        `config`, if it names them.
       epochs: train for this many instead of the table's. Such runs are stored and shown separately.
       steps: likewise.
       train_examples: train on a subset of this size, likewise.
@@ -89,9 +106,11 @@ def table(
       Failed: some runs have failed. All others have finished, and `load_results` reads them.
     """
     flags = {
-        "seeds": seeds,
+        "seeds": _named(seeds),
         "out": "runs" if out is None else out,
         "rows": [rows] if isinstance(rows, str) else rows if rows is None else [*map(str, rows)],
+        "keep_models": keep_models,
+        "log": log,
         "epochs": epochs,
         "steps": steps,
         "train_examples": train_examples,
@@ -109,31 +128,41 @@ def table(
             f"table: jobs must be 1, since a table from Python runs in the process that holds the "
             f"devices; got {jobs!r}. Several processes with the same `out` divide its runs"
         )
+    if callback is not None and not (callable(callback) and seeds_at_once == 1):
+        raise ValueError(
+            "table: `callback` must be a function, and needs seeds_at_once=1, since it may end a run"
+        )
     with caller.call(quiet) as console:
-        return _table(source, task, _options(flags), console)
+        paths = {"out": Path | None, "data_dir": Path | None}
+        given: Any = {
+            name: values.as_declared(name, paths.get(name), one) for name, one in flags.items()
+        }
+        values.require_types(options := TableOptions(**given), "table")
+        return _table(_source_of(source, task), options, console, callback)
 
 
-def _options(flags: dict[str, object]) -> TableOptions:
-    paths = {"out": Path | None, "data_dir": Path | None}
-    given = {name: values.as_declared(name, paths.get(name), one) for name, one in flags.items()}
-    options = TableOptions(**given)  # pyright: ignore[reportArgumentType]
-    values.require_types(options, "table")
-    return options
+def _named(seeds: object) -> object:
+    """Returns a list of seeds as the command names them."""
+    seeds = values.plain(seeds)
+    return f"{','.join(map(repr, seeds))}," if isinstance(seeds, tuple) else seeds
 
 
 def _table(
-    given: table_dict.TableSource, task: Task | str | None, options: TableOptions, console: Console
+    source: Source, options: TableOptions, console: Console, callback: Callable[..., object] | None
 ) -> TableResults:
-    source = table_dict.source_of(given, task)
     options.make_devices(source.max_workers)
     require_devices()
-    results, outlook = train_table(source, options, console, is_call=True)
+    results, outlook = train_table(source, options, console, is_call=True, callback=callback)
     outlook.require_success()
     return TableResults(results)
 
 
 def train_table(
-    source: Source, options: TableOptions, console: Console, is_call: bool = False
+    source: Source,
+    options: TableOptions,
+    console: Console,
+    is_call: bool = False,
+    callback: Callable[..., object] | None = None,
 ) -> tuple[Results, Outlook]:
     """Trains and shows a table, for `table` and the command. Raises like `command.train`."""
     options.check()
@@ -141,32 +170,33 @@ def train_table(
 
     def make_plan(options: TableOptions) -> Plan:
         planned[:] = (plan := _plan(source, options)).tables
-        return plan
+        return plan._replace(callback=callback)
 
     outlook = command.train(options, source.max_workers, make_plan, console, is_call=is_call)
     # With --jobs, other processes have planned.
-    results = Results(
-        options.out, planned or [table_file.with_stored_versions(source.table(), options.out)]
-    )
+    shown = planned or [table_file.with_stored_versions(source.table(), options.out)]
+    results = Results(options.out, shown)
     if cell_of(console) is None:  # a cell shows what is returned
         terminal.show(console, results)
     return results, outlook
 
 
 def _plan(source: Source, options: TableOptions) -> Plan:
-    table, matcher = source.table(), Matcher(options)
+    table, matcher = table_file.with_stored_versions(source.table(), options.out), Matcher(options)
+    table = dataclasses.replace(table, seeds=(*sorted({*table.seeds, *options.named_seeds}),))
     table = matcher.matched(table, {row.label for row in table.select(options.rows)})
     rows = table.select(options.rows)
-    runs = functools.partial(options.runs, table, rows, range(options.seeds))
-    runs()  # refuses settings that are out of range
+    runs = functools.partial(options.runs, table, rows, options.named_seeds)
+    paths = {run.record_path(options.out) for run in runs()}  # refuses settings that are out of range
     Results(options.out, [table])  # a table that contradicts a record must not replace its copy
-    return Plan(
-        lambda: [runs()],
-        lambda: runs(guess=True),
-        [table],
-        [*options.warnings(rows), *matcher.warnings],
-        matcher.datasets,
-    )
+    warnings = [*options.warnings(rows), *matcher.warnings]
+    lacking = [path for path in paths if path.exists() and not model_path(path).exists()]
+    if options.keep_models and lacking:
+        warnings.append(
+            f"{len(lacking)} of the runs finished without {flag('keep_models')}, and have no model; to "
+            f"train one again, move its record out of {options.out / 'runs' / table.group}"
+        )
+    return Plan(lambda: [runs()], lambda: runs(guess=True), [table], warnings, matcher.datasets)
 
 
 def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = ()) -> TableResults:
@@ -192,3 +222,147 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
         if not results.records:
             raise ValueError(f"{paths[0]} holds no finished run of `table` or `train`")
         return TableResults(results)
+
+
+def _source_of(table: TableSource, task: Task | str | None) -> Source:
+    """Returns the source of a path, a name or a dict, with `task` in place of its own.
+
+    Raises:
+      ValueError: the table cannot be read, or has a value that no setting takes.
+    """
+    if not isinstance(table, str | os.PathLike | Mapping):
+        raise ValueError(
+            f"table: source must be a path, a name such as 'thesis:mnist_protocols', or a dict with "
+            f"the keys of a table file; got {type(table).__name__}"
+        )
+    if not isinstance(task, Task | str | None):
+        raise ValueError(f"table: task must be a Task or 'FILE.py:NAME'; got {type(task).__name__}")
+    task_name = slug(task.name if isinstance(task, Task) else (task or "table").rpartition(":")[2])
+    if isinstance(table, Mapping):
+        content, directory = dict(table), Path.cwd()
+        name = slug(str(content.get("title") or content.get("group") or task_name))
+    else:
+        file = Source.read(Path(os.path.expanduser(table)))
+        if task is None:
+            return file
+        content, name, directory = file.given, file.name, file.directory
+        if isinstance(task, str) and task.rpartition(":")[0].endswith(".py"):
+            task = os.path.abspath(os.path.expanduser(task))
+    if isinstance(shared := content.get("settings", {}), Config):
+        shared = content["settings"] = shared.given()
+    if task is not None and isinstance(shared, Mapping):
+        if replaced := {"dataset", "task"} & {name for name, one in shared.items() if one != task}:
+            content, name = _for_other_task(content, task_name), f"{name}-{task_name}"
+        kept = {key: one for key, one in shared.items() if not (replaced and key in _OF_A_TASK)}
+        content["settings"] = kept | {"task": task}
+    try:
+        content = _Converter().table(content)
+        text = tomli_w.dumps(content)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"table {name}: {error}") from error
+    return Source(name, text, directory, content=content)
+
+
+def _for_other_task(content: dict[str, Any], task: str) -> dict[str, Any]:
+    """Keeps the runs apart from the table's own, whose published scores say nothing about them."""
+    found = {key: one for key, one in content.items() if key != "thesis"}
+    if "group" in found:
+        found["group"] = f"{found['group']}-{task.lower().replace('.', '-')}"
+    if "title" in found:
+        found["title"] = f"{found['title']} (with the task {task})"
+    if isinstance(rows := found.get("rows"), Mapping):
+        found["rows"] = {
+            label: {**row, "published": None} if isinstance(row, Mapping) else row
+            for label, row in rows.items()
+        }
+    return found
+
+
+class _Converter:
+    """Converts a table's values to those of TOML. An object becomes an `own.Given`."""
+
+    def __init__(self) -> None:
+        self._named: dict[tuple[str, str], own.Given] = {}  # by setting and text
+        self._known: dict[tuple[str, int], own.Given] = {}  # by setting and ID of the object
+
+    def table(self, content: Mapping[str, Any]) -> dict[str, Any]:
+        """Raises ValueError for a value without such a form. `Source` checks the others."""
+        found = {key: one for key, one in content.items() if one is not None}
+        if isinstance(shared := found.get("settings", {}), Mapping):
+            shared = found["settings"] = self._settings(shared, "", {})
+        if "expand" in found:
+            found["expand"] = self._value("expand", found["expand"], "")
+        if isinstance(rows := found.get("rows"), Mapping):
+            found["rows"] = {}
+            for label, row in rows.items():
+                row = row.given() if isinstance(row, Config) else row
+                is_valid = isinstance(row, Mapping) and isinstance(shared, Mapping)
+                found["rows"][str(label)] = self._settings(row, str(label), shared) if is_valid else row
+        return found
+
+    def _settings(
+        self, given: Mapping[str, Any], label: str, shared: Mapping[str, Any]
+    ) -> dict[str, Any]:
+        found = dict[str, Any]()
+        for name, value in given.items():
+            if value is not None:
+                found[name] = self._value(name, value, label)
+            elif name in shared:
+                raise ValueError(f"row {label} cannot unset {name}: move it from settings to the rows")
+        return found
+
+    def _value(self, name: str, value: object, label: str) -> object:
+        value = value.value if isinstance(value, own.Given) else value
+        if name == "expand" and isinstance(value, Mapping):
+            return {key: self._expanded(key, one, label) for key, one in value.items()}
+        if name in ARGUMENTS and isinstance(value, Mapping):
+            return {key: _argument(name, key, one) for key, one in value.items()}
+        if type(value) in (list, tuple) and name in ("protocol", "compressor", "task", "p", "alpha"):
+            return [self._value(name, one, label) for one in value]  # pyright: ignore
+        if name in ("graph", "peers") and isinstance(value, list) and {*map(type, value)} == {str}:
+            return value
+        is_own = name in own.SETTINGS and not isinstance(value, str)
+        if isinstance(value, Task) or (callable(value) if name in ("p", "alpha") else is_own):
+            return self._object(name, value, label)
+        if name in DEFAULTS:
+            value = values.as_declared(name, str, value)
+        elif isinstance(value, Mapping):  # the published scores
+            return {key: values.plain(one) for key, one in value.items()}
+        if callable(value) or not isinstance(value, str | int | float | tuple):
+            raise ValueError(f"{name} cannot be a {type(value).__name__}{values.own_form(name)}")
+        return _listed(value)
+
+    def _expanded(self, name: str, given: object, label: str) -> object:
+        """Converts the values of `expand` one by one, since each may be a list or an object."""
+        if isinstance(given, list | tuple):
+            return [self._value(name, one, label) for one in given]
+        return self._value(name, given, label)
+
+    def _object(self, setting: str, value: object, label: str) -> own.Given:
+        """Objects of one name get their row's label too, since runs with equal settings are one run."""
+        if (setting, id(value)) in self._known:
+            return self._known[setting, id(value)]
+        if isinstance(value, Task):
+            given = own.Given.named(value.name, value)
+        else:
+            given = own.Given.of(setting, value)
+        while (first := self._named.setdefault((setting, given), given)) is not given:
+            if not isinstance(value, Task) and (hashing.of_object(value) or "") == hashing.of_object(
+                first.value
+            ):
+                break
+            given = own.Given.named(f"{given}_{slug(label).replace('-', '_').replace('.', '_')}", value)
+        self._known[setting, id(value)] = given
+        return given
+
+
+def _listed(value: object) -> object:
+    return [*map(_listed, value)] if isinstance(value, tuple) else value
+
+
+def _argument(setting: str, name: str, value: object) -> object:
+    """A list or an array holds the values to tune, and a tuple is one value."""
+    if isinstance(value, list | range) or getattr(value, "ndim", 0):
+        return [_argument(setting, name, one) for one in value]  # pyright: ignore
+    value = values.plain(values.argument(setting, name, value))
+    return value if isinstance(value, str | int | float) else str(value)

@@ -1,20 +1,34 @@
 """The runs that a process has yet to train. Each waits for its data and for its checks."""
 
 import contextlib
-from collections.abc import Collection, Iterable, Sequence
+import glob
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.sweep import claims, preflight, table_file
+from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.migrations.starts import is_outdated
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.recovery import restore
+from gossip_jax.runner.sweep import claims, table_file
 from gossip_jax.runner.sweep.claims import Claims
-from gossip_jax.runner.sweep.events import Entry, Failure, Note, Report, is_bad_input
+from gossip_jax.runner.sweep.outlook import RESUME_HINT, Entry, Failure, Note, Report, is_bad_input
 from gossip_jax.runner.sweep.planned_run import Key, PlannedRun
 from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.program import Programs
+from gossip_jax.runner.trainer.setup import Setup, set_up
+from gossip_jax.runner.util.messages import log, redirected
+from gossip_jax.runner.util.spelling import either
 
 if TYPE_CHECKING:
     from gossip_jax.runner.sweep.download import Download
+
+Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
+"""Each dataset with the programs compiled for it, by `Resolved.source`."""
 
 
 class Backlog:
@@ -38,14 +52,14 @@ class Backlog:
         self,
         results: Path,
         tables: Sequence[Table],
-        datasets: preflight.Datasets,
+        datasets: Datasets,
         held: Claims,
         report: Report,
         skipped: Collection[Path],
     ):
         self.missing: dict[Key, PlannedRun] = {}
         self.expected: Sequence[PlannedRun] = ()
-        self.datasets: preflight.Datasets = dict(datasets)
+        self.datasets: Datasets = dict(datasets)
         self._results, self._tables, self._claims = results, tables, held
         self._report, self._skipped = report, skipped
         self._known, self._unchecked = set[Key](), set[Key]()
@@ -99,23 +113,25 @@ class Backlog:
             raise self._unreadable[missing[0].config.source]
         self._give_up_unreadable()
         checked = [run for run in missing if run.config.source in self.datasets]
-        warnings, errors = preflight.check(checked, finished, results, self.datasets, self._claims)
-        for failed, error in errors:
-            if is_first and is_bad_input(error):
+        warnings, errors = self._check(checked)
+        for failed, error in errors if is_first else ():
+            if is_bad_input(error):
                 raise (
                     ValueError(f"{failed[0].label}: {error}")
                     if isinstance(error, ValueError)
                     else error
                 )
-        self.warn(warnings)
+        self.warn([*_outdated_records(finished, results), *warnings])
         self._unchecked -= {run.key for run in checked}
         for failed, error in errors:
-            self.give_up(
-                failed, Failure.of(error, self.label(failed))._replace(is_final=is_bad_input(error))
-            )
+            self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
             if any(run.group == table.group for run in (*finished, *checked)):
                 table_file.save_copy(table, results)
+
+    def set_up(self, run: PlannedRun) -> Setup:
+        """Sets up a run whose data has been read."""
+        return set_up(run.config, *self.datasets[run.config.source])
 
     def is_ready(self, run: PlannedRun) -> bool:
         """Returns whether a missing run may train."""
@@ -142,9 +158,7 @@ class Backlog:
                 error = download.error
             elif download and (download.trouble or is_idle):
                 trouble = f" ({download.trouble})" * bool(download.trouble)
-                error = OSError(
-                    f"the time ended before the download did{trouble}; the same command resumes"
-                )
+                error = OSError(f"the time ended before the download did{trouble}; {RESUME_HINT}")
             else:
                 continue
             if error is not None:
@@ -162,8 +176,8 @@ class Backlog:
             self.missing.pop(run.key, None)
             self._unchecked.discard(run.key)
 
-    def free_programs(self, runs: Iterable[PlannedRun]) -> None:
-        """Drops the compiled programs of these runs, unless a run that is yet to train shares them."""
+    def free_programs(self, runs: Iterable[PlannedRun]) -> bool:
+        """Drops the programs of these runs that no later one shares. Returns whether there were any."""
 
         def compiled(run: PlannedRun) -> Resolved:
             if run.key not in self._compiled:
@@ -171,9 +185,10 @@ class Backlog:
             return self._compiled[run.key]
 
         later = [*self.missing.values(), *(run for run in self.expected if run.key not in self._known)]
-        for run in runs:
-            if not any(compiled(other) == compiled(run) for other in later):
-                self.datasets[run.config.source][1].drop(run.config)
+        last = [run for run in runs if not any(compiled(other) == compiled(run) for other in later)]
+        for run in last:
+            self.datasets[run.config.source][1].drop(run.config)
+        return bool(last)
 
     def give_up(self, runs: Sequence[PlannedRun], failure: Failure) -> None:
         """Drops runs, and reports why."""
@@ -196,6 +211,37 @@ class Backlog:
             if warning not in self._warned:
                 self._warned.add(warning)
                 self._report(Note(f"warning: {warning}", is_common=True))
+
+    def _check(
+        self, runs: Sequence[PlannedRun]
+    ) -> tuple[list[str], list[tuple[list[PlannedRun], Exception]]]:
+        """Returns the warnings about missing runs, and the seeds that cannot start, with the reason."""
+        warnings, errors = list[str](), list[tuple[list[PlannedRun], Exception]]()
+        rows: dict[tuple[str, str], list[PlannedRun]] = {}
+        for run in runs:
+            rows.setdefault((run.group, run.name), []).append(run)
+        for seeds in rows.values():
+            try:
+                setup = self.set_up(seeds[-1])
+                if seeds[-1].choice and not setup.has_validation:
+                    raise ValueError(
+                        "the data has no validation set, and its test set must not choose among tuned "
+                        "values: give it one, as in Dataset(validation=...)"
+                    )
+                warnings += [f"{seeds[-1].label}: {warning}" for warning in advice.warnings(setup)]
+            except Exception as error:
+                errors.append((seeds, error))
+                continue
+            for run in seeds:
+                try:
+                    if (checkpoints := run.checkpoints(self._results)).positions():
+                        with redirected(log, lambda text: None):  # the run itself warns
+                            restore.latest([Journal(self.set_up(run), checkpoints)])
+                except Exception as error:  # another process may have deleted a checkpoint meanwhile
+                    is_taken = self._claims.is_taken(run.claims(self._results))
+                    if not (is_taken or run.has_record(self._results)):
+                        errors.append(([run], error))
+        return warnings, errors
 
     def _read(self, config: Resolved) -> None:
         """Reads a dataset, notes why that fails, or starts its download."""
@@ -223,8 +269,36 @@ class Backlog:
     def _give_up_unreadable(self) -> None:
         for source, error in self._unreadable.items():
             if runs := [run for run in self.missing.values() if run.config.source == source]:
-                failure = Failure.of(error, f"the runs on {runs[0].config.task.name}")
-                self.give_up(runs, failure._replace(is_final=is_bad_input(error)))
+                self.give_up(
+                    runs, Failure.before_training(error, f"the runs on {runs[0].config.task.name}")
+                )
+
+
+def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:
+    """Yields a warning for each protocol whose records are from an earlier revision of it."""
+    outdated: dict[tuple[str, str], set[str]] = {}
+    for run, record in finished.items():
+        if is_outdated(record.settings, record.provenance):
+            outdated.setdefault((run.config.communication.protocol, run.group), set()).add(run.name)
+    for (protocol, group), names in outdated.items():
+        yield (
+            f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
+            f"move their folders out of {results / 'runs' / group}"
+        )
+
+
+def left_behind(table: Table, results: Path) -> Iterator[str]:
+    """Yields a warning for each earlier group of a table that has unfinished runs."""
+    for copy in table_file.copies(results):
+        is_earlier = copy.stem == table.name and copy.parent.name != table.group
+        begun = glob.iglob("*/seed-*[0-9]/[0-9]*", root_dir=results / "checkpoints" / copy.parent.name)
+        if is_earlier and any(begun):
+            words = shlex.join(["gossip-jax", "table", str(copy), "--out", str(results)])
+            call = f"table({str(copy)!r}, out={str(results)!r})"
+            yield (
+                f"an earlier version of {table.name} has unfinished runs, which are kept apart. To "
+                f"continue them as they began: {either(words, call)}, with the options that they had"
+            )
 
 
 def _place(config: Resolved) -> tuple[str, Path | None]:

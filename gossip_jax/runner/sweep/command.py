@@ -15,15 +15,22 @@ from rich.console import Console
 from gossip_jax.runner.run.console.display import cell_of, has_bars
 from gossip_jax.runner.sweep import division
 from gossip_jax.runner.sweep.devices import Devices
-from gossip_jax.runner.sweep.events import Ended, Event, Failure, Note, Report
-from gossip_jax.runner.sweep.jobs import Job
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.sweep.outlook import RESUME_HINT, Failed, Outlook
-from gossip_jax.runner.sweep.pool import Pool
+from gossip_jax.runner.sweep.outlook import (
+    RESUME_HINT,
+    Ended,
+    Event,
+    Failed,
+    Failure,
+    Note,
+    Outlook,
+    Report,
+)
+from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 Options = TypeVar("Options", bound=SweepOptions)
 
@@ -52,6 +59,7 @@ def train(
       ValueError, OSError, Failed: no run could start; see `Sweep.run`.
       Interrupted: a signal arrived, and the runs are saved.
     """
+    resume = either(RESUME_HINT, "repeat the same call to resume")
 
     def start() -> Plan:
         options.prepare(max_workers)
@@ -68,12 +76,12 @@ def train(
                 "a time"
             )
             console.print(hint, soft_wrap=True)
-        with Interrupts(console, RESUME_HINT, is_call) as interrupts:
+        with Interrupts(console, resume, is_call) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:
-                raise Interrupted(interrupts.received, RESUME_HINT)
+                raise Interrupted(interrupts.received, resume)
     if outlook.has_missing_runs and not outlook.failures and time.monotonic() < deadline:
-        outlook.add(Failure("", (), f"some runs have no record; {RESUME_HINT}", 1))
+        outlook.add(Failure("", (), f"some runs have no record; {resume}", 1))
     return outlook
 
 
@@ -100,15 +108,7 @@ def train_here(
             case Ended(is_finished=True) if outlook.has_missing_runs and cell is None:
                 console.print(outlook.summary(), soft_wrap=True)
 
-    Sweep(
-        plan,
-        options.out,
-        console,
-        report,
-        seeds_at_once=options.seeds_at_once,
-        deadline=deadline,
-        should_stop=should_stop,
-    ).run()
+    Sweep(plan, options, console, report, deadline=deadline, should_stop=should_stop).run()
     outlook.look_for_records(asks_server=True)
     return outlook
 
@@ -145,10 +145,9 @@ def _train_in_jobs(
         with Interrupts(quiet, RESUME_HINT) as interrupts:
             Sweep(
                 plan,
-                options.out,
+                options,
                 quiet if draws_bars else own,
                 report,
-                seeds_at_once=options.seeds_at_once,
                 deadline=deadline,
                 should_stop=lambda: has_failed.is_set() or bool(interrupts.received),
                 command=command,

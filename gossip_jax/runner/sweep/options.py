@@ -1,6 +1,7 @@
 """The flags of the commands that run tables, and the runs that follow from them."""
 
 import dataclasses
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Literal, get_args
@@ -9,15 +10,16 @@ import tyro
 
 from gossip_jax._base import checks
 from gossip_jax._training.workers import Backend
-from gossip_jax.runner.config import OnNan, Resolved, resolve
+from gossip_jax.runner.config import LogName, OnNan, Resolved, resolve
 from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
+from gossip_jax.runner.storage import logs
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import make_cpu_devices, require_devices
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 MAX_SEEDS = 1_000
 MAX_JOBS = 256
@@ -29,8 +31,9 @@ MAX_RUNS = 20_000
 class SweepOptions:
     """The seeds, length and place of the runs."""
 
-    seeds: int = 1
-    """Number of runs of each row, with the seeds 0, 1, ..."""
+    seeds: Annotated[int | str, tyro.conf.arg(metavar="N|LIST")] = 1
+    """Number of runs of each row, with the seeds 0, 1, ... Or the seeds themselves, as 2,4 or 5-9. A
+    single one is 4-4. Tuning always uses seed 0."""
 
     epochs: int | None = None
     """Train for this many epochs instead of the table's. Such runs are stored and reported separately.
@@ -76,26 +79,51 @@ class SweepOptions:
     """Use a row's stored runs although its code cannot be compared with theirs, as after an upgrade of
     JAX. They record that. A row that is known to have changed is always trained anew."""
 
+    keep_models: bool = False
+    """Keep each run's final replicas in OUT/models, for gossip-jax export and load_model."""
+
+    log: LogName | None = None
+    """Also log each run's metrics, as in gossip-jax train, to a folder in OUT/logs."""
+
     out: Path = Path("runs")
     """The results folder. Records and a copy of the table go to OUT/runs/GROUP."""
 
+    @property
+    def named_seeds(self) -> tuple[int, ...]:
+        """The seeds in order. Raises ValueError if there are none, or too many."""
+        if not isinstance(self.seeds, str):
+            checks.at_least_one("table", flag("seeds"), self.seeds)
+        text = self.seeds if isinstance(self.seeds, str) else f"0-{self.seeds - 1}"
+        parts = [
+            re.fullmatch(r" *(\d+)(?:-(\d+))? *", one) for one in text.removesuffix(",").split(",")
+        ]
+        spans = [(int(one[1]), int(one[2] or one[1]) + 1) if one else (0, 0) for one in parts]
+        if any(first >= end for first, end in spans):
+            listed = either("or seeds such as 2,4 or 5-9", "or a list of whole numbers from 0")
+            raise ValueError(f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}")
+        if (count := sum(end - first for first, end in spans)) > MAX_SEEDS:
+            raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {count}")
+        return tuple(sorted({seed for span in spans for seed in range(*span)}))
+
     def check(self) -> None:
-        """Raises ValueError if a flag is out of range."""
-        for name in ("seeds", "seeds_at_once"):
-            value = getattr(self, name)
-            checks.at_least_one("table", flag(name), value)
-            if value > MAX_SEEDS:
-                raise ValueError(f"table: {flag(name)} must be {MAX_SEEDS} or less; got {value}")
+        """Raises ValueError if a flag is out of range, or a logger is not installed."""
+        _ = self.named_seeds
+        checks.at_least_one("table", flag("seeds_at_once"), self.seeds_at_once)
+        if self.seeds_at_once > MAX_SEEDS:
+            raise ValueError(
+                f"table: {flag('seeds_at_once')} must be {MAX_SEEDS} or less; got {self.seeds_at_once}"
+            )
         if self.num_jobs != "auto" and not 1 <= self.num_jobs <= MAX_JOBS:
             raise ValueError(
                 f"table: {flag('jobs')} must be auto, or from 1 to {MAX_JOBS}; got {self.num_jobs}"
             )
         check_steps_per_launch("table", self.steps_per_launch)
-        if self.on_nan not in (None, *get_args(OnNan)):  # a row would ignore it
-            raise ValueError(
-                f"table: {flag('on_nan')} must be one of {', '.join(get_args(OnNan))}; got "
-                f"{self.on_nan}"
-            )
+        for name, allowed in (("on_nan", get_args(OnNan)), ("log", get_args(LogName))):
+            if (value := getattr(self, name)) not in (None, *allowed):
+                raise ValueError(
+                    f"table: {flag(name)} must be one of {', '.join(allowed)}; got {value}"
+                )
+        logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:
             raise ValueError(f"table: give {flag('epochs')} or {flag('steps')}, not both")
 
@@ -165,6 +193,7 @@ class SweepOptions:
             data_dir=self.data_dir.absolute() if self.data_dir and config.task.uses_data_dir else None,
             download=self.download and "download" in config.task.reads,
             accept_changes=self.accept_changes,
+            log=self.log,
         )
 
     def warnings(self, rows: Sequence[Row]) -> list[str]:

@@ -1,19 +1,111 @@
-"""How far a table has come, what has failed, and how long its other runs will take."""
+"""The events by which a sweep reports, and what follows: its progress, failures and remaining time."""
 
 import collections
 import datetime
 import os
 import statistics
-from collections.abc import Sequence
+import traceback
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
-from gossip_jax.runner.sweep.events import Ended, Entry, Event, Expected, Failure, Training
-from gossip_jax.runner.util.files import exists_on_server
+from gossip_jax.runner.run.console.display import Status
+from gossip_jax.runner.util.cli import DoesNotFitError, explain_out_of_memory
+from gossip_jax.runner.util.files import brief, exists_on_server
 from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
 
 RESUME_HINT = "run the same command to resume"
 
 _MOST_LABELS = 5  # that one message names
+
+
+class Entry(NamedTuple):
+    """A run. The path of its record identifies it."""
+
+    record: Path
+    group: str
+    row: str
+
+    @property
+    def has_record(self) -> bool:
+        """Whether it is known to have finished."""
+        return os.path.exists(self.record)
+
+
+class Expected(NamedTuple):
+    """All runs that the command wants."""
+
+    runs: list[Entry]
+
+
+class Training(NamedTuple):
+    """The runs that a process trains together. It sends this first without a status."""
+
+    label: str
+    runs: list[Entry]
+    status: Status | None = None
+
+
+class Ended(NamedTuple):
+    """The process has left those runs."""
+
+    is_finished: bool = False  # it has written their records
+
+
+class Note(NamedTuple):
+    """A line for the user."""
+
+    text: str
+    is_common: bool = False  # every job would say it, and once is enough
+
+
+class Failure(NamedTuple):
+    """Runs that a process has given up. Without runs, the process itself cannot continue."""
+
+    label: str
+    runs: Sequence[Entry]
+    cause: str
+    exit_code: int  # 2 for bad input, a file or a lack of memory, else 1
+    is_final: bool = False  # whether it would happen on any device
+    is_in_training: bool = False  # whether an error in training may have spoilt the devices
+
+    @classmethod
+    def of(cls, error: Exception, label: str = "", runs: Sequence[Entry] = ()) -> "Failure":
+        """Describes an exception in one line. It keeps no frame, since frames hold arrays."""
+        if is_runtime_failure(error) and "Traceback" in brief(error):  # of a callback in a program
+            return cls(label, runs, str(error).strip().splitlines()[-1], 1)
+        if is_out_of_memory(error):
+            return cls(label, runs, explain_out_of_memory(error), 2)
+        if is_runtime_failure(error):
+            return cls(label, runs, brief(error), 1)
+        if isinstance(error, ValueError | OSError):
+            return cls(label, runs, str(error), 2)
+        frames = traceback.extract_tb(error.__traceback__)[-1:]
+        where = "".join(f" ({frame.filename}, line {frame.lineno})" for frame in frames)
+        return cls(label, runs, f"{type(error).__name__}: {brief(error)}{where}", 1)
+
+    @classmethod
+    def before_training(cls, error: Exception, label: str = "") -> "Failure":
+        """Like `of`, for an error that is final if it `is_bad_input`."""
+        return cls.of(error, label)._replace(is_final=is_bad_input(error))
+
+    def warning(self, place: str = "") -> str:
+        """Returns the line to show at once, with the devices on which it has happened."""
+        return f"warning: {self.label}{f' on {place}' * bool(place)}: {self.cause}"
+
+
+Event = Expected | Training | Ended | Note | Failure
+Report = Callable[[Event], object]
+"""Takes events. Any thread may call it."""
+
+
+def is_bad_input(error: BaseException) -> bool:
+    """Returns whether settings or files, and not a device, caused an error before the first step."""
+    errors = [error, *filter(None, [error.__cause__])]  # that of a user's code is wrapped
+    is_of_device = any(is_runtime_failure(one) or is_out_of_memory(one) for one in errors)
+    is_too_large = any(isinstance(one, DoesNotFitError) for one in errors)
+    return isinstance(error, ValueError | OSError) and not (is_of_device or is_too_large)
 
 
 class Failed(Stopped):

@@ -58,6 +58,10 @@ class PlannedRun(NamedTuple):
         """Returns its checkpoints, which are kept until it has finished."""
         return Checkpoints(results / "checkpoints" / self.group / self.name / f"seed-{self.seed}")
 
+    def logs(self, results: Path) -> Path:
+        """Returns the folder for `--log`."""
+        return results / "logs" / self.group / self.name / f"seed-{self.seed}"
+
     def record(self, results: Path) -> Record | None:
         """Returns its record, or None if it has not finished.
 
@@ -72,6 +76,12 @@ class PlannedRun(NamedTuple):
         records.require_equal(path, record.settings, expected)
         arguments.require_same(self.config, record.settings, path)
         return record
+
+
+def model_path(record: Path) -> Path:
+    """Returns the run directory with the model of a table's record, which exists if that was kept."""
+    *_, group, name, _ = record.parts
+    return record.parents[3] / "models" / group / name / record.stem
 
 
 def last_notes(checkpoints: Checkpoints) -> dict[str, Any] | None:

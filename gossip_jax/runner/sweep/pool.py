@@ -1,34 +1,117 @@
-"""Keeps a process running for each job, shows their runs, and passes signals on.
+"""The jobs of a command: their processes, and what becomes of one that fails.
 
-The processes divide the runs by claims, as separate commands do.
+The processes divide the runs by claims, as separate commands do. They are forked, which saves their
+imports, so the parent must have no JAX backend and no thread.
+
+An error does not tell whether the run or the device has caused it. So every job may try a failed run
+once, and a job is retired only when others have finished runs that failed in it. Until that is
+known, a job that keeps failing rests, and the others train its failed runs first.
 """
 
 import contextlib
+import dataclasses
 import functools
+import multiprocessing
+import os
 import signal
+import sys
+import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
-from multiprocessing.connection import wait
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from types import FrameType
+from typing import Any
 
 from rich.console import Console
 
 from gossip_jax.runner.run.console.display import RunsProgress
-from gossip_jax.runner.sweep.events import Ended, Event, Failure, Note, Report
-from gossip_jax.runner.sweep.jobs import Job
-from gossip_jax.runner.sweep.outlook import RESUME_HINT, Failed, Outlook
-from gossip_jax.runner.sweep.processes import POLL_INTERVAL, Process, how_it_ended
+from gossip_jax.runner.sweep.devices import Share
+from gossip_jax.runner.sweep.outlook import (
+    RESUME_HINT,
+    Ended,
+    Event,
+    Failed,
+    Failure,
+    Note,
+    Outlook,
+    Report,
+)
+from gossip_jax.runner.util import children
 from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, stop_signals
+from gossip_jax.runner.util.messages import log, progress, redirected
+from gossip_jax.runner.util.streams import flush_output
 
+Work = Callable[[Report, Collection[Path]], object]
+"""The function of a process. It gets one that takes its events, and what it is told by `urge`."""
+
+FAILURES_IN_A_ROW = 3
+"""After so many, a job rests."""
+
+POLL_INTERVAL = 0.1  # seconds
+_PROOFS = 2  # of its failed runs that others must finish; with one, it may have been chance
 _SECONDS_BETWEEN_COUNTS = 10.0  # of the records, which other commands may write too
+_FORK = multiprocessing.get_context("fork")
+
+
+@dataclasses.dataclass(eq=False)
+class Job:
+    """Devices, on which one process after another trains runs. A process ends after a failure.
+
+    Attributes:
+      share: the devices.
+      start: see `Plan.starting_at`.
+      skipped: the records of the runs that it does not try again.
+      streak: its failures since it last finished a run.
+      is_done: whether it has seen all runs end, or the deadline pass.
+      is_retired: whether it gets no more runs.
+    """
+
+    share: Share
+    start: float = 0.0
+    skipped: set[Path] = dataclasses.field(default_factory=set)
+    streak: list[Failure] = dataclasses.field(default_factory=list)
+    is_done: bool = False
+    is_retired: bool = False
+    _died_in: set[Path] = dataclasses.field(default_factory=set)
+
+    def note_death(self, failure: Failure) -> None:
+        """Notes that its process was killed. That may be chance, so it tries those runs once more."""
+        records = {run.record for run in failure.runs}
+        if records & self._died_in:
+            self.skipped |= records
+        else:
+            self._died_in |= records
+            self.streak.append(failure)
+
+    @property
+    def must_rest(self) -> bool:
+        """Whether its last failure has completed another series."""
+        return bool(self.streak) and len(self.streak) % FAILURES_IN_A_ROW == 0
+
+    @property
+    def in_doubt(self) -> set[Path]:
+        """The records that the runs of that series still lack."""
+        series = self.streak[-FAILURES_IN_A_ROW:]
+        return {run.record for one in series for run in one.runs if not run.has_record}
+
+    @property
+    def is_at_fault(self) -> bool:
+        """Whether it keeps failing, before any run or in runs that others can finish."""
+        if sum(not one.runs for one in self.streak) >= FAILURES_IN_A_ROW:
+            return True
+        proofs = sum(any(run.has_record for run in one.runs) for one in self.streak)
+        return len(self.streak) >= FAILURES_IN_A_ROW and proofs >= _PROOFS
+
+    def is_cleared_by(self, jobs: Sequence["Job"]) -> bool:
+        """Returns whether all runs `in_doubt` have failed in other jobs too."""
+        return self.in_doubt <= {path for job in jobs if job is not self for path in job.skipped}
 
 
 class Pool:
-    """Runs jobs by the policy of `jobs`.
+    """Keeps a process running for each job, shows their runs, and passes signals on.
 
     Args:
-      work: the function of a job's process; see `processes.Work`. It returns once a run has failed.
+      work: the function of a job's process; see `Work`. It returns once a run has failed.
       outlook: gets all events.
       console: shows them.
       deadline: a time of `time.monotonic`, after which no process starts.
@@ -64,7 +147,7 @@ class Pool:
         self._jobs, self._has_finished_a_run = jobs, False
         self._outlook.excuse([failure for _, failure in self._stopped])
         self._stopped, counted_at = [], time.monotonic()
-        with _noting_signals(self._signals), RunsProgress(self._console) as shown:
+        with children.noting_signals(self._signals), RunsProgress(self._console) as shown:
             try:
                 for job in jobs:
                     self._start(job)
@@ -124,7 +207,7 @@ class Pool:
             return
         if job not in self._has_failed and (code != 0 or training is not None):
             label, runs, _ = training or ("", (), None)
-            failure = Failure(label, runs, f"its process {how_it_ended(code)}", 1)
+            failure = Failure(label, runs, f"its process {children.how_it_ended(code)}", 1)
             job.note_death(failure)
             self._report(job, failure)
             if not runs:
@@ -197,14 +280,86 @@ class Pool:
                     process.stop()
 
 
-@contextlib.contextmanager
-def _noting_signals(received: list[int]) -> Iterator[None]:
-    def note(number: int, frame: FrameType | None) -> None:
-        received.append(number)
+class Process:
+    """A process, with a pipe for typed messages and one for all that it prints."""
 
-    old_handlers = {number: signal.signal(number, note) for number in stop_signals()}
+    def __init__(self, work: Work):
+        self._messages, messages = _FORK.Pipe()
+        self._output = children.Output()
+        output = self._output.writer
+        self._process = _FORK.Process(target=_serve, args=(work, messages, output, os.getpid()))
+        flush_output()
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())  # until it has its own handlers
+        try:
+            with messages, output:
+                self._process.start()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    @property
+    def pipes(self) -> list[Any]:
+        """Those that are still open, to wait for."""
+        return [pipe for pipe in (self._messages, self._output) if not pipe.closed]
+
+    @property
+    def exit_code(self) -> int | None:
+        """As `multiprocessing` gives it; None while it runs."""
+        return self._process.exitcode
+
+    def read(self) -> Iterator[Event]:
+        """Yields the lines that it has printed, unchanged, and its events."""
+        yield from map(Note, self._output.lines())
+        while not self._messages.closed and self._messages.poll():
+            try:
+                yield self._messages.recv()
+            except (EOFError, OSError):
+                self._messages.close()
+
+    def urge(self, records: set[Path]) -> None:
+        """Tells it to train these runs first."""
+        with contextlib.suppress(OSError):  # it has just ended
+            self._messages.send(records)
+
+    def stop(self) -> None:
+        """Tells it to save its run and end."""
+        self._process.terminate()
+
+    def close(self) -> None:
+        """Kills it, if it still runs."""
+        self._process.kill()
+        self._process.join()
+        self._messages.close()
+        self._output.close()
+
+
+def _serve(work: Work, messages: Connection, output: Connection, parent: int) -> None:
+    """The life of a process. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
+    numbers = stop_signals()
+    for number in numbers:
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*numbers} - {signal.SIGINT})
+    for descriptor in (1, 2):
+        os.dup2(output.fileno(), descriptor)
+    sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)
+    lock, urgent = threading.Lock(), set[Path]()  # the steps report from a thread of their own
+
+    def send(event: Event) -> None:
+        with lock, contextlib.suppress(ConnectionError):
+            messages.send(event)
+
+    def listen() -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while os.getppid() == parent:
+                if messages.poll(POLL_INTERVAL):
+                    urgent.update(messages.recv())
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    def note(text: str) -> None:
+        send(Note(text, is_common=True))
+
+    threading.Thread(target=listen, daemon=True).start()
     try:
-        yield
-    finally:
-        for number, handler in old_handlers.items():
-            signal.signal(number, handler or signal.SIG_DFL)
+        with redirected(log, note), redirected(progress, note):
+            work(send, urgent)
+    except Exception as error:
+        send(Failure.before_training(error))

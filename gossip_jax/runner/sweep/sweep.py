@@ -1,13 +1,15 @@
 """Trains the runs that have no record yet, beside any other processes that see the results folder.
 
 It can be stopped at any time, and repeats no run. A failure stops only the runs that depend on what has
-failed. It needs neither the main thread nor a process of its own, and reports through `events`.
+failed. It needs neither the main thread nor a process of its own, and reports through `outlook`.
 """
 
 import contextlib
+import functools
 import gc
 import math
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -19,24 +21,28 @@ from gossip_jax.runner.run.console.display import EpochProgress, Status
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.journal import Journal
+from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
-from gossip_jax.runner.sweep import claims, preflight
-from gossip_jax.runner.sweep.backlog import Backlog
+from gossip_jax.runner.storage.run_directory import RunDirectory
+from gossip_jax.runner.sweep import claims
+from gossip_jax.runner.sweep.backlog import Backlog, Datasets, left_behind
 from gossip_jax.runner.sweep.claims import Claim, ClaimLost, Claims
-from gossip_jax.runner.sweep.events import Ended, Expected, Failure, Note, Report, Training
-from gossip_jax.runner.sweep.planned_run import Key, PlannedRun, distinct
+from gossip_jax.runner.sweep.options import SweepOptions
+from gossip_jax.runner.sweep.outlook import Ended, Expected, Failure, Note, Report, Training
+from gossip_jax.runner.sweep.planned_run import Key, PlannedRun, distinct, model_path
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.trainer import arguments
-from gossip_jax.runner.trainer.setup import set_up
+from gossip_jax.runner.trainer.state import Progress
+from gossip_jax.runner.util import keywords, ownership
 from gossip_jax.runner.util.files import exists_on_server, require_writable
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import either, flag
 from gossip_jax.runner.util.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from gossip_jax.runner.sweep.download import Download
-
-_DIVERGED = "diverged, and has no record; run the same command with --on-nan continue to finish it"
 
 
 class Plan(NamedTuple):
@@ -49,11 +55,13 @@ class Plan(NamedTuple):
     tables: Sequence[Table] = ()
     """Each is copied into the results folder once runs of its group have passed their checks."""
     warnings: Sequence[str] = ()
-    datasets: preflight.Datasets = {}  # noqa: RUF012
+    datasets: Datasets = {}  # noqa: RUF012
     """Those that have been read already."""
     is_by_priority: bool = False
     """Whether the most urgent runs come first. A run then gives way when the data of an earlier one
     arrives. If not, each process may start at another row."""
+    callback: Callable[..., object] | None = None
+    """See `runner.table`."""
 
     def starting_at(self, fraction: float) -> "Plan":
         """Starts each stage at the row so far through it, so that processes compile different rows."""
@@ -72,10 +80,9 @@ class Sweep:
 
     Args:
       plan: the runs.
-      results: the results folder.
+      options: the results folder, and what to keep there.
       console: shows each run's progress.
       report: gets the notes, the failures and the other events.
-      seeds_at_once: the number of a row's seeds to train in one program.
       deadline: a time of `time.monotonic`, at which the run is saved and the sweep ends.
       should_stop: polled from any thread; True has the same effect.
       command: a word that the processes of one command have in common. Default: a new one.
@@ -86,22 +93,21 @@ class Sweep:
     def __init__(
         self,
         plan: Plan,
-        results: Path,
+        options: SweepOptions,
         console: Console,
         report: Report,
         *,
-        seeds_at_once: int = 1,
         deadline: float = math.inf,
         should_stop: Callable[[], bool] = lambda: False,
         command: str | None = None,
         skipped: Collection[Path] = (),
         urgent: Collection[Path] = (),
     ):
-        self._plan, self._results, self._console, self._report = plan, results, console, report
-        self._seeds_at_once, self._urgent = seeds_at_once, urgent
+        self._plan, self._results, self._console, self._report = plan, options.out, console, report
+        self._options, self._urgent = options, urgent
         self._deadline, self._should_stop = deadline, should_stop
         self._claims = Claims(command or secrets.token_hex(8))
-        self._backlog = Backlog(results, plan.tables, plan.datasets, self._claims, report, skipped)
+        self._backlog = Backlog(options.out, plan.tables, plan.datasets, self._claims, report, skipped)
 
     def run(self) -> None:
         """Trains each run that has no record, from its last checkpoint, or waits for its process.
@@ -113,7 +119,7 @@ class Sweep:
         backlog = self._backlog
         backlog.warn(self._plan.warnings)
         for table in self._plan.tables:
-            backlog.warn(preflight.left_behind(table, self._results))
+            backlog.warn(left_behind(table, self._results))
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
                 before = backlog.num_known, len(backlog)
@@ -170,7 +176,7 @@ class Sweep:
         def must_stop() -> bool:
             return self._is_stopped() or any(one.has_ended and not one.error for one in awaited)
 
-        for batch in _batches(runs, results, self._seeds_at_once):
+        for batch in _batches(runs, results, self._options.seeds_at_once):
             backlog.drop(run for run in batch if run.has_record(results))
             if self._plan.is_by_priority and (download := backlog.awaited(batch[0])):
                 awaited.add(download)
@@ -215,8 +221,10 @@ class Sweep:
                 is_finished = self._train({run: held[run] for run in batch}, must_stop)
             except Diverged as error:
                 (diverged,) = (run for run in batch if run.seed == error.seed)
-                held[diverged].fail(_DIVERGED)
-                failure = Failure(backlog.label([diverged]), (), _DIVERGED, 1, is_final=True)
+                again = either("run the same command", "repeat the same call")
+                remedy = f"{again} with {flag('on_nan', 'continue')} to finish it"
+                held[diverged].fail(cause := f"diverged, and has no record; {remedy}")
+                failure = Failure(backlog.label([diverged]), (), cause, 1, is_final=True)
                 backlog.give_up([diverged], failure)
                 batches += filter(None, [[run for run in batch if run is not diverged]])
             except Exception as error:
@@ -229,8 +237,9 @@ class Sweep:
                     batches += [[run] for run in batch]
                 elif batch:
                     backlog.give_up(batch, failure._replace(is_in_training=True))
-            backlog.free_programs(held)
-            gc.collect()  # the next run needs the memory that reference cycles hold
+            # Programs and the frames of an error are in reference cycles. A run's arrays are not.
+            if backlog.free_programs(held) or not is_finished:
+                gc.collect()
             self._report(Ended(is_finished))
 
     def _train(self, held: Mapping[PlannedRun, Claim], must_stop: Callable[[], bool]) -> bool:
@@ -245,16 +254,31 @@ class Sweep:
             self._report(Training(label, entries, status))
 
         checkpoints = [_ClaimedCheckpoints(run.checkpoints(results).path, held[run]) for run in runs]
-        setups = [set_up(run.config, *backlog.datasets[run.config.source]) for run in runs]
+        about = {"row": runs[0].label, "seed": runs[0].seed, "config": runs[0].config}
+        callback = self._plan.callback and functools.partial(
+            keywords.call, self._plan.callback, **about
+        )
+        folders = [run.logs(results) for run in runs if self._options.log]
+        for folder in folders:
+            folder.mkdir(parents=True, exist_ok=True)
         with redirected(log, note):
-            for line in arguments.describe(setups[0].config):
+            seeds = Run.of_seeds([*map(backlog.set_up, runs)], checkpoints)
+            for line in arguments.describe(seeds.setup.config):
                 log.info(line)
-            seeds, watch = Run.of_seeds(setups, checkpoints), Stopwatch("compiling")
-            shown = EpochProgress(self._console, label, seeds.setup, seeds.step, show)
-            if not (finished := seeds.train(shown, on_phase=watch.enter, should_stop=must_stop)):
+            shown, watch = (
+                EpochProgress(self._console, label, seeds.setup, seeds.step, show),
+                Stopwatch("compiling"),
+            )
+            if not (finished := seeds.train(shown, None, watch.enter, must_stop, callback, folders)):
                 return False
-        for run, record, saved in zip(runs, finished, checkpoints, strict=True):
+        ended = zip(runs, finished, checkpoints, seeds.journals, seeds.progress, strict=True)
+        for run, record, saved, journal, progress in ended:
             held[run].require_held()
+            model = model_path(run.record_path(results))
+            ownership.set_aside(model, "is from an earlier run", _rename_over_file)
+            if self._options.keep_models:
+                _keep_model(model, record, journal, progress)
+                note(f"the model is in {model}")
             records.write(run.record_path(results), record)
             backlog.drop([run])
             with contextlib.suppress(OSError):  # the next command deletes what is left
@@ -262,6 +286,24 @@ class Sweep:
             held[run].finish()
         self._report(Note(f"{label}, took {watch}"))
         return True
+
+
+def _keep_model(path: Path, record: Record, journal: Journal, progress: Progress) -> None:
+    """Writes a finished run as a run directory with its last checkpoint. It appears whole."""
+    directory = RunDirectory(path.with_name(f".{path.name}.partial"))
+    shutil.rmtree(directory.path, ignore_errors=True)
+    directory.make()
+    journal.checkpoints = directory.checkpoints
+    journal.start_save(progress)
+    journal.checkpoints.finish()
+    directory.rewrite(journal)
+    directory.write_result(record)
+    directory.path.rename(path)
+
+
+def _rename_over_file(folder: Path, file: Path) -> None:
+    file.unlink()
+    folder.rename(file)
 
 
 class _ClaimedCheckpoints(Checkpoints):

@@ -5,7 +5,7 @@ import hashlib
 import itertools
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +22,10 @@ _POINTS_PER_CURVE = 25
 LENGTH_IN_NAME = re.compile(r"(-\d+examples)?-\d+(epochs|steps)$")
 
 Choice = tuple[Any, ...]
-"""One value for each setting of a row's grid, in the grid's order."""
+"""One value for each name in a row's grid, in the grid's order."""
+
+Values = tuple[tuple[str, Any], ...]
+"""Values by name: that of a setting, or of an entry such as "optimizer_args.b2", which holds text."""
 
 CHOSEN_BY = {"mean": "the mean over workers", "aggregate": "of the mean replica"}
 """The validation scores by which a table can choose from a grid."""
@@ -67,7 +70,13 @@ class Row:
     own_settings: tuple[str, ...] = ()
     """The settings that the row sets itself, or that validation chose. They name its folder."""
     grid: tuple[tuple[str, Choice], ...] = ()
-    """The settings that are tuned on the validation set, each with its values."""
+    """What is tuned on the validation set, named as in `Values`, each with its values."""
+    configure: Callable[[Values], Resolved] | None = dataclasses.field(default=None, compare=False)
+    """Returns `config` with other values from the grid, and with the defaults that suit those."""
+    origin: str = ""
+    """The label in the table's file, which the rows that `expand` has made from one have in common."""
+    expanded: Values = ()
+    """The values that tell it from those."""
     eval_every: int | None = None
     """As the table gives it. The default in `config` holds only for the full length."""
     unused_period: int | None = None
@@ -127,29 +136,33 @@ class Row:
         """All combinations in the grid; without a grid, one empty choice."""
         return [*itertools.product(*(values for _, values in self.grid))]
 
+    @property
+    def tuned(self) -> set[str]:
+        """The settings that are tuned, or have an entry that is."""
+        return {name.partition(".")[0] for name, _ in self.grid}
+
     def choice_of(self, settings: Mapping[str, Any]) -> Choice:
         """Returns the choice with which a run was made."""
-        values = (settings[name] for name, _ in self.grid)
+        values = (value_of(settings, name) for name, _ in self.grid)
         return tuple(tuple(one) if isinstance(one, list) else one for one in values)
 
-    def settings_of(self, choice: Choice) -> dict[str, Any]:
-        """Returns the values of a choice, by the names of their settings."""
-        return {name: value for (name, _), value in zip(self.grid, choice, strict=True)}
-
     def tuned_values(self, choice: Choice) -> dict[str, Any]:
-        """Like `settings_of`, with each option of a user's protocol by its own name."""
-        values = self.settings_of(choice)
-        for name, _, text in (one.partition("=") for one in values.pop("protocol_args", ())):
-            is_taken = name in values or name == "learning_rate"
-            values["protocol_args." * is_taken + name] = keywords.parse_value(text)
+        """Returns the values of a choice. An entry has its own name, unless another has that too."""
+        short = [name.rpartition(".")[2] for name, _ in self.grid]
+        values = dict[str, Any]()
+        for (name, _), own_name, value in zip(self.grid, short, choice, strict=True):
+            is_taken = short.count(own_name) > 1 or own_name == "learning_rate"
+            values[name if is_taken else own_name] = (
+                keywords.parse_value(value) if "." in name else value
+            )
         return values
 
     def at(self, choice: Choice) -> "Row":
-        """Returns the row with the values of a choice."""
-        chosen = self.settings_of(choice)
-        return dataclasses.replace(
-            self, config=self.config.replace(**chosen), own_settings=(*self.own_settings, *chosen)
-        )
+        """Returns the row with the values of a choice. Raises ValueError if they are not allowed."""
+        if not (self.grid and self.configure):
+            return self
+        config = self.configure(tuple(zip(dict(self.grid), choice, strict=True)))
+        return dataclasses.replace(self, config=config, own_settings=(*self.own_settings, *self.tuned))
 
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""
@@ -157,11 +170,11 @@ class Row:
         if own.is_own(config.communication.protocol):  # another file may use the same name
             parts += [digest(config.communication.protocol)]
         if config.spec.needs_schedule:
-            parts += [f"p{config.communication.p!r}"]
+            parts += [f"p{_in_name('p', config['p'])}"]
         if config.options.period != 1:
             parts += [f"tau{config.options.period}"]
         if config.spec.has("alpha"):
-            parts += [f"alpha{config.options.alpha!r}"]
+            parts += [f"alpha{_in_name('alpha', config['alpha'])}"]
         for name in sorted({*self.own_settings} - _IN_EVERY_NAME):
             # --on-nan does not rename a run: its record says what was done.
             parts += [name + _in_name(name, (self.config if name == "on_nan" else config)[name])]
@@ -190,18 +203,28 @@ class Table:
     order: int  # its position in the report
     rows: tuple[Row, ...]
     is_from_thesis: bool = False  # its published scores are the thesis's, of worker 0
-    baseline: str | None = None  # the label of the row with which the report compares the others
+    baseline: str | None = None  # the label or origin of the row that the others are compared with
     chosen_by: str = "mean"  # a key of CHOSEN_BY
     directory: Path | None = None  # of its file
     copy: str = dataclasses.field(default="", repr=False)  # TOML that needs no other file to be read
+    file: str = ""  # what follows `gossip-jax table`; empty if only a Python program can run it
+    seeds: tuple[int, ...] = ()  # all that were asked for in its results folder, if that is known
 
     @property
     def metric(self) -> Metric:
         """The main metric of all rows."""
         return self.rows[0].config.task.metric
 
+    def baseline_of(self, row: Row) -> str | None:
+        """Returns the label of a row's baseline: of an expanded one, that with the row's values."""
+        for other in self.rows:
+            is_alike = other.origin == self.baseline and {*other.expanded} <= {*row.expanded}
+            if is_alike or other.label == self.baseline:
+                return other.label
+        return None
+
     def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
-        """Returns the rows with these labels, in the table's order, or all rows for None.
+        """Returns the rows with these labels or origins, in the table's order, or all for None.
 
         Raises:
           ValueError: `labels` is empty, or has a label of no row.
@@ -212,9 +235,20 @@ class Table:
         if not wanted:
             raise ValueError(f"name a row of {self.name}; its rows are {', '.join(known)}")
         for label in wanted:
-            if label not in known:
+            if label not in known and not any(label == row.origin for row in self.rows):
                 raise ValueError(f"{self.name} has no row {label!r}; its rows are {', '.join(known)}")
-        return tuple(row for row in self.rows if row.label in wanted)
+        return tuple(row for row in self.rows if row.label in wanted or row.origin in wanted)
+
+
+def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:
+    """Returns the value of a setting, or the text of an entry; None if there is no such entry."""
+    setting, _, entry = name.partition(".")
+    return entries_of(settings[setting]).get(entry) if entry else settings[setting]
+
+
+def entries_of(arguments: Iterable[str]) -> dict[str, str]:
+    """Returns the texts in a list of NAME=VALUE, by name."""
+    return {name: text for name, _, text in (one.partition("=") for one in arguments)}
 
 
 def slug(text: str) -> str:
@@ -234,4 +268,5 @@ def _in_name(setting: str, value: Any) -> str:
     """Returns a value as part of a folder name. Names that earlier releases could write are kept."""
     text = value.name if isinstance(value, Path) else str(value)
     is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
+    is_free_text |= setting in ("p", "alpha") and isinstance(value, str)  # a schedule
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

@@ -1,55 +1,54 @@
 """The file format of tables: validation, limits, and the copy that a results folder keeps."""
 
-import contextlib
 import dataclasses
-import difflib
 import itertools
+import json
 import math
+import os
 import re
-from collections.abc import Collection, Iterator
+import tomllib
 from pathlib import Path
 from typing import Any
 
 import tomli_w
 
-from gossip_jax.runner.config import DEFAULTS, KINDS, Config, names_of, resolve, typed
-from gossip_jax.runner.config.own import Given, is_from_python, is_own
-from gossip_jax.runner.config.validation import LIMITS, require_effect
-from gossip_jax.runner.sweep import row_settings, thesis, toml_file
-from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Published, Row, Table, digest, slug
-from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.config import DEFAULTS, KINDS, typed
+from gossip_jax.runner.config.own import is_from_python, is_own
+from gossip_jax.runner.config.validation import LIMITS
+from gossip_jax.runner.sweep import rows, thesis
+from gossip_jax.runner.sweep.rows import KEYS, MAX_CHOICES, prefixed
+from gossip_jax.runner.sweep.table import CHOSEN_BY, Row, Table, Values, slug
 from gossip_jax.runner.util import escaping, ownership
 
+MAX_BYTES = 2**20
 MAX_ROWS = 1_000
-MAX_CHOICES = 10_000
-"""Combinations of tuned values, summed over all rows."""
 MAX_LABEL = 1_000
 """Characters in the title or in a row's label."""
 
-_KEYS = {
-    "title": str,
-    "group": str,
-    "order": int,
-    "thesis": bool,
-    "baseline": str,
-    "chosen_by": str,
-    "settings": dict,
-    "rows": dict,
-}
-_ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
-_SETTINGS = {*names_of("result")} - {
-    "seed",
-    "validate_every",
-    "task_info",
-    "protocol_info",
-    *_ASYNCHRONOUS,
-}
-_TUNABLE = {*names_of("protocol"), "p", "learning_rate", "momentum", "warmup", "clip"}
-_PUBLISHED = [one.name for one in dataclasses.fields(Published)]
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
 _VERSIONS = f"[{_RESOLVED}.versions]"
-_MAX_COPY_BYTES = 8 * toml_file.MAX_BYTES
+"""It begins the end of a copy, which each command writes anew."""
+_MAX_COPY_BYTES = 8 * MAX_BYTES
+
+# tomllib needs memory quadratic in the length of a dotted key, so a limit on size cannot catch these.
+_QUOTED = r""""(?:[^"\\\n]|\\.)*+"|'[^'\n]*+'"""
+_LONG_DOTTED_KEY = re.compile(rf"(?:\.[ \t]*+(?:[A-Za-z0-9_-]++|{_QUOTED})[ \t]*+){{32}}")
+_SLIPS = {
+    "[\u201c\u201d\u201e\u2018\u2019]": "typographic quotes; use \" or '",
+    "[\u00a0\u202f\u200b]": "a non-breaking or invisible space; use a plain one",
+    r'"\\"': "a backslash in double quotes; write paths with / or in 'single quotes'",
+    "^```": "a Markdown code fence; remove it",
+    r"=\s*[1-9]\d{0,2}(,\d{3})+\b": "a comma between thousands; write 10_000 or 10000",
+    r"=\s*\d+,\d": "a decimal comma; use a point",
+    r"\d\s*(/|\*\*?|\^)\s*-?\d|\d\s*%": "a fraction or a formula; write its value, as 0.03125 for 1/32",
+    r"[=\[,]\s*-?\.\d": "a number that begins with a point; write 0.5 for .5",
+    r"\b(True|False|None|null)\b": "a value that TOML lacks; write true or false, or leave it out",
+    r"=\s*\(": "parentheses; a list has [brackets]",
+    r"=\s*\[?\s*(?!(true|false|inf|nan)\b)[A-Za-z]": 'a word without "quotes"',
+    r"{[^}]*$": "a { without its }; a row must be on one line",
+}
+"""What may cause a syntax error, by a pattern in its line. Strings keep only a backslash there."""
 
 
 def read(path: Path) -> Table:
@@ -69,29 +68,35 @@ def copy_path(table: Table, results: Path) -> Path:
 
 def save_copy(table: Table, results: Path) -> None:
     """Keeps a table beside its records, so that it moves with them and a report needs no other file."""
-    text, versions = table.copy, {row.label: row.version for row in table.rows if row.version}
-    text = text.partition(f"\n{_VERSIONS}\n")[0]  # the table may be a copy itself
-    if versions:
-        text = f"{text.rstrip()}\n\n{_VERSIONS}\n{tomli_w.dumps(versions)}"
-    ownership.write(copy_path(table, results), text.encode())
+    seeds = {*table.seeds, *(copy.seeds if (copy := _stored(table, results)) else ())}
+    last = {
+        "versions": {row.label: row.version for row in table.rows if row.version or row.expanded},
+        "command": {"file": os.fsencode(table.file).decode(errors="replace"), "seeds": sorted(seeds)},
+    }
+    text = table.copy.partition(f"\n{_VERSIONS}\n")[0].rstrip()  # the table may be a copy itself
+    ownership.write(copy_path(table, results), f"{text}\n\n{tomli_w.dumps({_RESOLVED: last})}".encode())
+
+
+def _stored(table: Table, results: Path) -> "Source | None":
+    try:
+        return Source.read(copy_path(table, results), _MAX_COPY_BYTES)
+    except ValueError:  # there is no copy
+        return None
 
 
 def stored_versions(table: Table, results: Path) -> dict[str, str]:
     """Returns the version with which each row was last run, as far as the table's copy tells."""
-    try:
-        copy = Source.read(copy_path(table, results), _MAX_COPY_BYTES)
-    except ValueError:  # there is none
-        return {}
-    return {label: str(copy.versions.get(label, "")) for label in copy.given["rows"]}
+    copy = _stored(table, results)
+    return dict.fromkeys(copy.given["rows"], "") | copy.versions if copy else {}
 
 
 def with_stored_versions(table: Table, results: Path) -> Table:
-    """Returns a table whose rows have the runs that were trained last."""
-    versions = stored_versions(table, results)
-    rows = (
+    """Returns a table whose rows have the runs that were trained last, with the seeds asked for."""
+    versions, copy = stored_versions(table, results), _stored(table, results)
+    found = (
         dataclasses.replace(row, version=versions.get(row.label, row.version)) for row in table.rows
     )
-    return dataclasses.replace(table, rows=(*rows,))
+    return dataclasses.replace(table, rows=(*found,), seeds=copy.seeds if copy else ())
 
 
 def copies(results: Path) -> list[Path]:
@@ -115,26 +120,32 @@ class Source:
         where: str | None = None,
         content: dict[str, Any] | None = None,
     ):
-        """Parses the text, unless Python gives its `content`."""
+        """Parses the text of the file `where`, unless Python gives its `content`."""
         self.name, self._text, self.directory = name, text, directory
-        self._where = f"table {where or name}"
-        with _prefixed(self._where):
-            content = toml_file.loads(text) if content is None else dict(content)
+        self._where, self._file = f"table {where or name}", where or ""
+        with prefixed(self._where):
+            content = _loads(text) if content is None else dict(content)
             self._is_copy = _RESOLVED in content
             resolved = _section(content.pop(_RESOLVED, {}), _RESOLVED)
-            self._tasks = _section(resolved.pop("tasks", {}), "tasks")
-            self._protocols = _section(resolved.pop("protocols", {}), "protocols")
-            self.versions = _section(resolved.pop("versions", {}), "versions")
+            self._infos = {key: _section(resolved.pop(key, {}), key) for key in ("tasks", "protocols")}
+            versions = _section(resolved.pop("versions", {}), "versions")
+            self.versions = {label: str(version) for label, version in versions.items()}
+            self._command = _section(resolved.pop("command", {}), "command")
+            seeds = self._command.get("seeds", [])
+            if not (isinstance(seeds, list) and all(type(seed) is int for seed in seeds)):
+                raise ValueError(f"seeds must be a list of whole numbers; got {seeds!r}")
+            self.seeds: tuple[int, ...] = (*seeds,)
             self._implied = {} if self._is_copy else _implied(name, content, directory)
             self._content = content | resolved | self._implied
             _check_keys(self._content)
+        self._expanded = self._expand()
 
     @classmethod
-    def read(cls, path: Path, max_bytes: int = toml_file.MAX_BYTES) -> "Source":
+    def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> "Source":
         """Reads a file or an installed table, or raises ValueError."""
         file = thesis.locate(path)
-        with _prefixed(f"table {path}"):
-            text = toml_file.read_text(file, max_bytes)
+        with prefixed(f"table {path}"):
+            text = _read_text(file, max_bytes)
         return cls(file.name.removesuffix(".toml"), text, file.absolute().parent, str(path))
 
     @property
@@ -147,97 +158,171 @@ class Source:
     def max_workers(self) -> int:
         """The most workers of any row. CPU devices must be made before a task's code uses JAX."""
         shared = self._content.get("settings", {}).get("workers", DEFAULTS["workers"])
-        rows = [row for row in self._content["rows"].values() if isinstance(row, dict)]
-        counts = [row.get("workers", shared) for row in rows]
+        given = self._content["rows"]
+        counts = [(given[origin] | dict(one)).get("workers", shared) for origin, one in self._expanded]
         return max((n for n in counts if type(n) is int and 1 <= n <= LIMITS["workers"]), default=1)
 
     def table(self, import_tasks: bool = True) -> Table:
         """Returns the validated table, or raises ValueError."""
         content = self._content
-        rows = self._rows(import_tasks)
-        metrics = {row.config.task.metric for row in rows}
-        if len(metrics) > 1:
+        made = self._rows(import_tasks)
+        found, shared = [*{row.label: row for row in made.values()}.values()], self._shared()
+        for row in found:
+            with prefixed(f"{self._where}, row {row.label}"):
+                rows.check_choices(row, import_tasks)
+        if import_tasks:
+            across = {
+                key: one for key, one in content.get("expand", {}).items() if key not in rows.ARGUMENTS
+            }
+            found = rows.with_warnings(found, shared | across, content["rows"])
+        if len(metrics := {row.config.task.metric for row in found}) > 1:
             labels = " and ".join(sorted(metric.label for metric in metrics))
             raise ValueError(f"{self._where}: all rows must be scored by one metric; got {labels}")
-        return Table(
+        allowed = dict.fromkeys([*content["rows"], *(row.label for row in found)])
+        if (baseline := content.get("baseline")) not in (None, *allowed):
+            raise ValueError(
+                f"{self._where}: baseline must be {' or '.join(allowed)}; got {baseline!r}"
+            )
+        table = Table(
             slug(self.name),
             content["title"],
             content["group"],
             content.get("order", 1_000),
-            _with_distinct_names(rows),
+            rows.with_distinct_names(found),
             content.get("thesis", False),
-            content.get("baseline"),
+            baseline,
             content.get("chosen_by", "mean"),
             self.directory,
-            self._copy(rows),
+            self._copy(made),
+            self._typed_file(import_tasks),
+            self.seeds,
         )
+        for row in found if baseline else ():
+            if row.origin != baseline and table.baseline_of(row) is None:
+                labels = " or ".join(one.label for one in table.select([str(baseline)]))
+                raise ValueError(
+                    f"{self._where}: {row.label} is not expanded as the baseline is; name one of its "
+                    f"rows: {labels}"
+                )
+        return table
 
-    def _rows(self, import_tasks: bool) -> list[Row]:
-        shared, given = self._content.get("settings", {}), self._content["rows"]
-        if any(isinstance(one, dict) and _tuned(one) for one in (shared, *given.values())):
-            # A value with which a worker diverges is then simply one that validates badly.
-            shared = {"on_nan": "continue"} | shared
-        with _prefixed(f"{self._where}, [settings]"):
-            _require_known(shared, _SETTINGS)
-        rows, choices = list[Row](), 0
-        for label, own in given.items():
-            with _prefixed(f"{self._where}, row {label}"):
-                place: dict[str, Any] = {"task_dir": self.directory}
-                if (
-                    import_tasks
-                    and self._is_copy
-                    and isinstance(own, dict)
-                    and _has_objects(shared | own)
-                ):
-                    raise ValueError("it has objects from Python, so only that program can run it")
-                if label in self._tasks:
-                    place["task_info"] = typed("task_info", self._tasks[label])
-                elif not import_tasks and isinstance(own, dict) and "task" in shared | own:
-                    raise ValueError("this copy lacks the metrics of its task: run the table again")
-                if label in self._protocols:
-                    place["protocol_info"] = typed("protocol_info", self._protocols[label])
-                elif (
-                    not import_tasks
-                    and isinstance(own, dict)
-                    and is_own((shared | own).get("protocol"))
-                ):
-                    raise ValueError("this copy does not describe its protocol: run the table again")
-                row = _row(label, shared, own, place)
-                rows.append(dataclasses.replace(row, version=str(self.versions.get(label, ""))))
-                choices += math.prod(len(values) for _, values in rows[-1].grid)
+    def _typed_file(self, is_run: bool) -> str:
+        """Returns `Table.file`: relative to the working directory, if it lies below that."""
+        if not is_run:
+            name = thesis.PREFIX + self.name
+            is_installed = self._content.get("thesis") and name in thesis.names()
+            return str(self._command.get("file", name if is_installed else f"{self.name}.toml"))
+        path = Path(self._file)
+        return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else self._file
+
+    def _expand(self) -> list[tuple[str, Values]]:
+        """Returns the label in the file and the expanded values of each row."""
+        found = list[tuple[str, Values]]()
+        for origin, row in self._content["rows"].items():
+            with prefixed(f"{self._where}, row {origin}"):
+                if not isinstance(row, dict):
+                    raise ValueError(f"a row must be a table of settings; got {row!r}")
+                lists = rows.expansions(self._content.get("expand", {}), row)
+                if (count := len(found) + math.prod(map(len, lists.values()))) > MAX_ROWS:
+                    raise ValueError(
+                        f"expand makes {count:,} rows up to here; the limit is {MAX_ROWS:,}"
+                    )
+            for values in itertools.product(*lists.values()):
+                found.append((origin, tuple(zip(lists, values, strict=True))))
+        return found
+
+    def _shared(self) -> dict[str, Any]:
+        """In a table that tunes, a value with which a worker diverges is one that validates badly."""
+        shared = self._content.get("settings", {})
+        with prefixed(f"{self._where}, [settings]"):
+            rows.require_known(shared, rows.SETTINGS)
+            is_tuned = bool(rows.grid_of(shared))
+        for origin, row in self._content["rows"].items():
+            with prefixed(f"{self._where}, row {origin}"):
+                is_tuned |= bool(rows.grid_of(row))
+        return {"on_nan": "continue"} | shared if is_tuned else shared
+
+    def _rows(self, import_tasks: bool) -> dict[str, Row]:
+        """Returns each row by a label with all its expanded values, also those that it does not use."""
+        shared, made, by_label, choices = self._shared(), dict[str, Row](), dict[str, Row](), 0
+        for origin, expanded in self._expanded:
+            own, label = self._content["rows"][origin], rows.label_of(origin, expanded)
+            with prefixed(f"{self._where}, row {label}"):
+                place = self._place(label, shared | own | dict(expanded), import_tasks)
+                row = rows.make(origin, expanded, shared, own, place)
+                row = dataclasses.replace(row, version=self.versions.get(row.label, ""))
+                made[label] = first = by_label.setdefault(row.label, row)
+                if (first.origin, first.expanded) != (origin, row.expanded):
+                    raise ValueError("another row has this label too")
+                choices += math.prod(len(values) for _, values in row.grid) * (first is row)
                 if choices > MAX_CHOICES:
                     raise ValueError(
                         f"the grids up to this row have {choices:,} combinations of values; the limit "
                         f"is {MAX_CHOICES:,}"
                     )
-        for row in rows:
-            with _prefixed(f"{self._where}, row {row.label}"):
-                for choice in row.choices[1:]:
-                    resolve(row.at(choice).config)
-        return row_settings.with_warnings(rows, shared, given) if import_tasks else rows
+        return made
 
-    def _copy(self, rows: list[Row]) -> str:
-        tasks = {row.label: info.to_json() for row in rows if (info := row.config.data.task_info)}
+    def _place(self, label: str, settings: dict[str, Any], import_tasks: bool) -> dict[str, Any]:
+        """Returns where a row's code is, and what a copy says about that code."""
+        if import_tasks and self._is_copy and _has_objects(settings):
+            raise ValueError("it has objects from Python, so only that program can run it")
+        place: dict[str, Any] = {"task_dir": self.directory}
+        is_described = {"task": "task" in settings, "protocol": is_own(settings.get("protocol"))}
+        for name, must_be in is_described.items():
+            if label in (infos := self._infos[f"{name}s"]):
+                place[f"{name}_info"] = typed(f"{name}_info", infos[label])
+            elif must_be and not import_tasks:
+                raise ValueError(f"this copy does not describe its {name}: run the table again")
+        return place
+
+    def _copy(self, made: dict[str, Row]) -> str:
+        tasks, protocols = (
+            {label: info.to_json() for label, row in made.items() if (info := row.config[name])}
+            for name in ("task_info", "protocol_info")
+        )
         for task in tasks.values():  # TOML has no null
             task["defaults"] = {name: one for name, one in task["defaults"].items() if one is not None}
-        resolved = self._implied | ({"tasks": tasks} if tasks else {})
-        if protocols := {
-            row.label: info.to_json() for row in rows if (info := row.config["protocol_info"])
-        }:
-            resolved["protocols"] = protocols
+        infos = {"tasks": tasks, "protocols": protocols}
+        resolved = self._implied | {key: one for key, one in infos.items() if one}
         if self._is_copy or not resolved:
             return self._text
         comment = "# Added by gossip-jax table, so that a report needs no other file."
         return f"{self._text.rstrip()}\n\n{comment}\n{tomli_w.dumps({_RESOLVED: resolved})}"
 
 
-@contextlib.contextmanager
-def _prefixed(where: str) -> Iterator[None]:
-    """Adds the place to the message of an error."""
+def _read_text(path: Path, max_bytes: int = MAX_BYTES) -> str:
+    """Returns the text of a file in UTF-8, UTF-16 or UTF-32, without a byte order mark, with LF."""
     try:
-        yield
-    except (OverflowError, ValueError) as error:
-        raise ValueError(f"{escaping.one_line(where)}: {error}") from error
+        with path.open("rb") as file:
+            content = file.read(max_bytes + 1)
+    except OSError as error:
+        raise ValueError(f"cannot be read: {error.strerror}") from error
+    if len(content) > max_bytes:
+        raise ValueError(f"the file is larger than the limit of {max_bytes // 2**20} MiB")
+    encoding = json.detect_encoding(content)  # by the byte order mark, or the pattern of zero bytes
+    try:
+        text = content.decode(encoding)
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} is not UTF-8: save the file as UTF-8") from error
+    return text.lstrip("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def _loads(text: str) -> dict[str, Any]:
+    """Parses TOML. A syntax error names a likely cause, if its line has one."""
+    if _LONG_DOTTED_KEY.search(text):
+        raise ValueError("values are nested too deeply")
+    try:
+        return tomllib.loads(text)
+    except RecursionError:
+        raise ValueError("values are nested too deeply") from None
+    except ValueError as error:
+        number = re.search(r"at line (\d+)", str(error))
+        line = text.split("\n")[int(number[1]) - 1 if number else -1][:1000]
+        line = re.sub(_QUOTED, lambda one: '"\\"' if re.match(r'".*\\', one[0]) else '""', line)
+        causes = (cause for slip, cause in _SLIPS.items() if re.search(slip, line.partition("#")[0]))
+        hint = next((f"; the line has {cause}" for cause in causes), "")
+        raise ValueError(f"not TOML: {error}{hint}") from error
 
 
 def _has_objects(settings: dict[str, Any]) -> bool:
@@ -267,136 +352,33 @@ def _rows_of(other: str, directory: Path) -> dict[str, Any]:
     path = directory / (other if other.endswith(".toml") else f"{other}.toml")
     if other.startswith(thesis.PREFIX) and not path.is_file():
         path = thesis.locate(Path(other))
-    with _prefixed(f"rows = {other!r} names the table {path}"):
-        rows = toml_file.loads(toml_file.read_text(path)).get("rows")
-        if not isinstance(rows, dict):
+    with prefixed(f"rows = {other!r} names the table {path}"):
+        found = _loads(_read_text(path)).get("rows")
+        if not isinstance(found, dict):
             raise ValueError("it has no rows of its own")
-    for row in rows.values():
+    for row in found.values():
         if isinstance(row, dict):
             row.pop("published", None)
-    return rows
+    return found
 
 
 def _check_keys(content: dict[str, Any]) -> None:
-    _require_known(content, _KEYS)
-    for key, kind in _KEYS.items():
+    rows.require_known(content, KEYS)
+    for key, kind in KEYS.items():
         if type(content.get(key, kind())) is not kind:  # bool is a subclass of int
             raise ValueError(f"{key} must be {KINDS[kind]}; got {content[key]!r}")
     if missing := [key for key in ("title", "group", "rows") if key not in content]:
         raise ValueError(f"{' and '.join(missing)} must be given")
-    group, rows = content["group"], content["rows"]
+    group, labels = content["group"], content["rows"]
     if not re.fullmatch(r"[a-z0-9_-]{1,255}", group):
         raise ValueError(
             f"group is a directory name, and may contain only a-z, 0-9, - and _; got {group!r}"
         )
-    if not rows:
+    if not labels:
         raise ValueError("it has no rows: add one under [rows]")
-    if len(rows) > MAX_ROWS:
-        raise ValueError(f"it has {len(rows):,} rows; the limit is {MAX_ROWS:,}")
-    if len(longest := max((content["title"], *rows), key=len)) > MAX_LABEL:
+    if len(labels) > MAX_ROWS:
+        raise ValueError(f"it has {len(labels):,} rows; the limit is {MAX_ROWS:,}")
+    if len(longest := max((content["title"], *labels), key=len)) > MAX_LABEL:
         raise ValueError(f"{longest[:20]!r}... is longer than the limit of {MAX_LABEL:,} characters")
-    for key, allowed in (("chosen_by", CHOSEN_BY), ("baseline", rows)):
-        if key in content and content[key] not in allowed:
-            raise ValueError(f"{key} must be {' or '.join(allowed)}; got {content[key]!r}")
-
-
-def _row(label: str, shared: dict[str, Any], row: Any, place: dict[str, Any]) -> Row:
-    """Returns a row at the first choice of its grid. `place` has its `task_dir` and `task_info`."""
-    if not isinstance(row, dict):
-        raise ValueError(f"a row must be a table of settings; got {row!r}")
-    own = {key: value for key, value in row.items() if key != "published"}
-    _require_known(own, _SETTINGS)
-    if "dataset" in own and "task" not in own:
-        shared = {key: value for key, value in shared.items() if key not in ("task", "task_args")}
-    merged = shared | own | row_settings.protocol_args(shared, own, place)
-    grid = _tuned(merged)
-    first = {key: values[0] for key, values in grid.items() if values}
-    if isinstance(options := merged.get("protocol_args"), dict):
-        first["protocol_args"] = _combinations(options)[0]
-    given = {key: typed(key, value) for key, value in (merged | first).items()}
-    given |= place
-    if isinstance(task := given.get("task"), Given):
-        given |= {"task": str(task), "task_object": task.value}
-    text_file, directory = given.get("text_file"), place["task_dir"]
-    if text_file and directory and text_file.exists() and not (directory / text_file).exists():
-        given["task_dir"] = Path.cwd()  # where release 0.2.0 looked for it
-    offered = resolve(Config(**given))
-    # A protocol with a momentum of its own would otherwise have two.
-    spared = offered.unused | ({"momentum"} if offered.spec.defaults.get("momentum") == 0 else set())
-    unused = {name: given.pop(name, None) for name in spared - {*own}}
-    config = resolve(Config(**given))
-    require_effect(config)
-    return Row(
-        label,
-        config,
-        _published(row.get("published", {}), config.task.metric),
-        tuple(own),
-        tuple((key, _grid_values(key, grid[key])) for key in sorted(grid) if key in given),
-        given.get("eval_every"),
-        unused.get("period"),
-    )
-
-
-def _tuned(settings: dict[str, Any]) -> dict[str, list[Any]]:
-    """Returns the settings that have a list of values to choose from."""
-    tuned = {key: one for key, one in settings.items() if key in _TUNABLE and isinstance(one, list)}
-    options = settings.get("protocol_args")
-    if isinstance(options, dict) and any(isinstance(one, list) for one in options.values()):
-        tuned["protocol_args"] = _combinations(options)
-    return tuned
-
-
-def _combinations(options: dict[str, Any]) -> list[list[str]]:
-    """Returns each choice from `protocol_args = { NAME = VALUE or [VALUES] }`, as NAME=VALUE."""
-    each = [
-        [f"{name}={one}" for one in (values if isinstance(values, list) else [values])]
-        for name, values in sorted(options.items())
-    ]
-    if not 0 < (count := math.prod(map(len, each))) <= MAX_CHOICES:
-        raise ValueError(f"protocol_args must have 1 to {MAX_CHOICES:,} combinations; got {count:,}")
-    return [*map(list, itertools.product(*each))]
-
-
-def _grid_values(key: str, values: list[Any]) -> Choice:
-    if len(values) > MAX_CHOICES:
-        raise ValueError(f"{key} has {len(values):,} values; the limit is {MAX_CHOICES:,}")
-    found = tuple(typed(key, value) for value in values)
-    if len({*found}) < len(found):
-        raise ValueError(f"{key} must have different values; got {values}")
-    return found
-
-
-def _published(scores: Any, metric: Metric) -> Published:
-    if not isinstance(scores, dict):
-        raise ValueError(
-            f"published must be a table of {', '.join(sorted(_PUBLISHED))}; got {scores!r}"
-        )
-    with _prefixed("published"):
-        _require_known(scores, _PUBLISHED)
-    for key, value in scores.items():
-        is_number = type(value) in (int, float) and math.isfinite(value)
-        if not is_number or (metric.is_share and not 0 <= value <= 1):
-            allowed = "a number in [0, 1]" if metric.is_share else "a finite number"
-            raise ValueError(f"published {key} must be {allowed}; got {value!r}")
-    return Published(**scores)
-
-
-def _with_distinct_names(rows: list[Row]) -> tuple[Row, ...]:
-    """Gives a suffix to rows whose folder is taken, as by en/train.txt and de/train.txt."""
-    first: dict[str, Row] = {}
-    distinct = []
-    for row in rows:
-        is_taken = first.setdefault(row.name(row.config), row).config != row.config
-        suffix = digest(repr(row.config.select(sorted(row.own_settings)))) if is_taken else ""
-        distinct.append(dataclasses.replace(row, suffix=suffix))
-    return tuple(distinct)
-
-
-def _require_known(given: Collection[str], known: Collection[str]) -> None:
-    for key in given:
-        if key in _ASYNCHRONOUS:
-            raise ValueError(f"there is no {key!r}: tables train synchronously; use gossip-jax train")
-        if key not in known:
-            close = difflib.get_close_matches(key[:100], known, n=1)
-            hint = f"did you mean {close[0]!r}?" if close else f"there are {', '.join(sorted(known))}"
-            raise ValueError(f"there is no {key!r}; {hint}")
+    if content.get("chosen_by", "mean") not in CHOSEN_BY:
+        raise ValueError(f"chosen_by must be {' or '.join(CHOSEN_BY)}; got {content['chosen_by']!r}")

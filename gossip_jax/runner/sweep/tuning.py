@@ -22,7 +22,7 @@ def scores(table: Table, row: Row, records: Iterable[Record]) -> dict[Choice, fl
         choice, last = row.choice_of(record.settings), record.metrics[-1].scores
         if row.grid and name not in last:
             raise ValueError(
-                f"table {table.name}: the run of {row.label} with {row.settings_of(choice)} has no "
+                f"table {table.name}: the run of {row.label} with {row.tuned_values(choice)} has no "
                 f"{name} to choose by: move its record elsewhere to run it again, or give the table "
                 f"another group"
             )
@@ -32,4 +32,5 @@ def scores(table: Table, row: Row, records: Iterable[Record]) -> dict[Choice, fl
 
 def best(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
     """Returns the choice with the best score; in a tie, the one with the lowest values."""
-    return metric.best(sorted(scores), key=lambda choice: scores[choice])
+    ordered = sorted(scores, key=lambda choice: [(isinstance(one, str), one) for one in choice])
+    return metric.best(ordered, key=lambda choice: scores[choice])

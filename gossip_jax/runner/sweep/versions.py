@@ -20,9 +20,9 @@ from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.planned_run import last_notes
-from gossip_jax.runner.sweep.preflight import Datasets
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity

@@ -8,8 +8,7 @@ from rich.console import Console
 
 from gossip_jax.runner.run.console import display
 from gossip_jax.runner.run.console.display import RunsProgress, Status
-from gossip_jax.runner.sweep.events import Ended, Entry, Expected, Failure, Training
-from gossip_jax.runner.sweep.outlook import Outlook
+from gossip_jax.runner.sweep.outlook import Ended, Entry, Expected, Failure, Outlook, Training
 
 
 def training(run, whole, left):

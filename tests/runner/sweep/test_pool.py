@@ -12,10 +12,8 @@ import pytest
 from rich.console import Console
 
 from gossip_jax.runner.sweep.devices import Devices, Share
-from gossip_jax.runner.sweep.events import Ended, Entry, Failure, Training
-from gossip_jax.runner.sweep.jobs import FAILURES_IN_A_ROW, Job
-from gossip_jax.runner.sweep.outlook import Outlook
-from gossip_jax.runner.sweep.pool import Pool
+from gossip_jax.runner.sweep.outlook import Ended, Entry, Failure, Outlook, Training
+from gossip_jax.runner.sweep.pool import FAILURES_IN_A_ROW, Job, Pool
 
 pytestmark = pytest.mark.slow
 

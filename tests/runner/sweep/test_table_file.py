@@ -1,6 +1,7 @@
 """Table files: the thesis's rows, folder names, encodings, limits, and messages for mistakes."""
 
 import csv
+import dataclasses
 import itertools
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,7 @@ from experiments import tables as named_tables
 from experiments.tables import DIRECTORY
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.config import FIELDS
-from gossip_jax.runner.sweep import table_file, toml_file
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Published, Row, Table
 
@@ -300,6 +301,25 @@ MISTAKES = {
     "typographic quotes": ("title = \u201cA\u201d", ["line 1", "typographic quotes"]),
     "a Windows path": (table_of('A = { dataset = "data\\pets.npz" }'), ["line 6", "backslash"]),
     "a decimal comma": (table_of("A = {}", settings="p = 0,5"), ["line 4", "decimal comma"]),
+    "thousands": (table_of("A = {}", settings="steps = 10,000"), ["line 4", "10_000"]),
+    "a fraction": (table_of("A = { p = 1/32 }"), ["line 6", "fraction", "0.03125"]),
+    "a power": (table_of("A = { p = [0.5, 2**-5] }"), ["formula"]),
+    "Python's True": (table_of('"p = 1/32" = { augment = True }'), ["write true or false"]),
+    "no leading zero": (table_of("A = { p = .5 }"), ["0.5 for .5"]),
+    "a bare word": (table_of("A = { protocol = dpsgd }"), ["quotes"]),
+    "seeds as a setting": (table_of("A = {}", settings="seeds = 3"), ["'seeds'", "give --seeds"]),
+    "a setting on top": ("epochs = 3\n" + table_of("A = {}"), ["belongs under [settings]"]),
+    "a key among the settings": (table_of("A = {}", settings="baseline = 'A'"), ["above [settings]"]),
+    "one value to expand": (table_of("A = { expand.workers = 4 }"), [ROW, "a list of values"]),
+    "an unknown one to expand": (table_of("A = { expand.worker = [4] }"), ["did you mean 'workers'"]),
+    "a label that expand makes too": (
+        table_of("A = { expand.workers = [4] }", '"A, workers = 4" = {}'),
+        ["another row has this label"],
+    ),
+    "a baseline of several rows": (
+        "baseline = 'A'\n" + table_of("A = { expand.workers = [2, 4] }", "B = {}"),
+        ["B is not expanded as the baseline is", "A, workers = 2 or A, workers = 4"],
+    ),
     "a figure of nothing": (
         table_of("A = { published = 0.9 }"),
         [ROW, "published", "aggregate, mean, rank0, worst", "0.9"],
@@ -377,11 +397,10 @@ def test_encodings_and_line_ends_give_the_same_table(encoding, newline, tmp_path
 
 THOUSAND = [(number + 1) / 1001 for number in range(1000)]
 PAST_A_LIMIT = {
-    "size": ("#" * (toml_file.MAX_BYTES + 1), "limit of 1 MiB"),
-    "nested lists": ("a = " + "[" * 100_000 + "]" * 100_000, "limit of 16 levels"),
-    "nested tables": ("a = " + "{a = " * 17 + "1" + "}" * 17, "limit of 16 levels"),
-    "dotted key": ("a" + ".a" * 400_000 + " = 1", "limit of 16 levels"),
-    "quoted dotted key": ("[a" + ' . "a"' * 100_000 + "]", "limit of 16 levels"),
+    "size": ("#" * (table_file.MAX_BYTES + 1), "limit of 1 MiB"),
+    "nested lists": ("a = " + "[" * 100_000 + "]" * 100_000, "nested too deeply"),
+    "dotted key": ("a" + ".a" * 400_000 + " = 1", "nested too deeply"),
+    "quoted dotted key": ("[a" + ' . "a"' * 100_000 + "]", "nested too deeply"),
     "rows": (table_of(*(f"r{n} = {{}}" for n in range(1001))), "1,001 rows; the limit is 1,000"),
     "grid": (
         table_of(f"A = {{ p = {THOUSAND}, alpha = {THOUSAND}, learning_rate = {THOUSAND} }}"),
@@ -390,6 +409,10 @@ PAST_A_LIMIT = {
     "grids together": (
         table_of(*(f"r{n} = {{}}" for n in range(11)), settings=f"p = {THOUSAND}"),
         "11,000 combinations",
+    ),
+    "expanded rows": (
+        table_of(f"A = {{ expand = {{ p = {THOUSAND}, alpha = {THOUSAND} }} }}"),
+        "1,000,000 rows up to here; the limit is 1,000",
     ),
     "label": (table_of("x" * 1001 + " = {}"), "limit of 1,000 characters"),
 }
@@ -445,5 +468,61 @@ def test_a_copy_of_a_table_needs_none_of_its_source_files(name, tmp_path):
     (copy,) = map(table_file.read_copy, table_file.copies(tmp_path / "results"))
     assert (copy.name, copy.title, copy.group) == (table.name, table.title, table.group)
     assert [row.config.settings() for row in copy.rows] == [table.rows[0].config.settings()]
-    assert copy.copy.startswith(table.copy)  # and ends with its checksum
+    assert copy.copy.startswith(table.copy)  # and ends with its command and checksum
     assert "# narrow" in copy.copy
+
+
+EXPANDED = "baseline = 'AR'\nexpand = { workers = [2, 4], p = [0.25, 0.5] }\n" + table_of(
+    "AR = { protocol = 'all_reduce' }",
+    "EG = {}",
+    "own = { p = 1, optimizer = 'adamw', expand.optimizer_args.b2 = [0.9, 0.99] }",
+)
+
+
+def test_expand_makes_a_row_for_each_value_that_takes_effect():
+    table = table_file.parse("t", EXPANDED)
+    assert [row.label for row in table.select(["AR", "EG"])] == [
+        *(f"AR, workers = {workers}" for workers in (2, 4)),
+        *(f"EG, workers = {workers}, p = {p}" for workers in (2, 4) for p in (0.25, 0.5)),
+    ]
+    last = table.rows[-1]
+    assert last.label == "own, workers = 4, b2 = 0.99"
+    assert [*last.config.select(("workers", "p", "optimizer_args")).values()] == [4, 1, ("b2=0.99",)]
+    assert [table.baseline_of(row) for row in table.rows] == [
+        f"AR, workers = {row.config['workers']}" for row in table.rows
+    ]
+    assert not any(row.warnings for row in table.rows)
+    assert table_file.Source("t", EXPANDED.replace("[2, 4]", "[2, 16]"), None).max_workers == 16
+
+
+def test_an_expanded_row_shares_its_runs_with_one_that_is_written_out():
+    written = table_of("A = { p = 1, workers = 4, optimizer = 'adamw', optimizer_args = ['b2=0.99'] }")
+    first, second = (table_file.parse("t", text).rows[-1] for text in (EXPANDED, written))
+    assert first.name(first.config) == second.name(second.config)
+    assert first.config.settings() == second.config.settings()
+
+
+def test_a_copy_has_the_file_all_seeds_and_the_versions_of_expanded_rows(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "t.toml").write_text(EXPANDED)
+    table = table_file.read(tmp_path / "t.toml")
+    edited = (dataclasses.replace(table.rows[0], version="0123abcd"), *table.rows[1:])
+    for seeds in ((0, 1), (4,)):
+        table_file.save_copy(dataclasses.replace(table, rows=edited, seeds=seeds), tmp_path)
+    copy = table_file.read_copy(table_file.copy_path(table, tmp_path))
+    assert (copy.file, copy.seeds) == ("t.toml", (0, 1, 4))
+    assert table_file.stored_versions(table, tmp_path).items() >= {
+        (row.label, row.version) for row in edited
+    }
+    assert [row.version for row in copy.rows] == [row.version for row in edited]
+
+
+@pytest.mark.parametrize(("given", "seeds"), [(2, (0, 1)), ("4-4", (4,)), ("7,2-3,", (2, 3, 7))])
+def test_seeds_are_counted_or_named(given, seeds):
+    assert SweepOptions(seeds=given).named_seeds == seeds
+
+
+@pytest.mark.parametrize("given", [0, "", "3-2", "-1,", "1.5", "0-99999999999"])
+def test_other_seeds_are_refused(given):
+    with pytest.raises(ValueError, match="--seeds must be"):
+        SweepOptions(seeds=given).check()

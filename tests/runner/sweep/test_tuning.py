@@ -8,6 +8,7 @@ import pytest
 from rich.console import Console
 
 from experiments import tables
+from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report import comparison, curve_plots, labels, terminal
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.score_plots import score_against_bytes
@@ -238,7 +239,9 @@ def test_the_other_seeds_are_run_at_the_rate_that_was_chosen(results, tmp_path):
         ("learning_rate = [0.1, 0.1]", "learning_rate must have different values"),
         ("learning_rate = [0.1, -1]", "--learning-rate must be positive; got -1"),
         ("learning_rate = [0.1, 'high']", "learning_rate must be a number; got 'high'"),
-        ("workers = [4, 8]", r"workers must be a whole number; got \[4, 8\]"),
+        ("workers = [4, 8]", r"workers cannot be tuned.*expand = { workers = \[4, 8\] }"),
+        ("optimizer_args.b2 = []", "optimizer_args.b2 must have 1 to"),
+        ("batch_size = [64, 6]", "--batch-size"),
     ],
 )
 def test_an_invalid_grid_is_refused(line, said):
@@ -267,6 +270,29 @@ def test_each_row_tunes_only_the_settings_of_its_protocol(tmp_path):
         ("CH, gamma 0.1", ""),
         ("CH, gamma 0.4", "0.1‡"),
     ]
+
+
+def test_any_setting_of_the_method_is_tuned_and_each_choice_has_its_own_defaults(tmp_path):
+    table = table_file.parse(
+        "own",
+        "[settings]\nepochs = 3\nmomentum = 0.5\n[rows.A]\nprotocol = 'diloco'\n"
+        "optimizer = ['adamw', 'sgd']\n[rows.B]\nprotocol = 'quasi_global_momentum'\n"
+        "optimizer = 'adamw'\noptimizer_args = { weight_decay = [0, 0.1], b2 = 0.9 }\n"
+        "batch_size = [32, 64]\nhalve_after = [[1], [1, 2]]",
+    )
+    first, second = table.rows
+    for choice in first.choices:
+        alone = resolve(Config(protocol="diloco", optimizer=choice[0], momentum=0.5))
+        names = "learning_rate", "momentum"
+        assert first.at(choice).config.select(names) == alone.select(names)
+    assert not first.warnings
+    write_choices(tmp_path, table, second)
+    *_, run = SweepOptions(out=tmp_path).runs(table, [second], [1])
+    assert run.config["optimizer_args"] == ("weight_decay=0.1", "b2=0.9", "b1=0.0")
+    (runs,) = Results(tmp_path, [table]).runs(table, second)
+    assert len(runs.tried) == 8
+    chosen = {"batch_size": 64, "halve_after": (1, 2), "weight_decay": 0.1}
+    assert second.tuned_values(runs.choice) == chosen
 
 
 def test_tables_show_what_was_chosen(tmp_path):

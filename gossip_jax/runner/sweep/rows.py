@@ -1,0 +1,356 @@
+"""Makes rows from a table's settings: which of them reach a row, which are tuned, which expanded."""
+
+import contextlib
+import dataclasses
+import difflib
+import functools
+import itertools
+import math
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from gossip_jax.runner.config import (
+    DEFAULTS,
+    Config,
+    DataConfig,
+    FaultConfig,
+    Resolved,
+    names_of,
+    resolve,
+    typed,
+)
+from gossip_jax.runner.config.own import Given, is_own
+from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
+from gossip_jax.runner.config.validation import require_effect
+from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, entries_of, value_of
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.trainer import arguments
+from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.spelling import flag
+
+Settings = Mapping[str, Any]
+"""As a table's file has them."""
+
+MAX_CHOICES = 10_000
+"""Combinations of tuned values, summed over all rows."""
+
+KEYS = {
+    "title": str,
+    "group": str,
+    "order": int,
+    "thesis": bool,
+    "baseline": str,
+    "chosen_by": str,
+    "expand": dict,
+    "settings": dict,
+    "rows": dict,
+}
+"""The keys of a table, with their types."""
+
+ARGUMENTS = ("optimizer_args", "protocol_args", "task_args")
+"""The settings whose entries can be tuned and expanded."""
+
+_ASYNCHRONOUS = {"asynchronous", "ray", "straggler", "exchange_timeout"}
+SETTINGS = (
+    {*names_of("result")} - {"seed", "validate_every", "task_info", "protocol_info"} - _ASYNCHRONOUS
+)
+"""Those that a table may give."""
+
+_OF_THE_PROBLEM = {
+    *(one.name for group in (DataConfig, FaultConfig) for one in dataclasses.fields(group)),
+    *("workers", "epochs", "steps", "eval_every", "context", "protocol", "balance", "shares"),
+} - {"augment"}
+"""The settings that cannot be tuned: they say what is compared, and under which conditions."""
+
+_OF_THE_COMMAND = {"seeds", "jobs", "out", "backend", "data_dir", "download", "keep_models", "log"}
+_OF_PROTOCOLS = {*names_of("protocol"), "p", "peers", "graph", "routes"}
+_PUBLISHED = [one.name for one in dataclasses.fields(Published)]
+
+
+def expansions(expand: Settings, row: Settings) -> dict[str, Choice]:
+    """Returns the values over which a row is expanded, by names as in `Values`.
+
+    Those are its own `expand`, and the table's for whatever the row does not set itself.
+    """
+
+    def lists(given: object) -> Iterator[tuple[str, Choice]]:
+        if not isinstance(given, dict):
+            raise ValueError(f"expand must be a table, such as {{ workers = [4, 8] }}; got {given!r}")
+        for name, values in _flat(given).items():
+            require_known([name.partition(".")[0]], SETTINGS)
+            if not (isinstance(values, list) and values):
+                raise ValueError(f"expand needs a list of values for {name}; got {values!r}")
+            yield name, _typed_values(name, values)
+
+    own = {*row, *_flat({name: _entries(row, name) for name in ARGUMENTS})}
+    return {name: one for name, one in lists(expand) if name not in own} | dict(
+        lists(row.get("expand", {}))
+    )
+
+
+def label_of(origin: str, expanded: Values) -> str:
+    """Returns the label of an expanded row. It names no folder above the table's."""
+    shown = [(name.rpartition(".")[2], str(one).removeprefix("<python>:")) for name, one in expanded]
+    parts = [f"{name} = {os.path.basename(one) if os.path.isabs(one) else one}" for name, one in shown]
+    return ", ".join([origin, *parts])
+
+
+def grid_of(settings: Settings) -> dict[str, Choice]:
+    """Returns the values to choose from, by names as in `Values`, or raises ValueError."""
+    grid = dict[str, Choice]()
+    for name, values in sorted(_flat(settings).items()):
+        if not isinstance(values, list) or name.partition(".")[0] not in SETTINGS:
+            continue
+        takes_a_list = isinstance(DEFAULTS.get(name), tuple)
+        if "." not in name and not (values and (isinstance(values[0], list) or not takes_a_list)):
+            continue
+        if name in ARGUMENTS:
+            raise ValueError(f"to tune an entry of {name}, write {name} = {{ NAME = [VALUES] }}")
+        if name in _OF_THE_PROBLEM:
+            raise ValueError(
+                f"{name} cannot be tuned, since its runs would not be comparable; for a row with each "
+                f"value, write expand = {{ {name} = {values!r:.80} }}"
+            )
+        grid[name] = _typed_values(name, values)
+    return grid
+
+
+def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: Settings) -> Row:
+    """Returns a row at the first choice of its grid, or raises ValueError.
+
+    Args:
+      origin: its label in the table's file.
+      expanded: one value from each of its `expansions`. Those of the table that it does not use are
+        left out of its label.
+      shared: the table's settings.
+      row: its own.
+      place: its `task_dir`, and its `task_info` and `protocol_info` if a copy has them.
+    """
+    own = {key: value for key, value in row.items() if key not in ("published", "expand")}
+    require_known(own, SETTINGS)
+    if "published" in row and expanded:
+        raise ValueError("published scores are those of one row, and this one is expanded")
+    if "dataset" in (mine := own | dict(expanded)) and "task" not in mine:
+        shared = {key: value for key, value in shared.items() if key not in ("task", "task_args")}
+    merged = {**shared, **own}
+    merged |= _protocol_args(mine.get("protocol", shared.get("protocol")), shared, own, place)
+    merged = {key: value for key, value in merged.items() if key not in dict(expanded)}
+    grid = {name: values for name, values in grid_of(merged).items() if name not in dict(expanded)}
+    if (count := math.prod(map(len, grid.values()))) > MAX_CHOICES:
+        raise ValueError(f"its grid has {count:,} combinations of values; the limit is {MAX_CHOICES:,}")
+    given = {key: _typed(key, value) for key, value in merged.items() if key not in grid}
+    given = _with(given, (*((name, values[0]) for name, values in grid.items()), *expanded)) | {**place}
+    if isinstance(task := given.get("task"), Given):
+        given |= {"task": str(task), "task_object": task.value}
+    text_file, directory = given.get("text_file"), place["task_dir"]
+    if text_file and directory and text_file.exists() and not (directory / text_file).exists():
+        given["task_dir"] = Path.cwd()  # where release 0.2.0 looked for it
+
+    offered = [resolve(Config(**_with(given, values))) for values in _kinds(grid)]
+    spared = set.intersection(*(one.unused for one in offered))
+    if offered[0].spec.defaults.get("momentum") == 0:  # it has one of its own, and would have two
+        spared.add("momentum")
+    unused = {name: given.pop(name, None) for name in spared - {*own, *row.get("expand", ())}}
+    given |= {name: one for name in ("task_info", "protocol_info") if (one := offered[0][name])}
+    grid = {name: values for name, values in grid.items() if name.partition(".")[0] in given}
+    expanded = tuple((name, one) for name, one in expanded if name.partition(".")[0] in given)
+
+    @functools.cache
+    def configure(values: Values) -> Resolved:
+        return resolve(Config(**_with(given, values)))
+
+    kinds = [*map(configure, _kinds(grid))]
+    require_effect(min(kinds, key=lambda one: len(one.unused)))
+    return Row(
+        label_of(origin, expanded),
+        kinds[0],
+        _published(row.get("published", {}), kinds[0].task.metric),
+        (*own, *(name.partition(".")[0] for name, _ in expanded)),
+        (*grid.items(),),
+        configure,
+        origin,
+        expanded,
+        given.get("eval_every"),
+        unused.get("period"),
+    )
+
+
+def check_choices(row: Row, import_tasks: bool) -> None:
+    """Raises ValueError if a choice from the grid is not allowed, or makes another kind of task."""
+    configs = [row.at(choice).config for choice in row.choices]
+    for given, config in {one["task_args"]: one for one in configs[1:] if import_tasks}.items():
+        if given != row.config["task_args"] and (
+            resolve(config.replace(task_info=None))["task_info"] != config["task_info"]
+        ):
+            raise ValueError(
+                f"with {' '.join(given)}, the task has other metrics or defaults, so that cannot be "
+                "tuned; expand makes a row for each value"
+            )
+
+
+def with_warnings(rows: Sequence[Row], shared: Settings, given: Mapping[str, Settings]) -> list[Row]:
+    """Adds the warnings to each row. `given` has their own settings, by origin.
+
+    A shared setting need not suit every built-in protocol. It is named if it suits no row, and for each
+    row whose protocol is a user's, since that may call it something else.
+    """
+    own = {row.label: {**given[row.origin], **dict(row.expanded)} for row in rows}
+    ignored = {row.label: _ignored(row, {**shared, **own[row.label]}) for row in rows}
+    by_all = set(shared).intersection(*ignored.values()).difference(*own.values())
+    if any(is_own(row.config["protocol"]) for row in rows):
+        by_all -= _OF_PROTOCOLS
+    common = [f"without an effect in any row: {', '.join(sorted(by_all))}"] * bool(by_all)
+    found = []
+    for row in rows:
+        warnings = _warnings(row.config, shared, own[row.label], ignored[row.label])
+        labelled = (f"{escaping.one_line(row.label)}: {warning}" for warning in warnings)
+        found.append(dataclasses.replace(row, warnings=(*common, *labelled)))
+    return found
+
+
+def with_distinct_names(rows: list[Row]) -> tuple[Row, ...]:
+    """Gives a suffix to rows whose folder is taken, as by en/train.txt and de/train.txt."""
+    first: dict[str, Row] = {}
+    distinct = []
+    for row in rows:
+        is_taken = first.setdefault(row.name(row.config), row).config != row.config
+        suffix = digest(repr(row.config.select(sorted(row.own_settings)))) if is_taken else ""
+        distinct.append(dataclasses.replace(row, suffix=suffix))
+    return tuple(distinct)
+
+
+def require_known(given: Collection[str], known: Collection[str]) -> None:
+    """Raises ValueError for a key that does not belong here, and says where it may."""
+    for key in (key for key in given if key not in known):
+        if key in _ASYNCHRONOUS:
+            hint = "tables train synchronously"
+        elif key in _OF_THE_COMMAND or key == "seed":
+            hint = f"give {flag('seeds' if key == 'seed' else key)} when you run the table"
+        elif key in KEYS and known is SETTINGS:
+            hint = "it is a key of the table itself, and stands above [settings]"
+        elif key in SETTINGS and known is KEYS:
+            hint = "it belongs under [settings], or in a row"
+        elif close := difflib.get_close_matches(key[:100], known, n=1):
+            hint = f"did you mean {close[0]!r}?"
+        else:
+            hint = f"there are {', '.join(sorted(known))}"
+        raise ValueError(f"there is no {key!r}; {hint}")
+
+
+@contextlib.contextmanager
+def prefixed(where: str) -> Iterator[None]:
+    """Adds the place to the message of an error."""
+    try:
+        yield
+    except (OverflowError, ValueError) as error:
+        raise ValueError(f"{escaping.one_line(where)}: {error}") from error
+
+
+def _flat(settings: Settings) -> dict[str, Any]:
+    """Returns settings with each entry of a table of arguments by itself, named as in `Values`."""
+    found = dict[str, Any]()
+    for key, value in settings.items():
+        if key in ARGUMENTS and isinstance(value, dict):
+            found |= {f"{key}.{name}": one for name, one in value.items()}
+        else:
+            found[key] = value
+    return found
+
+
+def _typed(key: str, value: Any) -> Any:
+    """Like `typed`, also for a table of arguments. Only those of a protocol are sorted."""
+    if key in ARGUMENTS and isinstance(value, dict):
+        names = sorted(value) if key == "protocol_args" else value
+        return tuple(f"{name}={value[name]}" for name in names)
+    return typed(key, value)
+
+
+def _typed_values(name: str, values: list[Any]) -> Choice:
+    if not 0 < len(values) <= MAX_CHOICES:
+        raise ValueError(f"{name} must have 1 to {MAX_CHOICES:,} values; got {len(values):,}")
+    if "." in name and name.partition(".")[0] not in ARGUMENTS:
+        raise ValueError(f"there is no {name!r}: only {', '.join(ARGUMENTS)} have entries")
+    found = tuple(f"{one}" if "." in name else _typed(name, one) for one in values)
+    if len({*found}) < len(found):
+        raise ValueError(f"{name} must have different values; got {values}")
+    return found
+
+
+def _with(given: Settings, values: Values) -> dict[str, Any]:
+    """Returns typed settings with these values. An entry keeps its place among the others."""
+    found = dict(given)
+    for name, value in values:
+        setting, _, entry = name.partition(".")
+        if entry:
+            entries = entries_of(found.get(setting, ())) | {entry: value}
+            value = tuple(f"{key}={text}" for key, text in entries.items())
+        found[setting] = value
+    return found
+
+
+def _kinds(grid: Mapping[str, Choice]) -> list[Values]:
+    """Returns the choices that may read different settings, as SGD and Adam do: numbers never do."""
+    lists = (
+        values if "." not in name and isinstance(values[0], str | bool) else values[:1]
+        for name, values in grid.items()
+    )
+    return [tuple(zip(grid, choice, strict=True)) for choice in itertools.product(*lists)]
+
+
+def _entries(settings: Settings, key: str) -> dict[str, Any]:
+    """Returns arguments by name, from a table or from a list of NAME=VALUE."""
+    found = settings.get(key, [])
+    is_listed = isinstance(found, list) and all(isinstance(one, str) for one in found)
+    return entries_of(found) if is_listed else found if isinstance(found, dict) else {}
+
+
+def _protocol_args(protocol: Any, shared: Settings, own: Settings, place: Settings) -> dict[str, Any]:
+    """Returns a row's `protocol_args` with the shared ones that its factory names; {} if no change."""
+    if "protocol_args" not in shared or not is_own(protocol):
+        return {}
+    info = place.get("protocol_info")
+    names = info.arguments if info else Source(protocol, (), place["task_dir"]).argument_names()
+    if names is None:  # a copy of release 0.6.0, in which a row's arguments replaced the shared ones
+        return {}
+    for settings in (shared, own):
+        _typed("protocol_args", settings.get("protocol_args", []))
+    offered, mine = _entries(shared, "protocol_args"), _entries(own, "protocol_args")
+    taken = {name: one for name, one in offered.items() if name in names or ANY_ARGUMENT in names}
+    is_unchanged = taken.keys() <= mine.keys() if "protocol_args" in own else taken == offered
+    return {} if is_unchanged else {"protocol_args": taken | mine}
+
+
+def _published(scores: Any, metric: Metric) -> Published:
+    if not isinstance(scores, dict):
+        raise ValueError(
+            f"published must be a table of {', '.join(sorted(_PUBLISHED))}; got {scores!r}"
+        )
+    with prefixed("published"):
+        require_known(scores, _PUBLISHED)
+    for key, value in scores.items():
+        is_number = type(value) in (int, float) and math.isfinite(value)
+        if not is_number or (metric.is_share and not 0 <= value <= 1):
+            allowed = "a number in [0, 1]" if metric.is_share else "a finite number"
+            raise ValueError(f"published {key} must be {allowed}; got {value!r}")
+    return Published(**scores)
+
+
+def _ignored(row: Row, settings: Settings) -> set[str]:
+    """Returns the given settings that change nothing, with any choice from the row's grid."""
+    configs = (row.at(tuple(one for _, one in values)).config for values in _kinds(dict(row.grid)))
+    names = set.intersection(*(config.unused | config.idle for config in configs))
+    return {name for name in names & settings.keys() if settings[name] != DEFAULTS[name]}
+
+
+def _warnings(config: Resolved, shared: Settings, own: Settings, ignored: set[str]) -> Iterator[str]:
+    names = ignored & own.keys()
+    if is_own(config["protocol"]):
+        names |= ignored & _OF_PROTOCOLS
+        offered = (f"protocol_args.{name}" for name in _entries(shared, "protocol_args"))
+        names |= {name for name in offered if value_of(config, name) is None}
+    if names:
+        yield f"without an effect in this row: {', '.join(sorted(names))}"
+    yield from config.not_passed(config.named - ignored)
+    yield from arguments.warnings(config)
