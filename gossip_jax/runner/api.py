@@ -16,7 +16,6 @@ from gossip_jax.compression import Compressor
 from gossip_jax.runner.asynchronous import driver, pool
 from gossip_jax.runner.config import Config, own
 from gossip_jax.runner.run import caller, frontend, resume
-from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.run.run import Callback
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
@@ -25,6 +24,7 @@ from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.spelling import in_python
 from gossip_jax.spec import Protocol, Spec
 
 if TYPE_CHECKING:
@@ -194,11 +194,11 @@ def load_model(
       OSError: a file cannot be read.
     """
     directory = None if task_dir is None else Path(os.path.expanduser(task_dir))
-    with python_terms.in_errors():
+    with in_python():
         model = TrainedModel(
             Path(os.path.expanduser(run)), worker, best, task, directory, accept_changes
         )
         variables = model.variables(frozen)
     for warning in model.warnings:
-        warnings.warn(python_terms.reworded(warning), stacklevel=2)
+        warnings.warn(warning, stacklevel=2)
     return variables

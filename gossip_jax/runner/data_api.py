@@ -5,9 +5,9 @@ from pathlib import Path
 
 import numpy as np
 
-from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.tasks.data import Dataset, Examples
 from gossip_jax.runner.tasks.images import datasets
+from gossip_jax.runner.util.spelling import in_python
 
 
 def load_dataset(
@@ -35,7 +35,7 @@ def load_dataset(
     if name not in datasets.NAMES:
         raise ValueError(f"load_dataset: name must be one of {', '.join(datasets.NAMES)}; got {name!r}")
     directory = None if data_dir is None else Path(os.path.expanduser(data_dir))
-    with python_terms.in_errors():
+    with in_python():
         found = datasets.load(name, directory, download)
 
     def normalised(examples: Examples) -> tuple[np.ndarray, np.ndarray]:

@@ -16,7 +16,6 @@ from gossip_jax.runner.report import single_runs, terminal
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.run import caller
-from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.run.console.display import cell_of
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import command, table_file
@@ -32,7 +31,7 @@ from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.files import require_local
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import flag, in_python
 
 _Path = str | os.PathLike[str]
 TableSource = _Path | Mapping[str, Any]
@@ -212,7 +211,7 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
     """
     is_one = isinstance(folder, str | os.PathLike)
     paths = [Path(os.path.expanduser(one)) for one in ([folder] if is_one else folder)]  # pyright: ignore
-    with python_terms.in_errors():
+    with in_python():
         if not paths:
             raise ValueError("load_results: folder must name at least one run; got an empty list")
         require_local(paths[0], "the folder")

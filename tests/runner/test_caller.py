@@ -18,8 +18,8 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.runner.run.console.python_terms import reworded
-from gossip_jax.runner.util import cli, xla
+from gossip_jax.runner.run import resume
+from gossip_jax.runner.util import cli, spelling, xla
 from tests.support.regression import TASK, configured
 
 pytestmark = pytest.mark.frees_memory
@@ -158,17 +158,27 @@ def test_errors_name_pythons_arguments(settings, message, tmp_path):
     assert not re.search(r"--\w", str(raised.value))
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "runs/--out/a--seed holds no run",
-        "row '--p' of --seed.toml",
-        "run `ray start --head`, raise SLURM's --mem, or set --xla_dump_to=x",
-        "tfds build mnist --data_dir=here",
-    ],
-)
-def test_a_users_text_and_other_programs_flags_are_not_reworded(text):
-    assert reworded(text) == text
+def test_a_thread_that_a_call_starts_names_pythons_arguments():
+    with spelling.in_python(), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(spelling.flag, "out", Path("a")).result() == "out='a'"
+    assert spelling.flag("out", Path("a")) == "--out a"
+
+
+def test_a_users_value_that_looks_like_a_flag_is_shown_as_it_is(tmp_path):
+    with pytest.raises(ValueError, match=r"got a --seed 3$"):
+        train(tmp_path, if_exists="a --seed 3")
+
+
+def test_the_hint_for_resuming_is_a_command_or_a_call():
+    config, changed = runner.Config(graph=[(0, 1)]), {"on_nan": "isolate", "abandon": ("a", "b")}
+    assert resume.hint(Path("my run"), config, "--trust-network", **changed) == (
+        "resume with: gossip-jax train --resume 'my run' --on-nan isolate --abandon a b --trust-network"
+    )
+    with spelling.in_python():
+        assert resume.hint(Path("my run"), config, **changed) == (
+            "resume with: train(config=Config(resume='my run', on_nan='isolate', abandon=('a', 'b')), "
+            "graph=...)"
+        )
 
 
 @slow

@@ -21,7 +21,7 @@ from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 from gossip_jax.runner.util.streams import flush_output
 
 Resources = Mapping[str, float]
@@ -62,7 +62,7 @@ def connect(config: Resolved, trust_network: bool = False) -> None:
 def _require_private(owner: str, host: str) -> None:
     """Ray chooses among the addresses of a name, so all must be private."""
     if public := address.first_public(address.resolve(host, trust_network=True)):
-        raise address.UntrustedNetworkError(owner, public, "this command")
+        raise address.UntrustedNetworkError(owner, public, either("this command", "this call"))
 
 
 def _epoch_ends(setup: Setup) -> Callable[[int], int]:

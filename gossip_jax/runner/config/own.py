@@ -56,7 +56,7 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
             f"the {setting} of this run was passed from Python, so pass it again there: "
             f"train(task, Config(resume=...), {setting}=...)"
         )
-    return loading.find(f"--{setting}", reference, directory, kind)
+    return loading.find(flag(setting), reference, directory, kind)
 
 
 def defaults_of(function: Callable[..., object]) -> dict[str, object]:

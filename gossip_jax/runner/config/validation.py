@@ -168,15 +168,18 @@ def require_effect(config: Resolved) -> None:
             _require(config[name] == FALLBACKS.get(name), name, allowed, config[name])
     elif arguments := config.communication.protocol_args:
         _require(
-            False, "protocol_args", f"left out with {protocol}, which has flags", _listed(arguments)
+            False,
+            "protocol_args",
+            f"left out with {protocol}, which has settings of its own",
+            _listed(arguments),
         )
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
-        why = f"without {flag(other)} {needed[0]}"
+        why = f"without {flag(other, needed[0])}"
         if other == "peers" and not config.spec.needs_schedule:
             why = f"with {config.spec.name}"
         elif config[other] in needed:
-            why = f"with {flag(other)} {config[other]}"
+            why = f"with {flag(other, config[other])}"
         raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
 
 

@@ -14,8 +14,8 @@ from rich.console import Console
 from gossip_jax.runner.report import comparison, terminal
 from gossip_jax.runner.report.lines import Lines, lines
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.spelling import in_python
 
 if TYPE_CHECKING:
     import matplotlib.figure
@@ -103,7 +103,7 @@ class TableResults:
         from gossip_jax.runner.report import output
 
         page, exported = (Path(os.path.expanduser(one)) if one else None for one in (html, export))
-        with python_terms.in_errors():
+        with in_python():
             results = self._results
             if not results.has_single_runs:  # the folder may hold other tables too
                 results = Results.of_folder(self.path, [one for one in results.tables if one.copy])

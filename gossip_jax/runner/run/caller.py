@@ -12,18 +12,18 @@ import jax
 from rich.console import Console
 
 from gossip_jax.runner.config import own
-from gossip_jax.runner.run.console import python_terms
 from gossip_jax.runner.run.console.cell import Cell
 from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.sources import is_library
 from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.messages import WARNING, log, print_line, progress, redirected
+from gossip_jax.runner.util.spelling import in_python
 
 _CELL_WIDTH = 100  # characters
 
 
 class _Console(Console):
-    """Prints text literally, with Python's arguments in place of flags. If quiet, it still warns."""
+    """Prints text literally. If quiet, it issues its warnings as Python's."""
 
     def __init__(self, quiet: bool, cell: Cell | None):
         in_cell = {"force_terminal": False, "color_system": None, "width": _CELL_WIDTH} if cell else {}
@@ -31,11 +31,10 @@ class _Console(Console):
         super().__init__(file=file, quiet=quiet, force_jupyter=False, **literal, **in_cell)
 
     def print(self, *objects: Any, **options: Any) -> None:
-        reworded = [python_terms.reworded(one) if isinstance(one, str) else one for one in objects]
-        for one in reworded if self.quiet else ():
+        for one in objects if self.quiet else ():
             if isinstance(one, str) and one.startswith(WARNING):
                 warnings.warn(one.removeprefix(WARNING), stacklevel=2)
-        super().print(*reworded, **options)
+        super().print(*objects, **options)
 
 
 @contextlib.contextmanager
@@ -44,7 +43,7 @@ def call(quiet: bool) -> Iterator[Console]:
     loading.forget_edited()
     own.forget_graphs()
     try:
-        with python_terms.in_errors(), contextlib.ExitStack() as held:
+        with in_python(), contextlib.ExitStack() as held:
             cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
             console = _Console(quiet, cell)
             held.enter_context(redirected(log, console))
@@ -70,7 +69,9 @@ def free_memory() -> None:
 
 def _clear_frames(raised: BaseException) -> None:
     """Frees the run behind an error, which a notebook keeps. A user's frames stay for the debugger."""
-    for error in python_terms.chain(raised):
+    errors = [raised]
+    for error in errors:  # with all those during or because of which it was raised
+        errors += [one for one in (error.__cause__, error.__context__) if one and one not in errors]
         for frame, _ in traceback.walk_tb(error.__traceback__):
             if is_library(frame.f_code.co_filename):
                 with contextlib.suppress(RuntimeError):  # it is still running

@@ -20,7 +20,7 @@ from gossip_jax.runner.config import (
 )
 from gossip_jax.runner.storage.migrations import defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 _KEPT_UNLESS_GIVEN = ("reader", "workers_per_process")
 """Their defaults depend on the release or on the devices with which a run began."""
@@ -163,20 +163,22 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
 
 
 def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
-    """Returns the command that resumes a run, with `flags`, `changed` and any unstored settings."""
-    objects = "".join(f", {name}=..." for name in own.SETTINGS if isinstance(config[name], own.Given))
-    if objects or config.data.task_object is not None:
-        settings = "".join(f", {name}={value!r}" for name, value in changed.items())
-        return f"resume with: train(task, Config(resume={str(out)!r}{settings}){objects})"
-    directory, command = RunDirectory(out), ["gossip-jax train --resume", shlex.quote(str(out))]
+    """Returns the command or the call that resumes a run, with `changed` and any unstored settings.
+
+    `flags` end the command.
+    """
+    directory = RunDirectory(out)
     stored = directory.read_config() if directory.has_config else config
     shown = {*names_of("result"), "data_dir", "task_dir", "ray", "export"}
     if config.training.steps is not None:
         shown.remove("epochs")  # derived
-    for name in names_that_may_change():
-        now = changed.get(name, config[name])
-        if name in shown and now != stored[name]:
-            command += [flag(name), shlex.quote(str(now))]
-    if "abandon" in changed:
-        command += [flag("abandon"), *changed["abandon"]]
-    return f"resume with: {' '.join(filter(None, [*command, flags]))}"
+    now = config.select(name for name in names_that_may_change() if name in shown) | changed
+    settings = {"resume": out} | {name: one for name, one in now.items() if one != stored[name]}
+    command = ["gossip-jax", "train"]
+    for name, value in settings.items():
+        command += [f"--{name.replace('_', '-')}", *(value if isinstance(value, tuple) else [value])]
+    first = "config=" if config.data.task_object is None else "task, "
+    named = ", ".join(flag(name, value) for name, value in settings.items())
+    objects = "".join(f", {name}=..." for name in own.SETTINGS if isinstance(config[name], own.Given))
+    line = f"{shlex.join(map(str, command))} {flags}".strip()
+    return f"resume with: {either(line, f'train({first}Config({named}){objects})')}"

@@ -33,7 +33,7 @@ from gossip_jax.runner.util.files import (
     sync,
     write_atomically,
 )
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 if TYPE_CHECKING:
     from gossip_jax.runner.storage.journal import Journal
@@ -292,10 +292,14 @@ class RunDirectory:
                 shutil.rmtree(aside, ignore_errors=True)
             raise OSError(f"checkpoints cannot be set aside in {aside}: {reason(error)}") from error
         quoted = shlex.quote(str(aside))
+        export = either(f"`gossip-jax export {quoted}`", f"load_model({str(aside)!r})")
+        resume = either(
+            f"`gossip-jax train --resume {quoted}` and the process flags that trained them",
+            f"train(config=Config(resume={str(aside)!r}))",
+        )
         return (
             f"checkpoints that this run does not continue are now in {aside}. Export them with "
-            f"`gossip-jax export {quoted}`, or continue them with `gossip-jax train --resume {quoted}` "
-            f"and the process flags that trained them"
+            f"{export}, or continue them with {resume}"
         )
 
     def draw_shards(self, label_counts: np.ndarray) -> None:

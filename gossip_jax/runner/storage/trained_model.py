@@ -297,7 +297,7 @@ class TrainedModel:
             raise ValueError(
                 f"the frozen parameters of {self._directory.path} are not in its checkpoints, and its "
                 f"task was passed from Python: pass it again with {flag('task')}, or leave them out "
-                "with --no-frozen"
+                f"with {flag('frozen', False)}"
             )
         with jax.enable_x64(self._has_x64):
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())

@@ -22,6 +22,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.util import keywords, memory
+from gossip_jax.runner.util.spelling import flag
 
 OWN = "task"
 """The value of the settings `optimizer` and `schedule` if the task brings its own."""
@@ -94,7 +95,7 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
     for name, value in offered.items():
         if value is not None and not (callable(data) and keywords.takes(data, name)):
             raise ValueError(
-                f"--{name.replace('_', '-')} {value} is not used: the data function of "
+                f"{flag(name, value)} is not used: the data function of "
                 f"{source.reference} has no argument {name}"
             )
     with user_code(f"the data function of {source.reference}"):

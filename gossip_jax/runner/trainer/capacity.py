@@ -296,7 +296,7 @@ def _smaller_state(placement: gj.Placement) -> str:
     sharded_over = _num_devices(placement) // len(placement.devices)
     if 2 * sharded_over <= jax.local_device_count():
         return (
-            f"a smaller model or {flag('devices_per_worker')} {2 * sharded_over}, with "
+            f"a smaller model or {flag('devices_per_worker', 2 * sharded_over)}, with "
             f"{flag('workers', 'auto')}"
         )
     return "a smaller model"

@@ -159,7 +159,7 @@ def _as_score(config: Resolved, effects: _Effects) -> list[str]:
 def own_flags(config: Resolved) -> str:
     """Returns the flags that put a user's code into the protocol; empty if there are none."""
     return " ".join(
-        f"--{one} {config[one]}" for one in ("protocol", "compressor") if own.is_own(config[one])
+        flag(one, config[one]) for one in ("protocol", "compressor") if own.is_own(config[one])
     )
 
 

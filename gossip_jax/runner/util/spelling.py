@@ -1,6 +1,7 @@
 """Names a setting in a message as its caller spells it: as a flag, or as a Python argument."""
 
 import contextlib
+import os
 from collections.abc import Iterator
 
 _calls: list[None] = []  # no context variable: the threads that a call starts build messages too
@@ -17,7 +18,7 @@ def flag(name: str, value: object = ...) -> str:
       ('`batch_size`', "backend='vmap'", 'download=True')
     """
     if _calls:
-        shown = repr(value) if isinstance(value, str) else value
+        shown = repr(os.fspath(value)) if isinstance(value, str | os.PathLike) else value
         return f"`{name}`" if value is ... else f"{name}={shown}"
     words = f"--{'no-' * (value is False)}{name.replace('_', '-')}"
     return words if value is ... or isinstance(value, bool) else f"{words} {value}"

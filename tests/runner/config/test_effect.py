@@ -20,7 +20,6 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner import Config, Dataset, Task
 from gossip_jax.runner.config import names_of
 from gossip_jax.runner.run import frontend
-from gossip_jax.runner.run.console.python_terms import reworded
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.trainer import arguments, inspection
 from gossip_jax.runner.trainer.optimizer import make_optimizer
@@ -242,7 +241,7 @@ def test_each_other_setting_changes_the_result_or_is_named(name, capsys):
     value, context = CHANGES[name]
     changed = outcome(Config(**BASE | context | {name: value}))
     if name in ONLY_NAMED:
-        assert f"warning: {reworded(flag(name))}" in capsys.readouterr().out
+        assert f"warning: `{name}`" in capsys.readouterr().out
     else:
         assert changed != outcome(Config(**BASE | context))
 

@@ -12,7 +12,7 @@ from gossip_jax.runner.storage.recovery.history import (
     states_of,
 )
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 Hint = Callable[[tuple[str, ...]], str]
 """Returns how to resume the run with these values of `--abandon`."""
@@ -20,7 +20,10 @@ Hint = Callable[[tuple[str, ...]], str]
 
 def plain_hint(marks: tuple[str, ...]) -> str:
     """The `Hint` for a process that has no run to resume yet."""
-    return f"repeat the command with: {flag('abandon')} {' '.join(marks)}"
+    return either(
+        f"repeat the command with: --abandon {' '.join(marks)}",
+        f"repeat the call with: abandon={[*marks]}",
+    )
 
 
 def refusal(

@@ -133,7 +133,7 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
         except OSError as error:
             raise OSError(
                 f"{_without_password(url)} cannot be downloaded to {folder}: {reason(error)}. "
-                f"Run the command again, or set {MIRROR} to {'another' if mirror else 'a'} mirror"
+                f"Try again, or set {MIRROR} to {'another' if mirror else 'a'} mirror"
             ) from error
     for file in FILES[dataset]:
         path = folder / file.name

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from gossip_jax.runner.tasks.records import containers, decoding, json_lines, layout, reader
 from gossip_jax.runner.tasks.records.formats import Document
+from gossip_jax.runner.util.spelling import flag
 
 _NUM_PROBES = 16
 _PROBE_BYTES = 2**16
@@ -29,7 +30,9 @@ def read(
     )
     for record in reader.read(source, reading or reader.Reading()):
         if not isinstance(record, Document):
-            raise ValueError(f"--text-field {field} makes chats; use gossip-jax finetune for those")
+            raise ValueError(
+                f"{flag('text_field', field)} makes chats; use gossip-jax finetune for those"
+            )
         pieces, is_record = record
         if last != "\n":
             pending.append("\n")
