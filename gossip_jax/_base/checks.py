@@ -7,6 +7,7 @@ from typing import Any
 
 import jax.numpy as jnp
 import numpy as np
+from jax import Array
 from jax.core import Tracer
 
 
@@ -74,3 +75,13 @@ def in_range(owner: str, name: str, value: Any, allowed: str) -> Any:
     if not (low < number < high or is_allowed_end):
         raise ValueError(f"{owner}: {name} must be a number in {allowed}; got {value!r}")
     return number
+
+
+def number_or_schedule(owner: str, name: str, value: Any, allowed: str) -> Any:
+    """Like `in_range`. An optax schedule is returned unchecked, since its values are traced."""
+    return value if callable(value) else in_range(owner, name, value, allowed)
+
+
+def at_step(value: Any, step: Array) -> Any:
+    """Returns a number as it is, or a schedule's value. Rounds count from 1, and optax from 0."""
+    return value(step - 1) if callable(value) else value

@@ -28,6 +28,7 @@ class Purpose(enum.IntEnum):
     SHARDS = 7
     SAMPLE = 8
     PARTICIPATION = 9
+    SKETCH = 10
 
 
 def run_key(seed: int | Integer[Array, ""]) -> Key[Array, ""]:

@@ -12,16 +12,19 @@ from jax import Array
 from jax.core import Tracer
 from jaxtyping import Key
 
+from gossip_jax import schedules
 from gossip_jax._base import axis, keys
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols.exact_diffusion import DiffusionState
 from gossip_jax.protocols.gradient_tracking import TrackingState
 from gossip_jax.protocols.quasi_global_momentum import QuasiGlobalState
-from gossip_jax.schedules import CommunicationSchedule
-from gossip_jax.schedules.rounds import Round, silent_round
+from gossip_jax.schedules.rounds import Round, drawn_by, silent_round
 from gossip_jax.spec import _accumulation, _order
 from gossip_jax.spec._optimizer import Optimizer, apply_gradients
 from gossip_jax.spec._protocol import Join, Protocol
+
+Draw = Callable[[Array, Array], Round]
+"""A communication schedule: (key, step) -> Round."""
 
 _KEEPS_COPY = {
     "ScheduleFreeState": "schedule_free keeps a second copy of the parameters, z",
@@ -56,7 +59,7 @@ class DecentralisedState(NamedTuple):
 def decentralise(
     optimizer: optax.GradientTransformation | optax.MultiSteps,
     protocol: optax.GradientTransformation | Join,
-    draw: CommunicationSchedule | None = None,
+    draw: Draw | None = None,
     key: Key[Array, ""] | None = None,
     axis_name: Any = None,
     *,
@@ -96,7 +99,8 @@ def decentralise(
         pass a function from the local optimizer to the combination:
         `lambda local: optax.chain(local, optax.masked(elastic_gossip(alpha=0.5), mask))`. A wrapped
         protocol always needs a schedule, or `round=`.
-      draw: the communication schedule, such as `uniform_peers(num_workers, p)`. Without it, a protocol
+      draw: the communication schedule, such as `uniform_peers(num_workers, p)` or your own function
+        `schedule(key, step) -> Round`, whose step is traced and counts from 1. Without it, a protocol
         that communicates with peers needs `round=` in each `update`.
       key: the key of the schedule, equal on all workers. Default: `gj.keys.schedule_key(0)`. With
         `gj.training.rounds_key(N)`, the rounds are those of a trainer run with `--seed N`.
@@ -142,10 +146,10 @@ def decentralise(
             )
         if explicit_rounds or not protocol.goes_by_step:
             return whole
-    elif not callable(draw) or not hasattr(draw, "num_workers"):
+    elif not callable(draw) or any(draw is getattr(schedules, name) for name in schedules.__all__):
         raise TypeError(
             f"decentralise: draw must be a communication schedule, such as "
-            f"uniform_peers(num_workers, p); got {draw!r}"
+            f"uniform_peers(num_workers, p) or a function of (key, step); got {draw!r}"
         )
     if key is not None:
         _check_key(key)
@@ -180,30 +184,22 @@ def decentralise(
 
 
 def _draw_round(
-    draw: CommunicationSchedule | None, key: Array | None, count: Array, depth: int, axis_name: Any
+    draw: Draw | None, key: Array | None, count: Array, depth: int, axis_name: Any
 ) -> Round:
     step, num_workers = axis.shared(count, axis_name), axis.bound(axis_name).size
     if draw is None:
         return silent_round(num_workers, step)
-    _check_size(draw, num_workers, axis_name)
 
     def of_step(step: Array) -> Round:
         # The default key is made only here: a program may create its optimizer before setting up JAX.
         own = keys.schedule_key(0) if key is None else key
         # With the same key, nested protocols would all communicate at the same steps.
-        return draw(keys.derive(own, keys.Purpose.ROUNDS, depth) if depth else own, step)
+        own = keys.derive(own, keys.Purpose.ROUNDS, depth) if depth else own
+        return drawn_by("decentralise", draw, own, step, num_workers)
 
     # All workers count the same steps, so only a traced key or p can give them different rounds.
     is_traced = any(isinstance(value, Tracer) for value in jax.make_jaxpr(of_step)(step).consts)
     return of_step(step).replace(is_common=not is_traced)
-
-
-def _check_size(draw: CommunicationSchedule, num_workers: int, axis_name: Any) -> None:
-    if draw.num_workers != num_workers:
-        raise ValueError(
-            f"decentralise: the draw is for {draw.num_workers} workers, and there are {num_workers} on "
-            f"the axis {axis_name!r}"
-        )
 
 
 def _checked_protocol(optimizer: Any, protocol: Any) -> Protocol:

@@ -7,9 +7,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jax.core import Tracer
 from jaxtyping import Float, Int, Int32, Shaped
 
-from gossip_jax._base import _finite, _groups
+from gossip_jax import exchange
+from gossip_jax._base import _finite, _groups, axis
 from gossip_jax._base._mesh import on_own_mesh
 from gossip_jax._base._typing import Values, jitted
 from gossip_jax._base.wire import at_least_float32
@@ -105,22 +107,31 @@ def _by_bucket(
     return [reduced[index] for index in range(len(leaves))]
 
 
-def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
+def consensus_distance(
+    params: Any, mean: Any = None, *, axis_name: axis.AxisName | None = None
+) -> Float[Array, ""]:
     """The root mean square distance of the replicas from their mean θ̄: `sqrt(mean_i ‖θ_i - θ̄‖²)`.
 
+    Inside a step, under the worker axis, it takes each worker's own parameters, and gives all workers
+    the same value. That sends as much as an all-reduce of the parameters.
+
     Args:
-      params: stacked parameters, with leaves [W, ...]. All floating-point leaves count, so leave out
-        the optimizer's state. A mask of `-inf` or `finfo.min` that all workers hold adds nothing.
+      params: stacked parameters, with leaves [W, ...], or inside a step those of one worker. All
+        floating-point leaves count, so leave out the optimizer's state. A mask of `-inf` or `finfo.min`
+        that all workers hold adds nothing.
       mean: θ̄, if you have it from `mean_replica`. Then only a scalar is sent between devices. The
         result is the same up to rounding, which includes that of θ̄ to its dtype.
+      axis_name: the worker axis. Default: "workers", if the call is under that axis.
 
     Returns:
       A scalar in the parameters' dtype, but at least float32.
 
     Raises:
       ValueError: the arrays' leading axes differ, as they do in a single replica; or `mean` does not
-        have the shapes of one replica.
+        have the shapes of one replica; or there is no axis `axis_name`.
     """
+    if axis_name is not None or _is_in_step(params):
+        return _distance_in_step(params, mean, axis_name or "workers")
     leaves = [*filter(_is_floating, _stacked("consensus_distance", jax.tree.leaves(params)))]
     spans_processes = any(map(_groups.spans_processes, leaves))
     if mean is None:
@@ -135,6 +146,26 @@ def consensus_distance(params: Any, mean: Any = None) -> Float[Array, ""]:
     if spans_processes:  # an array on this process's devices alone cannot enter the program
         means = [leaf if _groups.spans_processes(leaf) else np.asarray(leaf) for leaf in means]
     return _distance_from(leaves, means)
+
+
+def _is_in_step(params: Any) -> bool:
+    try:
+        axis.bound("workers")
+    except ValueError:
+        return False
+    return any(isinstance(leaf, Tracer) for leaf in jax.tree.leaves(params))
+
+
+def _distance_in_step(params: Any, mean: Any, axis_name: axis.AxisName) -> Array:
+    def floats(tree: Any) -> list[Array]:
+        found = (leaf for leaf in jax.tree.leaves(tree) if _is_array(leaf) and _is_floating(leaf))
+        return [_real(at_least_float32(leaf)[None]) for leaf in found]
+
+    own = exchange.varying(floats(params), axis_name)
+    means = exchange.mean(own, axis_name) if mean is None else floats(mean)
+    deviations = (jnp.where(x <= _LOWEST, 0, x - m) for x, m in zip(own, means, strict=True))
+    total = exchange.varying(_total([jnp.square(one).sum() for one in deviations]), axis_name)
+    return jnp.sqrt(exchange.mean(total, axis_name))
 
 
 @on_own_mesh

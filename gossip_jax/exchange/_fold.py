@@ -4,6 +4,7 @@ A plan says which arrays travel together, which are coded, and in what order. It
 depends only on the arrays' types, on what is known of the round at compile time, and on the platform.
 """
 
+import contextvars
 import dataclasses
 import functools
 from collections.abc import Callable, Hashable, Sequence
@@ -13,6 +14,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
+from jax.extend.core import get_opaque_trace_state
 from jax.typing import ArrayLike
 
 from gossip_jax._base import _groups, axis
@@ -33,6 +35,20 @@ _Fold = Callable[[list[Array], ArrayLike], list[Array]]
 """(totals, route) -> totals"""
 
 
+_calls = contextvars.ContextVar[list[tuple[Round, object]] | None]("calls", default=None)
+
+
+def exchanges_once(step: Callable[[], object], round: Round) -> bool:
+    """Traces a step. Returns whether it sends once, over this very round and in no conditional."""
+    token = _calls.set(calls := [])
+    try:
+        step()
+    finally:
+        _calls.reset(token)
+    offered = [*map(id, jax.tree.leaves(round))], round.graph, get_opaque_trace_state()
+    return [([*map(id, jax.tree.leaves(one))], one.graph, trace) for one, trace in calls] == [offered]
+
+
 def fold_received(
     tree: PyTree,
     round: Round,
@@ -49,6 +65,8 @@ def fold_received(
     """
     if round.num_workers == 1 or round.is_silent:
         return into
+    if (calls := _calls.get()) is not None:
+        calls.append((round, get_opaque_trace_state()))
     runs = axes_of_runs(round, axis_name)
     may_be_silent = 0 in round.num_routes and not runs
     active = round.replace(num_routes=round.num_routes[1:]) if may_be_silent else round

@@ -15,12 +15,13 @@ from gossip_jax import exchange
 from gossip_jax._base import axis
 from gossip_jax.schedules import traffic
 from gossip_jax.spec import Spec, _accumulation, _arguments, _order
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 _LOCAL_VALUES = ("value", "grad")
 """The extra arguments in which optax's optimizers take a worker's loss and gradient."""
 
 
+@built_in
 def all_reduce(axis_name: str = "workers") -> Protocol:
     """All-reduce SGD (data parallelism): replaces each worker's gradient by the mean over workers.
 

@@ -32,7 +32,7 @@ from gossip_jax.protocols._outer import float32_copy, float32_shapes, updated_pa
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round, routes_in_use
 from gossip_jax.spec import Option, Spec, _arguments
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 class ChocoState(NamedTuple):
@@ -42,6 +42,7 @@ class ChocoState(NamedTuple):
     pull: Any  # Σ_k w_ik (x_k - x_i): the weighted difference to the neighbours' public copies
 
 
+@built_in
 def choco(
     compressor: Compressor, gamma: float, axis_name: str = "workers", key: Key[Array, ""] | None = None
 ) -> Protocol:

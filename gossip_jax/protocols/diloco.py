@@ -31,7 +31,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights
+from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights, built_in
 
 
 class OuterState(NamedTuple):
@@ -54,6 +54,7 @@ def nesterov(learning_rate: float = 0.7, momentum: float = 0.9) -> optax.Gradien
     return optax.sgd(learning_rate, momentum=momentum or None, nesterov=bool(momentum))
 
 
+@built_in
 def diloco(
     outer: optax.GradientTransformation | None = None,
     period: int = 500,

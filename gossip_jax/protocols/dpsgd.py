@@ -11,11 +11,12 @@ from gossip_jax.protocols._pairwise import Rows, mixing
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 Order = Literal["awc", "atc"]
 
 
+@built_in
 def dpsgd(order: Order = "awc", axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """D-PSGD: every worker takes a weighted mean of itself and its neighbours, and adds its update.
 

@@ -22,7 +22,7 @@ from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period, moving_rate
 from gossip_jax.spec._optimizer import Apply
-from gossip_jax.spec._protocol import Protocol, Turns
+from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 Phase = Literal["together", "staggered"]
 
@@ -33,8 +33,9 @@ class ElasticAveragingState(NamedTuple):
     center: Any  # the centre variable c: the parameters' structure, in float32 or wider
 
 
+@built_in
 def elastic_averaging(
-    alpha: float,
+    alpha: optax.ScalarOrSchedule,
     period: int = 1,
     axis_name: str = "workers",
     phase: Phase = "together",
@@ -57,7 +58,8 @@ def elastic_averaging(
     updates it. A single worker trains as without the protocol, and its centre does not move.
 
     Args:
-      alpha: the moving rate α, in (0, 1], equal on all workers.
+      alpha: the moving rate α, in (0, 1], equal on all workers; or an optax schedule of it, which
+        counts steps from 0.
       period: the communication period τ, 1 or more.
       axis_name: the worker axis.
       phase: "together" or "staggered".
@@ -83,7 +85,7 @@ def elastic_averaging(
       Zhang, Choromanska, LeCun, *Deep learning with Elastic Averaging SGD*, 2015
       (https://arxiv.org/abs/1412.6651)
     """
-    alpha = checks.in_range("elastic_averaging", "alpha", alpha, "(0, 1]")
+    alpha = checks.number_or_schedule("elastic_averaging", "alpha", alpha, "(0, 1]")
     period = checks.at_least_one("elastic_averaging", "period", period)
 
     if phase not in get_args(Phase):
@@ -102,16 +104,16 @@ def elastic_averaging(
             check_rate(round, alpha, period, phase)
         return round
 
-    def force(theta: Array, center: Array) -> Array:
-        return _finite.scaled_difference(
-            jnp.asarray(alpha, float), wire.at_least_float32(theta), center
-        )
+    def force(step: Array, theta: Array, center: Array) -> Array:
+        rate = jnp.asarray(checks.at_step(alpha, step), float)
+        return _finite.scaled_difference(rate, wire.at_least_float32(theta), center)
 
     def pull(params: Any, round: Round, carry: tuple[Any, Any]) -> tuple[Any, ElasticAveragingState]:
         updates, (center,) = carry
-        forces = jax.tree.map(force, params, center)
+        towards = functools.partial(force, round.step)
+        forces = jax.tree.map(towards, params, center)
         if phase == "together":  # sending the parameters themselves lets the transfer start earlier
-            mean = jax.tree.map(force, exchange.mean(params, axis_name), center)
+            mean = jax.tree.map(towards, exchange.mean(params, axis_name), center)
         else:
             is_mine = whose_turn(round)[axis.worker_index(axis_name)]
             forces = _outer.cast_like(jax.tree.map(lambda f: jnp.where(is_mine, f, 0), forces), params)

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 
 from gossip_jax._base import checks
 from gossip_jax.exchange import _lattice
@@ -21,11 +22,15 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round, contacts_on
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, moving_rate
-from gossip_jax.spec._protocol import Protocol, allowing_weights
+from gossip_jax.spec._protocol import Protocol, allowing_weights, built_in
 
 
+@built_in
 def elastic_gossip(
-    alpha: float, axis_name: str = "workers", wire_dtype: Any = None, wire_bits: int | None = None
+    alpha: optax.ScalarOrSchedule,
+    axis_name: str = "workers",
+    wire_dtype: Any = None,
+    wire_bits: int | None = None,
 ) -> Protocol:
     """Elastic Gossip: two workers in contact pull each other's parameters together.
 
@@ -43,7 +48,7 @@ def elastic_gossip(
     of `graphs.matcha`, use the edge weight that it computes.
 
     Args:
-      alpha: the moving rate α, in (0, 1].
+      alpha: the moving rate α, in (0, 1], or an optax schedule of it, which counts steps from 0.
       axis_name: the worker axis.
       wire_dtype: "bfloat16" or "float16", the dtype in which parameters are sent. Default: their own.
         Each worker rounds its own parameters in the same way before it takes the difference, so two
@@ -67,7 +72,6 @@ def elastic_gossip(
 
     Examples:
       >>> import jax.numpy as jnp
-      >>> import optax
       >>> import gossip_jax as gj
       >>> schedule = gj.schedules.pairing(2, p=1.0)
       >>> optimizer = gj.decentralise(optax.sgd(0.5), gj.elastic_gossip(alpha=0.25), schedule)
@@ -81,7 +85,7 @@ def elastic_gossip(
       S. Pramod, *Elastic Gossip: Distributing Neural Network Training Using Gossip-like
       Protocols*, 2018 (https://arxiv.org/abs/1812.02407)
     """
-    alpha = checks.in_range("elastic_gossip", "alpha", alpha, "(0, 1]")
+    alpha = checks.number_or_schedule("elastic_gossip", "alpha", alpha, "(0, 1]")
 
     def weights(round: Round) -> tuple[Round, Rows]:
         drawn, round = round, symmetrise("elastic_gossip", round)
@@ -92,7 +96,8 @@ def elastic_gossip(
         is_ambiguous = graph.has_only_matchings and graph.num_routes == graph.num_turns == 2
         if isinstance(alpha, int | float) and not is_ambiguous:
             check_rate(alpha, drawn)
-        return round, lambda route: jnp.where(contacts_on(round, route), jnp.asarray(alpha, float), 0)
+        rate = checks.at_step(alpha, round.step)
+        return round, lambda route: jnp.where(contacts_on(round, route), jnp.asarray(rate, float), 0)
 
     # `mixing` sends the parameters, and adds `weight * (θ_k - θ_i)` for each route to the update. That
     # arithmetic is `move` in `exchange.mix`; the weights above, α or 0, make it Elastic Gossip.

@@ -20,7 +20,7 @@ from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols._outer import at_least_float32, float32_shapes
 from gossip_jax.schedules.traffic import point_to_point
 from gossip_jax.spec import Option, Spec, _arguments
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 Weights = Literal["half", "whole"]
 
@@ -33,6 +33,7 @@ class DiffusionState(NamedTuple):
     correction: Any
 
 
+@built_in
 def exact_diffusion(weights: Weights = "half", axis_name: str = "workers") -> Protocol:
     """Exact diffusion: D-PSGD without its bias on non-IID data, with one message, on a static graph.
 

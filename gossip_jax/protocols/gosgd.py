@@ -7,9 +7,10 @@ from typing import Any
 
 from gossip_jax.protocols import _pushing
 from gossip_jax.spec import WIRE_DTYPE, Spec
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
+@built_in
 def gosgd(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """GoSGD: a worker occasionally pushes its parameters, with half of its weight, to a random peer.
 

@@ -14,9 +14,10 @@ from gossip_jax.schedules.rounds import Round, routes_in_use
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
 from gossip_jax.spec._optimizer import Apply
-from gossip_jax.spec._protocol import Protocol, Turns
+from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 
+@built_in
 def gossip_pga(global_period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """Gossip-PGA: `dpsgd("atc")`, with a global average every τ steps.
 

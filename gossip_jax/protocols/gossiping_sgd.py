@@ -15,9 +15,10 @@ from gossip_jax.protocols._pairwise import mixing
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round, initiated
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
+@built_in
 def gossiping_sgd(
     variant: Literal["pull", "push"] = "pull", axis_name: str = "workers", wire_dtype: Any = None
 ) -> Protocol:

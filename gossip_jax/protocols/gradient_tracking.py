@@ -17,7 +17,7 @@ from gossip_jax.protocols._outer import at_least_float32, float32_shapes, update
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import point_to_point
 from gossip_jax.spec import Option, Spec, _arguments
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 Tracked = Literal["updates", "gradients"]
 
@@ -30,6 +30,7 @@ class TrackingState(NamedTuple):
     correction: Any
 
 
+@built_in
 def gradient_tracking(track: Tracked = "updates", axis_name: str = "workers") -> Protocol:
     """Gradient tracking: workers mix parameters and directions, to follow the mean direction.
 

@@ -16,9 +16,10 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import WIRE_DTYPE, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights
+from gossip_jax.spec._protocol import Protocol, allowing_sampling, allowing_weights, built_in
 
 
+@built_in
 def local_sgd(period: int, axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """Local SGD: workers train independently, and average their parameters every τ steps.
 

@@ -10,9 +10,10 @@ import optax
 from gossip_jax.schedules import traffic
 from gossip_jax.spec import Spec
 from gossip_jax.spec._optimizer import Apply, apply_gradients
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
+@built_in
 def no_communication() -> Protocol:
     """No communication: every worker trains alone, `θ_i ← θ_i + u_i`.
 

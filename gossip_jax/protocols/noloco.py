@@ -18,7 +18,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 class NolocoState(NamedTuple):
@@ -28,6 +28,7 @@ class NolocoState(NamedTuple):
     move: Any  # δ_i: their last step
 
 
+@built_in
 def noloco(
     period: int = 50,
     momentum: float = 0.5,

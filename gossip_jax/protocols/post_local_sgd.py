@@ -20,9 +20,10 @@ from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, _arguments, communication_period
 from gossip_jax.spec._optimizer import Apply
-from gossip_jax.spec._protocol import Protocol, Turns
+from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 
+@built_in
 def post_local_sgd(start: int, period: int, axis_name: str = "workers") -> Protocol:
     """Post-local SGD: All-reduce SGD for the first steps, and local SGD after them.
 

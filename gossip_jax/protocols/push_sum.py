@@ -10,9 +10,10 @@ from jax import Array
 
 from gossip_jax.protocols import _pushing
 from gossip_jax.spec import WIRE_DTYPE, Spec
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
+@built_in
 def push_sum(axis_name: str = "workers", wire_dtype: Any = None) -> Protocol:
     """Stochastic gradient push (SGP): workers push weighted shares of their parameters, one way.
 

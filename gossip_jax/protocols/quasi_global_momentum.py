@@ -16,7 +16,7 @@ from gossip_jax.mixing import graph_weights
 from gossip_jax.protocols import _outer
 from gossip_jax.schedules.traffic import point_to_point
 from gossip_jax.spec import WIRE_DTYPE, Option, Spec, _arguments
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
 class QuasiGlobalState(NamedTuple):
@@ -25,6 +25,7 @@ class QuasiGlobalState(NamedTuple):
     momentum: Any  # m, in units of updates: the parameters' structure, in float32 or wider
 
 
+@built_in
 def quasi_global_momentum(
     beta: float = 0.9,
     mu: float = 0.9,

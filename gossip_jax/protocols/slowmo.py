@@ -16,9 +16,10 @@ from gossip_jax.protocols import local_sgd
 from gossip_jax.protocols._outer import SGD_DEFAULTS
 from gossip_jax.protocols.diloco import outer_mean
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol
+from gossip_jax.spec._protocol import Protocol, built_in
 
 
+@built_in
 def slowmo(
     period: int,
     beta: float = 0.5,

@@ -24,7 +24,7 @@ from gossip_jax.protocols._outer import float32_copy, float32_shapes, periodic
 from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.spec import Option, Spec, communication_period
-from gossip_jax.spec._protocol import Protocol, allowing_weights
+from gossip_jax.spec._protocol import Protocol, allowing_weights, built_in
 
 
 class SparseState(NamedTuple):
@@ -34,6 +34,7 @@ class SparseState(NamedTuple):
     error: Any  # e_i: the error-feedback buffer, which holds what this worker has not sent yet
 
 
+@built_in
 def sparse_loco(
     compressor: Compressor | None = None,
     period: int = 15,
@@ -89,7 +90,7 @@ def sparse_loco(
       2025 (https://arxiv.org/abs/2508.15706)
     """
     owner = "sparse_loco"
-    chosen = top_k(1 / 32, chunk=4096) if compressor is None else compressor
+    chosen = _or_default(compressor)
     check_compressor(owner, chosen)
     beta = checks.in_range(owner, "beta", beta, "[0, 1]")
     alpha = checks.in_range(owner, "alpha", alpha, "(0, inf)")
@@ -137,6 +138,10 @@ def _make(
     )
 
 
+def _or_default(compressor: Any) -> Any:
+    return top_k(1 / 32, chunk=4096) if compressor is None else compressor
+
+
 def _traffic(
     rounds: Round,
     params: Any,
@@ -149,7 +154,9 @@ def _traffic(
     value_bits: int | None = None,
     pack_indices: bool = False,
 ) -> traffic.Traffic:
-    made = make_compressor(compressor, fraction, bits, chunk, tile, value_bits, pack_indices)
+    made = make_compressor(
+        _or_default(compressor), fraction, bits, chunk, tile, value_bits, pack_indices
+    )
     return traffic.all_gather(rounds, made.message(float32_shapes(params)), period)
 
 

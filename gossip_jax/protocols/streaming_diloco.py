@@ -44,7 +44,7 @@ from gossip_jax.schedules import traffic
 from gossip_jax.schedules.rounds import Round
 from gossip_jax.schedules.traffic import Traffic
 from gossip_jax.spec import Option, Spec, _arguments, _optimizer, communication_period
-from gossip_jax.spec._protocol import Protocol, Turns
+from gossip_jax.spec._protocol import Protocol, Turns, built_in
 
 _NAME = "streaming_diloco"
 
@@ -75,6 +75,7 @@ class InterleavedState(StreamingState):
 _STATES = {"auto": StreamingState, "sliced": InterleavedState, "strided": InterleavedState}
 
 
+@built_in
 def streaming_diloco(
     outer: optax.GradientTransformation | None = None,
     period: int = 100,

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from gossip_jax.runner.tasks.data import Dataset
     from gossip_jax.runner.tasks.metric import Metric
     from gossip_jax.runner.tasks.task import Stream, Task
+    from gossip_jax.runner.trainer.control import Measurement, consensus_control
     from gossip_jax.runner.trainer.results import EpochMetrics
 
 __all__ = [
@@ -19,10 +20,12 @@ __all__ = [
     "Dataset",
     "EpochMetrics",
     "FinishedRun",
+    "Measurement",
     "Metric",
     "Stream",
     "TableResults",
     "Task",
+    "consensus_control",
     "load_dataset",
     "load_model",
     "load_results",
@@ -36,10 +39,12 @@ _MODULES = {
     "Dataset": "tasks.data",
     "EpochMetrics": "trainer.results",
     "FinishedRun": "api",
+    "Measurement": "trainer.control",
     "Metric": "tasks.metric",
     "Stream": "tasks.task",
     "TableResults": "report.table_results",
     "Task": "tasks.task",
+    "consensus_control": "trainer.control",
     "load_dataset": "data_api",
     "load_model": "api",
     "load_results": "table_api",

@@ -3,11 +3,12 @@
 import dataclasses
 import functools
 import math
-from typing import Literal
+from typing import Any, Literal
 
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import Float64, Int32, Key
@@ -16,14 +17,14 @@ from gossip_jax._base import checks, keys, limits
 from gossip_jax._base._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import Routes, complete, matchings, of_peers
-from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32
+from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32, constant_p, p_at
 
 _MAX_WORKERS_ALL_MATCHINGS = 8  # up to here, `pairing` draws from all perfect matchings by default
 
 
 def uniform_peers(
     num_workers: int,
-    p: float,
+    p: optax.ScalarOrSchedule,
     period: int = 1,
     weights: Values | None = None,
     routes: Routes = "auto",
@@ -36,7 +37,7 @@ def uniform_peers(
 
     Args:
       num_workers: W, from 1 to `limits.MAX_WORKERS`. A single worker never communicates.
-      p: the communication probability, in [0, 1].
+      p: the communication probability, in [0, 1], or an optax schedule of it, which counts from 0.
       period: the communication period τ, 1 or more.
       weights: float [W, W] or None. Row i holds worker i's weight for each peer. Weights must not be
         negative, and each row needs a positive one off the diagonal. The diagonal is ignored.
@@ -66,7 +67,7 @@ def uniform_peers(
 
 def pairing(
     num_workers: int,
-    p: float,
+    p: optax.ScalarOrSchedule,
     period: int = 1,
     routes: Routes = "auto",
     among: Literal["auto", "all", "compiled"] = "auto",
@@ -79,7 +80,7 @@ def pairing(
 
     Args:
       num_workers: W, from 1 to `limits.MAX_WORKERS`. A single worker never communicates.
-      p: the communication probability, in [0, 1].
+      p: the communication probability, in [0, 1], or an optax schedule of it, which counts from 0.
       period: the communication period τ, 1 or more.
       routes: the routes of the complete graph, as in `uniform_peers`. With p = 1, "auto" takes
         "matchings" above 8 workers unless `among` is "all", since they then send no more.
@@ -115,7 +116,7 @@ class _PeerSchedule:
     """Each worker initiates with probability p. Subclasses choose the peers."""
 
     num_workers: int
-    p: float
+    p: Any  # a number or an optax schedule
     period: int
     graph: Graph
 
@@ -127,7 +128,7 @@ class _PeerSchedule:
             peer = self._peers(peer_key)
             workers = jnp.arange(self.num_workers, dtype=peer.dtype)
             # float32 even with jax_enable_x64, so that the rounds are the same everywhere.
-            coins = jax.random.uniform(coin_key, workers.shape, jnp.float32) < self.p
+            coins = jax.random.uniform(coin_key, workers.shape, jnp.float32) < p_at(self.p, step)
         initiates = coins & (step % self.period == 0) & (peer != workers)
         return Round(jnp.where(initiates, peer, -1), step, self.graph)
 
@@ -152,7 +153,9 @@ class _UniformPeers(_PeerSchedule):
         return jax.random.categorical(key, jnp.asarray(logits), mode="low")
 
     def _pick_probability(self) -> np.ndarray:
-        return self.p * (_uniform(self.num_workers) if self.weights is None else self.weights)
+        return constant_p(self.p) * (
+            _uniform(self.num_workers) if self.weights is None else self.weights
+        )
 
     def contact_probability(self) -> Float64[np.ndarray, "W W"]:
         picks = self._pick_probability()
@@ -179,7 +182,7 @@ class _Pairing(_PeerSchedule):
         matched = _uniform(self.num_workers)
         if self.num_workers % 2 == 1:
             matched *= (self.num_workers - 1) / self.num_workers
-        return matched * (1 - (1 - self.p) ** 2)
+        return matched * (1 - (1 - constant_p(self.p)) ** 2)
 
 
 class _UniformPairing(_Pairing):
@@ -192,7 +195,7 @@ class _UniformPairing(_Pairing):
 
     def route_probability(self) -> Float64[np.ndarray, " E"]:
         """By inclusion-exclusion over the events that a pair of the route is drawn and communicates."""
-        active, most = 1 - (1 - self.p) ** 2, self.num_workers // 2
+        active, most = 1 - (1 - constant_p(self.p)) ** 2, self.num_workers // 2
         # The matchings that contain j given pairs are the matchings of the remaining workers.
         containing = [_num_matchings(self.num_workers - 2 * j) for j in range(most + 1)]
 
@@ -220,7 +223,7 @@ class _FactorisedPairing(_Pairing):
         return super()._max_routes if has_pair_routes else 1  # all pairs are in one matching
 
     def route_probability(self) -> Float64[np.ndarray, " E"]:
-        silent = (1 - self.p) ** self.graph.receives.sum(axis=1)
+        silent = (1 - constant_p(self.p)) ** self.graph.receives.sum(axis=1)
         return (1 - silent) / max(len(matchings(self.num_workers)), 1)
 
 
@@ -235,10 +238,10 @@ def _uniform(num_workers: int) -> np.ndarray:
     return (1 - np.eye(num_workers)) / max(num_workers - 1, 1)
 
 
-def _checked(owner: str, num_workers: int, p: float, period: int) -> tuple[int, float, int]:
+def _checked(owner: str, num_workers: int, p: Any, period: int) -> tuple[int, Any, int]:
     return (
         limits.checked_workers(owner, num_workers),
-        checks.in_range(owner, "p", p, "[0, 1]"),
+        checks.number_or_schedule(owner, "p", p, "[0, 1]"),
         checks.at_least_one(owner, "period", period),
     )
 

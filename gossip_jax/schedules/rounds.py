@@ -1,4 +1,4 @@
-"""A round: which workers communicate at one step."""
+"""A round says which workers communicate at one step, and a communication schedule draws it."""
 
 import dataclasses
 import functools
@@ -13,7 +13,7 @@ from jax.core import Tracer
 from jax.typing import ArrayLike
 from jaxtyping import Bool, Float64, Int32, Key
 
-from gossip_jax._base import axis
+from gossip_jax._base import axis, checks
 from gossip_jax._base._typing import Values, jitted
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.complete import complete, of_peers
@@ -134,10 +134,6 @@ class Round:
     def _set(self, **fields: Any) -> None:
         for name, value in fields.items():
             object.__setattr__(self, name, value)
-
-    def __setstate__(self, fields: dict[str, Any]) -> None:
-        """For pickle. Version 0.2.0 stored `inactive` as `away`."""
-        self._set(**{"inactive" if name == "away" else name: value for name, value in fields.items()})
 
     @property
     def num_workers(self) -> int:
@@ -323,6 +319,38 @@ def in_contact(round: Round) -> Bool[Array, "... W W"]:
     return picked | picked.swapaxes(-1, -2)
 
 
+def drawn_by(
+    owner: str, draw: Callable[[Array, Array], object], key: Array, step: Array, num_workers: int
+) -> Round:
+    """Calls a schedule. Its round gets this step, which a user's function may have left at 1.
+
+    Raises:
+      TypeError: it returns no `Round`.
+      ValueError: that is for another number of workers.
+    """
+    round = draw(key, step)
+    if not isinstance(round, Round) or round.step.ndim:
+        found = "stacked rounds" if isinstance(round, Round) else type(round).__name__
+        raise TypeError(f"{owner}: a schedule must return one gossip_jax.Round; got {found}")
+    if round.num_workers != num_workers:
+        raise ValueError(
+            f"{owner}: the draw is for {round.num_workers} workers, and there are {num_workers}"
+        )
+    return round.replace(step=as_int32("step", step))
+
+
+def p_at(p: Any, step: Array) -> Array:
+    """Returns a number, or an optax schedule's value at a step, as float32 like the coins."""
+    return jnp.asarray(checks.at_step(p, step), jnp.float32)
+
+
+def constant_p(p: Any) -> float:
+    """Returns `p`, or raises ValueError if it is an optax schedule."""
+    if callable(p):
+        raise ValueError("p changes with the step, so there is no one probability: count the rounds")
+    return p
+
+
 def as_int32(name: str, value: Values) -> Int32[Array, "..."]:
     """Converts to int32. Raises TypeError for non-integers, and ValueError on overflow."""
     if not isinstance(value, jax.Array):
@@ -375,6 +403,9 @@ class CommunicationSchedule(Protocol):
 
     Equal keys and steps give bit-identical rounds on every worker, whatever JAX's settings are. Workers
     that disagreed on a round would deadlock.
+
+    `decentralise` and the trainer take any function `schedule(key, step)`. The built-in schedules also
+    have the attributes below, for formulas that need no rounds.
     """
 
     @property

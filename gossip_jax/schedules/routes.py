@@ -6,6 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 from jax import Array
 from jax.typing import ArrayLike
 from jaxtyping import Float64, Key
@@ -14,7 +15,7 @@ from gossip_jax._base import checks, keys
 from gossip_jax._base._typing import Values
 from gossip_jax.graphs._graph import Graph
 from gossip_jax.graphs.measures import supports_all_routes
-from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32
+from gossip_jax.schedules.rounds import CommunicationSchedule, Round, as_int32, constant_p, p_at
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -139,12 +140,12 @@ class _RoundRobin(_RouteSchedule):
         return np.full(self.graph.num_routes, 1 / max(self.graph.num_turns, 1))
 
 
-def random_turn(graph: Graph, p: float, period: int = 1) -> CommunicationSchedule:
+def random_turn(graph: Graph, p: optax.ScalarOrSchedule, period: int = 1) -> CommunicationSchedule:
     """With probability p at every τ-th step, uses one uniformly random turn.
 
     Args:
       graph: the graph.
-      p: the probability that the workers communicate at all, in [0, 1].
+      p: the probability that the workers communicate at all, in [0, 1], or an optax schedule of it.
       period: the communication period τ, 1 or more.
 
     Returns:
@@ -161,24 +162,24 @@ def random_turn(graph: Graph, p: float, period: int = 1) -> CommunicationSchedul
     return _RandomTurn(
         _checked_graph("random_turn", graph),
         checks.at_least_one("random_turn", "period", period),
-        checks.in_range("random_turn", "p", p, "[0, 1]"),
+        checks.number_or_schedule("random_turn", "p", p, "[0, 1]"),
     )
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class _RandomTurn(_RouteSchedule):
-    p: float
+    p: Any  # a number or an optax schedule
 
     def __call__(self, key: Key[Array, ""], step: ArrayLike) -> Round:
         step = as_int32("step", step)
         with jax.threefry_partitionable(True):  # the same rounds whatever the user's setting is
             coin_key, turn_key = jax.random.split(jax.random.fold_in(keys.pinned(key), step))
-            communicates = jax.random.uniform(coin_key, (), jnp.float32) < self.p
+            communicates = jax.random.uniform(coin_key, (), jnp.float32) < p_at(self.p, step)
             turn = jax.random.randint(turn_key, (), 0, max(self.graph.num_turns, 1), jnp.int32)
         return self._round((self.graph.turns == turn) & communicates, step, may_be_silent=True)
 
     def route_probability(self) -> Float64[np.ndarray, " E"]:
-        return np.full(self.graph.num_routes, self.p / max(self.graph.num_turns, 1))
+        return np.full(self.graph.num_routes, constant_p(self.p) / max(self.graph.num_turns, 1))
 
 
 def bernoulli(graph: Graph, probabilities: Values, period: int = 1) -> CommunicationSchedule:

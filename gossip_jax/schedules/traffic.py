@@ -37,7 +37,7 @@ Direction = Literal["both", "pull", "push"]
 class Traffic:
     """The exchanges and bytes of a run. The traffic of consecutive parts of a run can be added."""
 
-    exchanges: float  # between two workers (point-to-point), or among all (collective)
+    exchanges: float  # between two workers (point-to-point), or among all (collective); NaN if unknown
     bytes_sent: Float64[np.ndarray, " W"]  # by each worker; NaN if unknown
     bytes_unneeded: Float64[np.ndarray, " W"] | float = 0.0  # the part that no contact needs
 
@@ -96,8 +96,8 @@ def point_to_point(
 
 
 def unknown(rounds: Round, params: PyTree) -> Traffic:
-    """The contacts of a protocol that does not say what it sends, with NaN for the bytes."""
-    return Traffic(point_to_point(rounds, params).exchanges, np.full(rounds.num_workers, np.nan))
+    """The traffic of a protocol that does not say what it sends. It may skip or repeat any round."""
+    return Traffic(np.nan, np.full(rounds.num_workers, np.nan))
 
 
 def _count_peers(
@@ -160,7 +160,7 @@ def expected_point_to_point(
     """The expectation of `point_to_point` for the schedule `draw` over steps 1 to `num_updates`.
 
     In a round-robin schedule all routes count equally often, which is exact after whole cycles.
-    The needed bytes are left unknown.
+    The needed bytes are left unknown. A p that changes has no formula: count its rounds instead.
     """
     times = draw.route_probability() * (num_updates // draw.period)
     exchanges = draw.contact_probability().sum().item() / 2 * (num_updates // draw.period)

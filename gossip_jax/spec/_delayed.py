@@ -84,4 +84,6 @@ def delayed(protocol: optax.GradientTransformation) -> Protocol:
         updates, inner = halves.take(updates, state.inner, params, round, state.total, state.weight)
         return updates, InFlight(total, weight.astype(float), inner)
 
-    return Protocol(init, update, "after", protocol.axis_name)
+    late = Protocol(init, update, "after", protocol.axis_name)
+    late.origin = protocol.origin  # it sends the same
+    return late

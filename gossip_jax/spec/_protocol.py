@@ -2,7 +2,8 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from inspect import signature
+from typing import Any, Literal, NamedTuple, ParamSpec
 
 import optax
 from jax import Array
@@ -12,6 +13,8 @@ from gossip_jax._base.axis import AxisName
 from gossip_jax.schedules.rounds import Round, for_all_workers
 from gossip_jax.spec import _accumulation, _arguments, _optimizer, _order
 from gossip_jax.spec._optimizer import Apply, Optimizer
+
+P = ParamSpec("P")
 
 Join = Callable[[optax.GradientTransformation], optax.GradientTransformation]
 """Combines a local optimizer with a protocol."""
@@ -65,6 +68,8 @@ class Protocol(optax.GradientTransformationExtraArgs):
     """Whether it supports the extra argument `worker_weights`, which `overlap.exchange` passes."""
     allows_sampling: bool = False
     """Whether it is a periodic mean to which any subset of the workers may contribute, as in FedAvg."""
+    origin: tuple[str, dict[str, Any]] | None = None
+    """The name and the arguments of the built-in factory that made it, by which it is counted."""
 
     def __new__(
         cls,
@@ -96,6 +101,19 @@ class Protocol(optax.GradientTransformationExtraArgs):
             apply = functools.partial(_optimizer.apply_by_round, joined, self.axis_name)
         update, apply = map(_accumulation.passing_optimizer_step, (joined.update, apply))
         return Optimizer(joined.init, *(_sharing_round(one, self.axis_name) for one in (update, apply)))
+
+
+def built_in(factory: Callable[P, Protocol]) -> Callable[P, Protocol]:
+    """Decorates one of our factories, so that its protocols know their `origin`."""
+
+    @functools.wraps(factory)
+    def make(*arguments: P.args, **options: P.kwargs) -> Protocol:
+        protocol, bound = factory(*arguments, **options), signature(factory).bind(*arguments, **options)
+        bound.apply_defaults()
+        protocol.origin = factory.__name__, bound.arguments
+        return protocol
+
+    return make
 
 
 def allowing_weights(protocol: Protocol) -> Protocol:

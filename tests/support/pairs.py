@@ -115,6 +115,9 @@ EXEMPT = {
     "says which process holds which state; see tests/cluster and tests/runner/recovery": (
         "workers_per_process checkpoints collect_models abandon"
     ),
+    "is tested with pauses and options in tests/runner/trainer/test_control.py": (
+        "controller target_distance byte_budget control_every"
+    ),
     "is derived from the protocol": "protocol_info",
     "changes only the local optimizer; see tests/runner/config/test_layerwise.py": "layerwise",
     "changes no model": "log profile cache download accept_changes layer_metrics",

@@ -18,7 +18,7 @@ from gossip_jax.runner.config.roles import (
     PLACE_COMPILED,
     RESULT,
 )
-from gossip_jax.runner.config.schedules import GraphName, RoutesName
+from gossip_jax.runner.config.schedules import GraphName, PeersName, RoutesName
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.tasks.shards import Shards
@@ -271,13 +271,34 @@ class CommunicationConfig:
 
     protocol: Annotated[str, _PROTOCOLS] = field(default="elastic_gossip", metadata=COMPILED)
 
-    p: float | None = field(default=None, metadata=RESULT)
+    p: Annotated[float | str | None, tyro.conf.arg(metavar="P|SCHEDULE")] = field(
+        default=None, metadata=RESULT
+    )
     """Communication probability: the chance that a worker starts an exchange at a step. Default: 1/32,
-    or 1 for noloco, gradient_tracking and quasi_global_momentum."""
+    or 1 for noloco, gradient_tracking and quasi_global_momentum.
 
-    peers: Literal["uniform", "pairing", "graph"] | None = field(default=None, metadata=RESULT)
+    Like --alpha, it may be a schedule: 1/4,1/16@100,0@90% is 1/4 at first, 1/16 after 100 steps, and 0
+    after 90% of the run. FILE.py:NAME names an optax schedule."""
+
+    target_distance: float | None = field(default=None, metadata=RESULT)
+    """Control p, from the given one on, so that the consensus distance stays below this."""
+
+    byte_budget: float | None = field(default=None, metadata=RESULT)
+    """With --target-distance: the most bytes that a worker sends on average, such as 5e8."""
+
+    controller: str | None = field(default=None, metadata=RESULT)
+    """Your own control of p and α, as FILE.py:NAME: a function that gets a runner.Measurement, and
+    returns a dict of new values."""
+
+    control_every: int = field(default=50, metadata=RESULT)
+    """With --target-distance or --controller: the steps between two decisions."""
+
+    peers: Annotated[str | None, tyro.conf.arg(metavar=or_own(get_args(PeersName)))] = field(
+        default=None, metadata=RESULT
+    )
     """Peer selection: a random peer for each worker (uniform), a random matching (pairing), or the
     neighbours in --graph. Default: pairing for noloco, graph for protocols that need one, else uniform.
+    Your own is a function of (key, step) that returns a gossip_jax.Round.
     """
 
     graph: Annotated[str, tyro.conf.arg(metavar=or_own(get_args(GraphName)))] = field(

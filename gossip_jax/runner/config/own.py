@@ -1,18 +1,21 @@
-"""A user's own protocol, compressor or graph: FILE.py:NAME, MODULE:NAME, or an object from Python."""
+"""A user's own protocol, graph, schedule and so on: FILE.py:NAME, MODULE:NAME, or an object."""
 
 import functools
 import inspect
 import re
 from collections.abc import Callable, Mapping, Set
 from pathlib import Path
-from typing import Self
+from types import FunctionType
+from typing import Any, Self
 
 import gossip_jax as gj
 from gossip_jax.compression import Compressor
 from gossip_jax.runner.tasks import loading
 from gossip_jax.runner.util.spelling import flag
 
-SETTINGS = ("protocol", "compressor", "graph")
+RATES = ("p", "alpha")
+"""The settings that are a number, or else a schedule: its spelling, or a user's function."""
+SETTINGS = ("protocol", "compressor", "graph", "peers", "controller", *RATES)
 SIZES = ("fraction", "bits")
 """The settings that the function of a compressor may name."""
 _PYTHON = "<python>:"
@@ -54,9 +57,16 @@ def find(setting: str, reference: str, directory: Path | None, kind: type) -> ob
     if is_from_python(reference):
         raise ValueError(
             f"the {setting} of this run was passed from Python, so pass it again there: "
-            f"train(task, Config(resume=...), {setting}=...)"
+            f"train(task, Config(resume=..., {setting}=...))"
         )
     return loading.find(flag(setting), reference, directory, kind)
+
+
+def function(setting: str, reference: str, directory: Path | None) -> Callable[..., Any]:
+    """Like `find`, for a setting that takes a function."""
+    if not callable(found := find(setting, reference, directory, FunctionType)):
+        raise ValueError(f"{flag(setting, reference)} must be a function; got {type(found).__name__}")
+    return found
 
 
 def defaults_of(function: Callable[..., object]) -> dict[str, object]:

@@ -6,12 +6,14 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, cast
 
+import jax
 import msgspec
 import numpy as np
 import optax
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
+from gossip_jax.exchange._fold import exchanges_once
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols.diloco import compression_options, compressor_from_options
 from gossip_jax.runner.config import own
@@ -19,7 +21,7 @@ from gossip_jax.runner.tasks.loading import parse_arguments, user_code
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round
-from gossip_jax.schedules.traffic import Traffic, unknown
+from gossip_jax.schedules.traffic import Traffic, point_to_point, unknown
 from gossip_jax.spec import DELAYED, Option, Protocol, Spec
 from gossip_jax.spec._delayed import delayed
 
@@ -230,14 +232,12 @@ class OwnSpec(Spec):
     def count(self, rounds: Round, params: PyTree, **options: Any) -> Traffic:
         """See `Spec`."""
         spec, _ = self.source.load()
+        if spec.traffic is unknown:
+            return _traffic_of(self.build(**options), rounds, params)
         with user_code(what := f"the traffic of {flag('protocol', self.source.reference)}"):
             found = self._call(spec.traffic, (rounds, params), options)
         if not isinstance(found, Traffic) or np.shape(found.bytes_sent) != (rounds.num_workers,):
             raise ValueError(f"{what} must be a gossip_jax.traffic.Traffic with each worker's bytes")
-        if spec.traffic is unknown and not self.needs_schedule:  # its rounds hold no contacts
-            turns = self.build(**options).turns
-            due = np.count_nonzero(turns.is_due(rounds)) if turns else np.size(rounds.step)
-            found = dataclasses.replace(found, exchanges=due)
         return dataclasses.replace(found, exchanges=float(found.exchanges))
 
     def _check(self, round: Round, **options: Any) -> None:
@@ -254,6 +254,28 @@ class OwnSpec(Spec):
         if inspect.getfullargspec(function).varkw:
             return function(*first, **arguments)
         return keywords.call(function, *first, **arguments)
+
+
+def _traffic_of(protocol: Protocol, rounds: Round, params: PyTree) -> Traffic:
+    """Counts what is certain of a protocol that does not state its traffic."""
+    if protocol.origin is not None:
+        return SPECS[protocol.origin[0]].count(rounds, params, **protocol.origin[1])
+    joined, found, is_plain = protocol.join(optax.identity()), unknown(rounds, params), list[bool]()
+
+    def step(params: PyTree, round: Round) -> None:
+        state, round = joined.init(params), round.replace(is_common=True)
+        is_plain.append(
+            exchanges_once(lambda: joined.update(params, state, params, round=round), round)
+        )
+
+    round = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), rounds)
+    stacked = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct((rounds.num_workers, *x.shape), x.dtype), params
+    )
+    jax.eval_shape(jax.vmap(step, (0, None), axis_name="workers"), stacked, round)
+    if not all(is_plain):
+        return found
+    return dataclasses.replace(found, exchanges=point_to_point(rounds, params).exchanges)
 
 
 def parameters(spec: Spec) -> Mapping[str, inspect.Parameter]:

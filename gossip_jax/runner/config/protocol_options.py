@@ -33,7 +33,9 @@ def _help(name: str) -> Any:
 class ProtocolOptions:
     """Hyperparameters of individual protocols. Each protocol has its own defaults."""
 
-    alpha: Annotated[float | None, _help("alpha")] = field(default=None, metadata=OPTION)
+    alpha: Annotated[float | str | None, _help("alpha"), tyro.conf.arg(metavar="ALPHA|SCHEDULE")] = (
+        field(default=None, metadata=OPTION)
+    )
     period: Annotated[int | None, _help("period")] = field(default=None, metadata=OPTION)
     variant: Annotated[Literal["pull", "push"], _help("variant")] = field(
         default="pull", metadata=OPTION

@@ -9,6 +9,7 @@ from gossip_jax.runner.config import own, validation
 from gossip_jax.runner.config.config import GROUPS, Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
+from gossip_jax.runner.config.schedules import parse
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.metric import with_directions
 from gossip_jax.runner.util import children
@@ -76,6 +77,9 @@ def _filled(config: Resolved) -> Resolved:
     if config.data.task_dir is not None:
         config = config.replace(task_dir=config.data.task_dir.absolute())
     config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+    for name in own.RATES:  # such as 1/32
+        if isinstance(text := config[name], str) and not own.is_own(text) and "," not in text:
+            config = config.replace(**{name: parse(name, text, None)[0][1]})
     if _has_second_momentum(config):
         config = config.replace(optimizer_args=(*config["optimizer_args"], "b1=0.0"))
     if config["optimizer"] in LAYERWISE and config["layerwise"] is None:

@@ -14,7 +14,7 @@ from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.protocol_options import ProtocolOptions
-from gossip_jax.runner.config.schedules import OF_PEERS, communication_schedule
+from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.images.models import FIXED_WIDTH_MODELS
@@ -37,6 +37,8 @@ FALLBACKS: dict[str, Any] = {
     "clip": 0.0,
     "aggregate_statistics": "mean",
 }
+
+_STAND_IN = 2**-20  # for an α that changes: all checks pass it, and each step gets the real one
 
 DEPENDS_ON = {
     "dirichlet_alpha": ("shards", ("dirichlet", "dirichlet_unequal")),
@@ -104,25 +106,57 @@ class Resolved(Config):
     def describe_protocol(self) -> ProtocolInfo:
         """Imports a user's protocol, and describes it with the given options that its factory names."""
         source = Source(self["protocol"], self["protocol_args"], self.data.task_dir)
-        options = self.select(source.taken(self.given().keys() & vars(self.options).keys()))
+        options = self._numbers(source.taken(self.given().keys() & vars(self.options).keys()))
         if own.is_own(reference := options.get("compressor", "")):
             options["compressor"] = own.compressor(reference, self.data.task_dir, *self._sizes(()))
         return ProtocolInfo.of(source, self.training.workers, options)
 
     @property
     def draw(self) -> CommunicationSchedule:
-        """The communication schedule; always silent if the protocol selects no peers."""
-        return self.schedule(self["p"], self["period"])
+        """The communication schedule; always silent if the protocol selects no peers.
+
+        If p varies, it has only the form of the rounds, and the trainer gives it each step's p.
+        """
+        is_constant = not (isinstance(self["p"], str) or self.is_controlled)
+        return self.schedule(self["p"] if is_constant else 0.5, self["period"])
 
     def schedule(self, p: float, period: int) -> CommunicationSchedule:
         """Returns what `draw` would be with this probability and period."""
         workers, to = self.training.workers, self.communication
         if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
+        if self.has_own_peers:
+            return self._own_schedule
         graph = to.graph
         if self.has_own_graph:
             graph = own.graph(graph, self.data.task_dir, workers)
         return communication_schedule(workers, p, period, to.peers, graph, to.routes)
+
+    @functools.cached_property
+    def _own_schedule(self) -> OwnSchedule:
+        function = own.function("peers", self["peers"], self.data.task_dir)
+        return OwnSchedule(function, flag("peers", self["peers"]), self.training.workers)
+
+    @property
+    def has_own_peers(self) -> bool:
+        """Whether a user's function draws the rounds."""
+        return own.is_own(self["peers"]) and self.spec.needs_schedule
+
+    @property
+    def is_controlled(self) -> bool:
+        """Whether a controller sets p or α."""
+        return self["controller"] is not None or self["target_distance"] is not None
+
+    def varies(self, name: str) -> bool:
+        """Returns whether the run uses "p" or "alpha", and a schedule or a controller sets it."""
+        may_be_set = self.is_controlled if name == "p" else self["controller"] is not None
+        if not (may_be_set or isinstance(self[name], str)):
+            return False
+        return self.depends_on_p if name == "p" else self.spec.has(name)
+
+    def _numbers(self, names: Iterable[str]) -> dict[str, Any]:
+        found = self.select(names)
+        return found | {"alpha": _STAND_IN} if isinstance(found.get("alpha"), str) else found
 
     @functools.cached_property
     def sync_period(self) -> int:
@@ -137,9 +171,11 @@ class Resolved(Config):
         """Whether `draw` runs a user's code."""
         return own.is_own(self["graph"]) and self["peers"] == "graph" and self.spec.needs_schedule
 
-    @property
+    @functools.cached_property
     def depends_on_p(self) -> bool:
         """Whether p changes the rounds."""
+        if self.has_own_peers:
+            return False
         if self.has_own_graph:
             return self.communication.routes in ("at_random", "matcha")
         often, seldom = (self.schedule(p, self["period"]).route_probability() for p in (1.0, 0.5))
@@ -148,7 +184,7 @@ class Resolved(Config):
     @property
     def protocol_options(self) -> dict[str, Any]:
         """The options that this protocol takes, by name. This imports a user's compressor."""
-        options = self.select(option.name for option in self.spec.options)
+        options = self._numbers(option.name for option in self.spec.options)
         if self.has_own_compressor:
             options["compressor"] = own.compressor(self["compressor"], self.data.task_dir, *self.sizes)
         return options
@@ -177,7 +213,7 @@ class Resolved(Config):
     @property
     def traced(self) -> dict[str, Any]:
         """The settings that are arguments of the compiled program, which serves all their values."""
-        return self.select(("learning_rate", *self.spec.traced))
+        return self._numbers(("learning_rate", *self.spec.traced))
 
     def compiled(self) -> "Resolved":
         """Returns the settings that are compiled into the program, with all others at their defaults.
@@ -198,7 +234,9 @@ class Resolved(Config):
     def unused(self) -> set[str]:
         """The settings that the protocol, the task and the optimizer do not read."""
         spec, task = self.spec, self.task
-        used = {option.name for option in spec.options} | ({"period"} if spec.needs_schedule else set())
+        used = {option.name for option in spec.options}
+        if spec.needs_schedule and not self.has_own_peers:
+            used.add("period")
         if self.depends_on_p:
             used.add("p")
         names = {"p", *(option.name for option in dataclasses.fields(ProtocolOptions))} - used
@@ -213,7 +251,7 @@ class Resolved(Config):
             "train_examples",
         }  # all tasks have those
         names |= {name for name, (other, needed) in DEPENDS_ON.items() if self[other] not in needed}
-        if self.communication.routes in OF_PEERS:
+        if self.communication.routes in OF_PEERS and not self.has_own_peers:
             names ^= {"routes"}
         if not spec.needs_schedule:
             names |= {"peers", "graph", "routes"}
@@ -241,6 +279,8 @@ class Resolved(Config):
             names.add("data_dir")
         if self.training.steps is not None:
             names.add("epochs")
+        if not self.is_controlled:
+            names.add("control_every")
         return names
 
     def without_effect(self, given: Config) -> list[str]:

@@ -1,17 +1,26 @@
-"""Graphs and communication schedules, by the names that settings give them."""
+"""Graphs, communication schedules, and schedules of p and α, by the names that settings give them."""
 
+import dataclasses
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from fractions import Fraction
 from typing import Literal
 
+import jax
+import jax.numpy as jnp
 import numpy as np
+from jax import Array
+from jax.typing import ArrayLike
 
 import gossip_jax as gj
 from gossip_jax.graphs.complete import Routes
+from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.util.spelling import flag
+from gossip_jax.schedules.rounds import drawn_by
 
 GraphName = Literal["complete", "ring", "chain", "star", "torus", "hypercube", "exponential", "base"]
+PeersName = Literal["uniform", "pairing", "graph"]
 RoutesName = Literal["every", "in_turn", "at_random", "matcha", "pairs", "matchings"]
 OF_PEERS: tuple[Routes, ...] = ("pairs", "matchings")
 """The values of `--routes` for peers other than a graph."""
@@ -56,6 +65,71 @@ def communication_schedule(
             return gj.schedules.bernoulli(found.graph, found.probabilities, period)
         case _:
             return gj.schedules.static(made, period)
+
+
+@dataclasses.dataclass(frozen=True, eq=False)
+class OwnSchedule:
+    """A user's function `(key, step) -> Round`, as a communication schedule."""
+
+    function: Callable[[Array, Array], object]
+    name: str  # of its setting
+    num_workers: int
+    period: int = 1
+
+    def __call__(self, key: Array, step: ArrayLike) -> gj.Round:
+        """Draws a round, or raises ValueError."""
+        with user_code(self.name):
+            return drawn_by("train", self.function, key, jnp.asarray(step, jnp.int32), self.num_workers)
+
+    @property
+    def graph(self) -> gj.Graph:
+        """The graph of its rounds."""
+        return jax.eval_shape(self, gj.keys.run_key(0), 1).graph
+
+    def route_probability(self) -> np.ndarray:
+        """NaN, since only its rounds tell."""
+        return np.full(self.graph.num_routes, np.nan)
+
+    def contact_probability(self) -> np.ndarray:
+        """Likewise."""
+        return np.full((self.num_workers,) * 2, np.nan)
+
+
+def parse(name: str, text: str, num_steps: int | None) -> list[tuple[int, float]]:
+    """Returns each value of a spelled p or α after the number of steps from which it holds.
+
+    Without the length of the run, the steps are not compared, and those of shares are 0.
+
+    Raises:
+      ValueError: the text is malformed, or its steps are not in order.
+
+    Examples:
+      >>> parse("p", "1/4,0.125@100,0@90%", num_steps=1000)
+      [(0, 0.25), (100, 0.125), (900, 0.0)]
+    """
+    found = list[tuple[int, float]]()
+    try:
+        for value, at, start in (one.strip().partition("@") for one in text.split(",")):
+            share = Fraction(start[:-1]) / 100 if start.endswith("%") else None
+            step = int(start if at else 0) if share is None else math.ceil(share * (num_steps or 0))
+            is_in_order = (
+                (at and not (num_steps and step < found[-1][0])) if found else not (step or share)
+            )
+            if not (is_in_order and step >= 0 and 0 <= (share or 0) < 1):
+                raise ValueError
+            found.append((step, float(Fraction(value))))
+    except (ValueError, ArithmeticError):
+        raise ValueError(
+            f"train: {flag(name)} must be a number, FILE.py:NAME, or a first value followed by values "
+            f"at rising steps or shares of the run, as in 1/4,1/16@100,0@90%; got {text}"
+        ) from None
+    return found
+
+
+def piecewise(changes: Sequence[tuple[int, float]], counts: np.ndarray) -> np.ndarray:
+    """Returns the float32 values after so many steps, given changes like those of `parse`."""
+    starts, values = zip(*changes, strict=True)
+    return np.array(values, np.float32)[np.searchsorted(starts, counts, side="right") - 1]
 
 
 def make_graph(name: str, num_workers: int) -> gj.Graph:

@@ -37,7 +37,7 @@ def to_stored(config: Config) -> dict[str, Any]:
 
 def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
-    if isinstance(value, own.Given):
+    if isinstance(value, own.Given) or (key in own.RATES and isinstance(value, str)):
         return value
     kind = _declared_types()[key]
     if get_origin(kind) in (Union, UnionType):  # an optional Literal is a typing.Union
@@ -81,7 +81,7 @@ def portable(settings: Mapping[str, Any]) -> dict[str, Any]:
             if name not in special.local
         ]
     for name in ("task", *own.SETTINGS):
-        if isinstance(found.get(name), str):
+        if own.is_own(found.get(name)):
             found[name] = os.path.basename(found[name])
     return found
 

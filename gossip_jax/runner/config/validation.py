@@ -13,7 +13,7 @@ from gossip_jax.runner.config import optimizers, own, values
 from gossip_jax.runner.config.config import GROUPS, Config
 from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
 from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
-from gossip_jax.runner.config.schedules import GraphName
+from gossip_jax.runner.config.schedules import GraphName, PeersName, parse
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.spelling import flag
@@ -38,11 +38,20 @@ memory.
 BUILT_IN = {
     "protocol": SPECS.keys(),
     "graph": get_args(GraphName),
+    "peers": (*get_args(PeersName), None),
     "compressor": (*get_args(CompressorName), None),
 }
 """The values of `own.SETTINGS` beside a user's own."""
 
-_COUNTS = ("epochs", "validate_every", "text_bytes", "period", "validation_examples", "train_examples")
+_COUNTS = (
+    "control_every",
+    "epochs",
+    "validate_every",
+    "text_bytes",
+    "period",
+    "validation_examples",
+    "train_examples",
+)
 _MAX_STEPS_PER_LAUNCH = 2**20
 _MILESTONES = ("halve_after", "tenth_after")
 _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
@@ -50,6 +59,8 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "peers": ("uniform",),
     "routes": (None,),
     "period": (1,),
+    "controller": (None,),
+    "target_distance": (None,),
     "delayed": (None, False),
     "drop_rate": (0,),
     "pace": ((),),
@@ -83,10 +94,17 @@ def check_ranges(config: Config) -> None:
     for name, choices in _choices().items():
         if config[name] not in choices:  # the command line has checked these, but Python has not
             _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
-    if config.communication.p is not None:
-        checks.in_range("train", flag("p"), config.communication.p, "[0, 1]")
-    if config.options.alpha is not None:
-        checks.in_range("train", flag("alpha"), config.options.alpha, "(0, 1]")
+    for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
+        if not isinstance(value := config[name], str | None):
+            checks.in_range("train", flag(name), value, allowed)
+        elif value is not None and not own.is_own(value):
+            for _, one in parse(name, value, num_steps=None):
+                checks.in_range("train", f"each value of {flag(name)}", one, "[0, 1]")
+    for name in ("target_distance", "byte_budget"):
+        if (value := config[name]) is not None:
+            _require(0 < value < math.inf, name, "positive and finite", value)
+    value = config["controller"]
+    _require(value is None or own.is_own(value), "controller", "FILE.py:NAME", value)
     drop_rate, alpha = config.faults.drop_rate, config.data.dirichlet_alpha
     _require(0 <= drop_rate < 1, "drop_rate", "in [0, 1)", drop_rate)
     _require(0 < alpha < math.inf, "dirichlet_alpha", "positive and finite", alpha)
@@ -108,12 +126,16 @@ def check_compatible(config: Resolved) -> None:
     _check_task(config)
     _check_asynchronous(config)
     _check_exchanges_apart(config)
+    _check_control(config)
     training, faults, spec = config.training, config.faults, config.spec
     one_each = f"a number for each of the {training.workers} workers"
     _require(len(faults.pace) in (0, training.workers), "pace", one_each, _listed(faults.pace))
     peers = config.communication.peers
     _require(
-        spec.rounds != "fixed graph" or peers == "graph", "peers", f"graph with {spec.name}", peers
+        spec.rounds != "fixed graph" or peers == "graph" or own.is_own(peers),
+        "peers",
+        f"graph with {spec.name}",
+        peers,
     )
     if training.batch_size % training.workers:
         raise ValueError(
@@ -283,6 +305,28 @@ def _check_exchanges_apart(config: Resolved) -> None:
     _require(config.spec.can_overlap, "protocol", f"one of {protocols} with {given}", settings.protocol)
     for name in ("asynchronous", "delayed", "drop_rate", "pace", "profile"):
         _require(not config[name], name, f"left out with {given}", config[name])
+
+
+def _check_control(config: Resolved) -> None:
+    controller, target, budget = config.select(
+        ("controller", "target_distance", "byte_budget")
+    ).values()
+    given = flag("target_distance" if controller is None else "controller")
+    _require(None in (controller, target), "target_distance", f"left out with {given}", target)
+    _require(target or not budget, "byte_budget", f"left out without {flag('target_distance')}", budget)
+    if config.is_controlled and not any(map(config.varies, ("p",) if target else own.RATES)):
+        raise ValueError(f"train: {given} has nothing to set, since this run does not use {flag('p')}")
+    if config["routes"] == "matcha" and config.varies("p"):
+        raise ValueError(f"train: {flag('routes', 'matcha')} needs a constant {flag('p')}")
+    for name in own.RATES:
+        if isinstance(value := config[name], str):
+            is_set = controller is not None or (name == "p" and target is not None)
+            _require(not is_set, name, f"a number with {given}, which starts from it", value)
+            is_alone = config["asynchronous"]
+            _require(not is_alone, name, f"a number with {flag('asynchronous', True)}", value)
+    if config.has_own_peers and not config.spec.has("period"):
+        allowed = f"left out with your own {flag('peers')}, which says when workers communicate"
+        _require(config["period"] == 1, "period", allowed, config["period"])
 
 
 def _check_optimizer_ranges(settings: OptimizerConfig) -> None:

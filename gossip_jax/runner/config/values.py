@@ -40,7 +40,9 @@ def plain(value: object) -> object:
 
 def as_declared(name: str, declared: object, value: object) -> object:
     """Converts a value to the declared type of its setting, if it stands for one of that type."""
-    if name in own.SETTINGS and not isinstance(value, str | None):
+    if name in own.SETTINGS and (
+        callable(value) if name in own.RATES else not isinstance(value, str | None)
+    ):
         return own.Given.of(name, value)
     if name.endswith("_args") and isinstance(value, Mapping):
         return tuple(f"{key}={argument(name, key, one)}" for key, one in value.items())

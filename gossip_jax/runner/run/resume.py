@@ -147,6 +147,8 @@ def _check_length(stored: Config, config: Config, path: Path) -> None:
     why_fixed = ""
     if config.optimization.schedule == "cosine":  # the learning rate decays over the whole length
         why_fixed = f"with {flag('schedule', 'cosine')}"
+    elif shares := [name for name in own.RATES if "%" in str(config[name])]:
+        why_fixed = f"since {flag(shares[0], config[shares[0]])} counts in shares of the run,"
     elif unit == "steps" and before % stored["eval_every"]:  # its last interval is shorter
         why_fixed = f"since it is no multiple of {flag('eval_every', stored['eval_every'])},"
     differs = f"{flag(unit)} is {now}, but {before} in the run in {path}"

@@ -136,6 +136,7 @@ class Journal:
             "bytes_sent": progress.traffic.bytes_sent.tolist(),
             "bytes_unneeded": np.asarray(progress.traffic.bytes_unneeded).tolist(),
             "other_bytes": self.setup.bill.total,
+            "decisions": self.setup.control.recorded(self.setup.steps_done(progress)),
             "seconds": progress.seconds,
             "confirmed": self.confirmed,
             **{name: msgspec.to_builtins(getattr(progress, name)) for name in _TYPED_NOTES},
@@ -155,6 +156,8 @@ class Journal:
         """
         on_nan = _POLICY_OF[self.faults[-1]["action"].split()[0]] if self.faults else "stop"
         provenance = self.provenance
+        if decisions := self.setup.control.recorded(self.setup.steps_done(progress)):
+            provenance = [*provenance[:-1], provenance[-1] | {"decisions": decisions}]
         if isolated := self._inactive(progress, are_present=True):
             provenance = [*provenance[:-1], provenance[-1] | {"isolated": isolated}]
         return Record(self._settings() | {"on_nan": on_nan}, result, tuple(self.metrics), provenance)
@@ -176,6 +179,7 @@ class Journal:
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
         self.provenance, self.faults = notes["provenance"], notes["faults"]
         self.confirmed = position
+        self.setup.control.restore(notes.get("decisions", []))
         if notes.get("other_bytes") is not None:
             self.setup.bill.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
@@ -191,7 +195,10 @@ class Journal:
             if worker not in setup.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
         sizes = notes["bytes_sent"], notes.get("bytes_unneeded")  # None becomes NaN: unknown
-        sent = Traffic(notes["exchanges"], *(np.array(one, np.float64) for one in sizes))
+        sent = Traffic(
+            np.nan if notes["exchanges"] is None else notes["exchanges"],
+            *(np.array(one, np.float64) for one in sizes),
+        )
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         if "loss" not in notes:

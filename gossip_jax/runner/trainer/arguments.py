@@ -23,6 +23,8 @@ def of(config: Resolved) -> dict[str, dict[str, str]]:
         options["key"] = _Named("the run's key")
         if options.get("learning_rate"):
             options["learning_rate"] = _Named("the run's schedule")
+        if config.varies("alpha"):
+            options["alpha"] = _Named("each step's α")
         theirs, arguments = spec.arguments(**options)
         found["protocol"] = own.defaults_of(theirs.make or theirs.factory) | arguments
     if config.has_own_compressor:

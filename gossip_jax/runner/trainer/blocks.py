@@ -111,7 +111,8 @@ class Blocks:
         setup, program, (key, traced) = self._setup, self._setup.program, self._constants
         numbers = np.minimum(steps.start + 1 + np.arange(self._length), steps.stop)
         at = numbers - self.plans[0].first_step
-        rounds, absent = stack([jax.tree.map(lambda leaf: leaf[at], one[:2]) for one in self.plans])
+        planned = [(one.rounds, one.absent, one.alpha) for one in self.plans]
+        rounds, absent, alpha = stack(jax.tree.map(lambda leaf: leaf[at], planned))
         reads = np.zeros((self._length, len(rows)), bool)
         reads[: len(steps)] = True
         if self._shares is not None or self._is_sampled:  # one seed, and a program for these workers
@@ -126,8 +127,8 @@ class Blocks:
         else:
             batches = self._scatter(batches)
         batches = batches if self._rows is None else Indexed(self._rows, batches)
-        rounds, absent = program.stepping.share((rounds, absent))
-        return Inputs(batches, Shared(rounds, absent, key, traced))
+        rounds, absent, alpha = program.stepping.share((rounds, absent, alpha))
+        return Inputs(batches, Shared(rounds, absent, key, traced, alpha))
 
     def _gather(self, workers: np.ndarray, steps: np.ndarray, reads: np.ndarray) -> PyTree:
         """Returns the batches, or their indices, of the workers' own steps [K, workers]."""

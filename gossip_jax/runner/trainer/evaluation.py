@@ -24,11 +24,13 @@ from gossip_jax._base import _groups, axis, keys
 from gossip_jax._base._typing import jitted
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training import metrics
+from gossip_jax._training.absence import restrict_to
 from gossip_jax._training.training import WorkerState
+from gossip_jax.runner.config import own
 from gossip_jax.runner.tasks import data
-from gossip_jax.runner.trainer import capacity, layout, measurements, resident
+from gossip_jax.runner.trainer import capacity, layout, measurements, plan, resident
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
-from gossip_jax.runner.trainer.setup import Setup, init_arguments
+from gossip_jax.runner.trainer.setup import Setup, count_traffic, init_arguments
 from gossip_jax.runner.trainer.state import (
     Epoch,
     EpochLoss,
@@ -82,7 +84,7 @@ def measure(setup: Setup, progress: Progress, loss: EpochLoss, reported: Scores 
         training_loss=loss.mean,
         scores=found | of_mean,
         consensus_distance=distance,
-        exchanges=int(progress.traffic.exchanges),
+        exchanges=_exchanges(progress),
         bytes_sent_per_worker=float(progress.traffic.bytes_sent.mean()),
         seconds=progress.seconds,
         other_bytes_sent_per_worker=setup.bill.per_worker,
@@ -107,6 +109,9 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
         for name in every[0]:
             values = np.array([value for of_process in every for value in of_process[name]], float)
             found[name] = float(values[setup.rows(progress.workers)].mean())
+    for name in own.RATES:
+        if (rate := setup.control.at(name, np.array([setup.steps_done(progress)]))) is not None:
+            found[f"protocol_{name}"] = rate.item()
     if setup.config["layer_metrics"] and has_mean:
         found |= _distances_by_layer(setup, progress)
     return found
@@ -116,6 +121,11 @@ def _of_all_workers(setup: Setup, scores: np.ndarray) -> list[float]:
     every = np.full(setup.config.training.workers, np.nan)  # a lost worker has no score
     every[list(setup.workers)] = scores
     return every.tolist()
+
+
+def _exchanges(progress: Progress) -> float:
+    count = progress.traffic.exchanges
+    return count if math.isnan(count) else int(count)
 
 
 def _bytes_needed(progress: Progress) -> float | None:
@@ -134,6 +144,48 @@ def _latest_mean(
     found = scored.of_mean or _of_initial_model(setup, setup.validation)
     distance, step = (0.0, 0) if mean is None else (mean.distance, step)
     return {key: found[name] for name, key in names.items()}, distance, step
+
+
+def controlled(setup: Setup, progress: Progress) -> Progress:
+    """Lets the controller decide, if that is due, and counts what it sends. All must call it."""
+    control, step, distance = setup.control, setup.steps_done(progress), 0.0
+    if not control.is_due(step):
+        return progress
+    key = setup.program.placement.share(keys.derive(setup.key, Purpose.SKETCH, step))
+    sketches = setup.program.sketch(progress.state.params, key)
+    shape = jax.ShapeDtypeStruct((sketches.shape[1] + 1,), sketches.dtype)  # the mean, then a square
+    sent, count = np.zeros(setup.config.training.workers), len(setup.workers)
+    sent[[*setup.workers]] = traffic.expected_all_reduce(count, shape, 1).bytes_sent
+    if step:  # all workers start equal
+        distance = float(metrics.consensus_distance(_select(sketches, setup.rows(progress.workers))))
+        progress = progress._replace(traffic=progress.traffic + traffic.Traffic(0, sent))
+
+    def cost(p: float) -> float:
+        end = min(control.next_decision(step), setup.steps_after(setup.config.training.epochs))
+        rounds = plan.draw(setup, step + 1, int(end) - step, p if setup.config.varies("p") else None)
+        rounds = rounds if setup.are_all_there else restrict_to(rounds, setup.workers)
+        return float((count_traffic(setup, rounds).bytes_sent + sent).mean())
+
+    began = setup.steps_after(progress.epoch - (not progress.offset))
+    control.decide(
+        step,
+        distance,
+        (sum(map(float, progress.loss.sums)), progress.loss.steps, began),
+        float(progress.traffic.bytes_sent.mean()),
+        cost,
+        lambda values: setup.group.barrier(f"the decision after step {step}", values)[0],
+    )
+    return progress
+
+
+def reported_traffic(setup: Setup, progress: Progress) -> np.ndarray | None:
+    """Returns [W, 2]: each worker's exchanges and bytes, if the protocol's state counts them itself."""
+    if not (parts := measurements.reporting(progress.state.opt_state, "sent")):
+        return None
+    local = measurements.sent_by_worker(setup.program.to_local(parts)).astype(str).tolist()
+    found = np.zeros((setup.config.training.workers, 2))
+    found[[*setup.workers]] = np.concatenate(setup.group.barrier("the protocol's traffic", local))
+    return found
 
 
 def result(setup: Setup, progress: Progress) -> Result:
@@ -160,7 +212,7 @@ def result(setup: Setup, progress: Progress) -> Result:
     return Result(
         scores=found,
         consensus_distance=mean.distance,
-        exchanges=int(progress.traffic.exchanges),
+        exchanges=_exchanges(progress),
         bytes_sent_per_worker=bytes_sent,
         share_of_all_reduce_bytes=bytes_sent / full,
         bytes_needed_per_worker=needed,
@@ -414,14 +466,14 @@ def _common_on_host(setup: Setup, progress: Progress) -> tuple[Any, bool]:
     """Like `_common`, with NumPy."""
     state = setup.program.to_local(progress.state._replace(opt_state=None))
     rows = [row for row, worker in enumerate(setup.local_workers) if worker not in progress.isolated]
-    params, model_state = own = [
+    params, model_state = local = [
         _equal_rows(setup, tree, rows) for tree in (state.params, state.model_state)
     ]
     if setup.group.size > 1:
-        digests = [None if leaves is None else digest(leaves) for leaves in own]
+        digests = [None if leaves is None else digest(leaves) for leaves in local]
         every = zip(*setup.group.barrier("the checksums of the replicas", digests), strict=True)
         params, model_state = (
-            one if len({*of}) == 1 else None for one, of in zip(own, every, strict=True)
+            one if len({*of}) == 1 else None for one, of in zip(local, every, strict=True)
         )
     if params is None:
         return None, False

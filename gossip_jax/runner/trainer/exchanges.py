@@ -98,7 +98,10 @@ class Exchanges:
             round = round.replace(num_routes=round.num_routes[1:])
         weights = self._setup.weights(shares, step)
         weights = None if weights is None else weights[[*self._setup.workers]]
-        return *self._place.share((round, weights, np.bool_(is_at_once))), *self._constants
+        key, traced = self._constants
+        if (alpha := self._plan.alpha) is not None:
+            traced = traced | {"alpha": self._place.share(alpha[step - self._plan.first_step])}
+        return *self._place.share((round, weights, np.bool_(is_at_once))), key, traced
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
         if self._delay:  # ahead of the steps, or --balance would take the time for their speed

@@ -146,6 +146,11 @@ class Wish(enum.IntEnum):
     CHECKPOINT = 1  # if all do
     STOP = 2  # if any does
 
+    @classmethod
+    def of_all(cls, wishes: Sequence["Wish"]) -> "Wish":
+        """Returns what processes with these wishes do."""
+        return cls.STOP if cls.STOP in wishes else min(wishes, default=cls.NONE)
+
 
 class Timing(NamedTuple):
     """What a process has done since its last vote."""
@@ -203,7 +208,7 @@ class Polls:
         with self.waiting():
             wishes = self.read()
         self.vote(step)
-        return Wish.STOP if Wish.STOP in wishes else min(wishes, default=Wish.NONE)
+        return Wish.of_all(wishes)
 
     def vote(self, step: int) -> None:
         """Posts this process's vote, unless it has done so at this step."""

@@ -49,6 +49,7 @@ EXACT = (
 )
 """The parts whose digests do not depend on the versions of JAX, Python or this package."""
 
+_NAMES = {"peers": "communication schedule", "p": "schedule of p", "alpha": "schedule of α"}
 _KEY = jax.ShapeDtypeStruct((2,), jnp.uint32)  # of which a typed key is made while tracing
 _COUNT, _VALUE = jax.ShapeDtypeStruct((), jnp.int32), jax.ShapeDtypeStruct((), jnp.float32)
 
@@ -111,7 +112,7 @@ class Identity:
         return self._once(self._model, batch_size, key=(batch_size, self.config.training.workers))
 
     def of_communication(self) -> Parts:
-        """Returns the parts of a user's protocol, compressor and graph."""
+        """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
         config, found = self.config, Parts()
         if (
             names := ["protocol"] * own.is_own(config["protocol"])
@@ -122,11 +123,26 @@ class Identity:
         if config.has_own_graph:
             graph = own.graph(config["graph"], config["task_dir"], config["workers"])
             found["graph"] = f"{hash(graph):08x}"
+        for name in ("peers", "controller", *own.RATES):
+            if own.is_own(config[name]) and name not in config.unused:
+                found[_NAMES.get(name, name)] = self._function(name)
         return found
 
     @property
     def _task(self) -> Task:
         return self.config.task.own()
+
+    def _function(self, name: str) -> str | None:
+        function = own.function(name, self.config[name], self.config["task_dir"])
+        if name == "controller":
+            return hashing.of_object(function)
+        if name != "peers":
+            return self._digest(function, _COUNT, of=function)
+        draw = self.config.draw
+        drawn = self._digest(
+            lambda key, t: draw(jax.random.wrap_key_data(key), t), _KEY, _COUNT, of=function
+        )
+        return _joined(drawn, hash(draw.graph))
 
     def _once(self, function: Callable[..., T], *arguments: Any, key: Hashable = ()) -> T:
         if (key := (function.__name__, self.config.source, key)) not in self._known:

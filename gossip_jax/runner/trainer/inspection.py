@@ -173,8 +173,9 @@ def check_options(config: Resolved, key: Array) -> None:
 
 def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
     """Traces a user's code for the shapes of one worker's parameters. Raises ValueError if it fails."""
-    what, silent = own_flags(config), silent_round(config.training.workers, 1)
-    rounds = [config.draw(key, 1), silent] if config.spec.needs_schedule else [silent]
+    what, drawn = own_flags(config), silent_round(config.training.workers, 1)
+    drawn = config.draw(key, 1) if config.spec.needs_schedule else drawn
+    rounds = [drawn, drawn.replace(num_routes=range(1))] if config.spec.needs_schedule else [drawn]
     for round in rounds if 0 in rounds[0].num_routes else rounds[:1]:
         try:
             with user_code("it"):

@@ -29,6 +29,7 @@ from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.position import Position
+from gossip_jax.schedules.traffic import Traffic
 
 _SECONDS_BETWEEN_REPORTS = 0.5
 
@@ -141,28 +142,42 @@ class Loop:
           ValueError: the task's stream failed, or the programs do not fit in memory.
           OSError: a temporary file cannot be written.
         """
+        setup, runs = self._setup, [progress.resumable for progress in runs]
+        last = setup.steps_after(runs[0].epoch + 1)
+        last, wish = min(last, until or last), Wish.NONE
+        while wish is Wish.NONE and (step := setup.steps_done(runs[0])) < last:
+            runs = [*map(evaluation.controlled, self._setups, runs)]
+            runs, wish = self._train_to(runs, int(min(last, setup.control.next_decision(step))), watch)
+        return runs
+
+    def _train_to(
+        self, runs: Sequence[Progress], end: int, watch: Watch | None
+    ) -> tuple[list[Progress], Wish]:
+        """Trains to a step of the next epoch, or to a pause. Also returns the wish for one."""
         setup, hooks, stopped = self._setup, self._hooks, threading.Event()
+        before = [*map(evaluation.reported_traffic, self._setups, runs)]
         steps, carry, compiled = self.prepare(runs, watch)
         plans = self.blocks.plans
-        end, epoch = min(plans[0].last_step, until or plans[0].last_step), f"epoch {plans[0].epoch}"
+        epoch = f"epoch {plans[0].epoch}"
         with setup.group.synchronised_epoch(compiled, plans, epoch):
             hooks.on_phase("training")
             began = awake.seconds()
             take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
-            carry, stepped = self.blocks.reader.beside(
+            carry, stepped, wish = self.blocks.reader.beside(
                 take_steps, stopped, lambda: hooks.wish() is Wish.STOP
             )
             ended = awake.seconds()
             self._read_after, seconds = ended - stepped, self._read_before + ended - began
             own = _local_sums(setup, carry).astype(str).tolist()
             collect = setup.group.post([own, seconds], f"the losses of {epoch}")
-        self._polls.read()
+        wish = max(wish, Wish.of_all(self._polls.read()))
         # Small allocations split freed buffers, so the heap grows by a buffer every few steps.
         setup.trim(setup.program.temporary_bytes)
         rows, times = zip(*collect(), strict=True)
         losses = [row for of_process in rows for row in of_process]
         # All wait for the slowest process, also while that one only reads.
-        return _progress_of(self._setups, runs, plans, carry, losses, max(times), watch)
+        after = _progress_of(self._setups, runs, plans, carry, losses, max(times), watch)
+        return [*map(_with_reported_traffic, self._setups, runs, after, before)], wish
 
     def prepare(
         self, runs: Sequence[Progress], watch: Watch | None = None
@@ -171,7 +186,6 @@ class Loop:
         setup = self._setup
         self._hooks.on_phase("training" if setup.program.steps else "compiling")
         setup.trim()
-        runs = [progress.resumable for progress in runs]
         plans = plan.of_next_epoch(self._setups, runs, watch and watch.muted)
         began = awake.seconds()
         self.blocks.seek(plans, runs[0])
@@ -182,8 +196,8 @@ class Loop:
 
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
-    ) -> tuple[Carry, float]:
-        """Returns the carry at the next pause, and the time at which the steps ended."""
+    ) -> tuple[Carry, float, Wish]:
+        """Returns the carry at the next pause, the time at which the steps ended, and the wish."""
         polls, blocks, wish = self._polls, self.blocks, Wish.NONE
         report = _LossReport(self._setup, blocks.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
@@ -205,7 +219,7 @@ class Loop:
         with polls.waiting():
             carry = steps.close(carry)
         polls.vote(carry.step)
-        return carry, awake.seconds()
+        return carry, awake.seconds(), wish
 
 
 class _LossReport:
@@ -334,9 +348,10 @@ def _progress_of(
     exchanged = range(start + 1, carry.step + 1) if carry.exchanged is None else carry.exchanged
     is_complete = carry.step == plans[0].last_step
     if watch is not None:
-        watch.first_nonfinite = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
-    for seed, (setup, run) in enumerate(zip(setups, runs, strict=True)):
-        before = run.resumable
+        found = program.placement.gather(program.of_all(carry.tally.first_nonfinite))
+        earlier = found if watch.first_nonfinite is None else watch.first_nonfinite
+        watch.first_nonfinite = np.where(earlier > 0, earlier, found)
+    for seed, (setup, before) in enumerate(zip(setups, runs, strict=True)):
         present = {worker: row[seed] for worker, row in zip(setup.workers, losses, strict=True)}
         earlier = _loss_before(setup, before)
         rows = [
@@ -360,6 +375,17 @@ def _progress_of(
             )
         )
     return after
+
+
+def _with_reported_traffic(
+    setup: Setup, before: Progress, after: Progress, reported: np.ndarray | None
+) -> Progress:
+    """Counts by the protocol's own state, given what that had `reported` before the steps."""
+    if reported is None or (now := evaluation.reported_traffic(setup, after)) is None:
+        return after
+    count, sent = (now - reported).T
+    parties = 2 if setup.config.spec.needs_schedule else len(setup.workers)
+    return after._replace(traffic=before.traffic + Traffic(float(count.sum()) / parties, sent))
 
 
 def _loss_before(setup: Setup, progress: Progress) -> EpochLoss:

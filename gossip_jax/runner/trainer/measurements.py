@@ -1,5 +1,6 @@
 """What a run measures of a worker beside its scores: its layers, its protocol's values, its health."""
 
+import functools
 from collections.abc import Mapping
 
 import jax
@@ -96,9 +97,9 @@ def gradient_norms(grads: PyTree, stacked: PyTree) -> dict[str, Array]:
     return {name: jnp.sqrt(squares[name]) for name in sorted(squares)}
 
 
-def reporting(opt_state: PyTree) -> list[PyTree]:
-    """Returns the parts of an optimizer's state whose class has a method `report`."""
-    return nodes_of(opt_state, lambda node: callable(getattr(type(node), "report", None)))
+def reporting(opt_state: PyTree, method: str = "report") -> list[PyTree]:
+    """Returns the parts of an optimizer's state whose class has this method."""
+    return nodes_of(opt_state, lambda node: callable(getattr(type(node), method, None)))
 
 
 def reported(opt_state: PyTree) -> dict[str, Array]:
@@ -119,3 +120,21 @@ def reported(opt_state: PyTree) -> dict[str, Array]:
 def reported_by_worker(parts: list[PyTree]) -> dict[str, list[float]]:
     """Returns each worker's values, given the stacked result of `reporting`."""
     return {name: values.tolist() for name, values in jax.vmap(reported)(parts).items()}
+
+
+def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
+    """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
+    found = []
+    for part in parts:
+        with user_code(what := f"{type(part).__name__}.sent"):
+            rows = range(len(jax.tree.leaves(part)[0]))
+            found.append([jax.tree.map(functools.partial(_wide_row, row), part).sent() for row in rows])
+        if not all(np.shape(one) == (2,) for one in found[-1]):
+            raise ValueError(f"{what} must return two numbers: the exchanges and the bytes so far")
+    return np.array(found, float).sum(axis=0)
+
+
+def _wide_row(row: int, leaf: Array) -> object:
+    """A counter becomes a Python number, so that multiplying it by a size cannot overflow."""
+    is_counter = leaf.ndim == 1 and jnp.issubdtype(leaf.dtype, jnp.number)
+    return np.asarray(leaf)[row].item() if is_counter else leaf[row]

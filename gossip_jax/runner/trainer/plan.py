@@ -1,9 +1,10 @@
 """What happens at each step of an epoch, which the host knows in advance."""
 
 import dataclasses
+import functools
 import inspect
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, cast
 
 import jax
@@ -33,6 +34,7 @@ class Plan(NamedTuple):
     epoch: int
     last_step: int  # a shorter last epoch ends before the arrays do
     active: np.ndarray  # the workers that are present, and were not isolated before this epoch
+    alpha: np.ndarray | None  # float32 [1 + T], if it varies
 
     @property
     def first_step(self) -> int:
@@ -60,30 +62,40 @@ class Muted(NamedTuple):
     step: int
 
 
-def draw(setup: Setup, first_step: int, num_steps: int) -> gj.Round:
-    """Returns the stacked rounds of all W workers, on the host."""
+def draw(setup: Setup, first_step: int, num_steps: int, p: float | None = None) -> gj.Round:
+    """Returns the stacked rounds of all W workers, on the host. `p` replaces that of the run."""
     if not setup.config.spec.needs_schedule:
         silent = jax.eval_shape(lambda: silent_round(setup.config.training.workers, 1))
         steps = (first_step + np.arange(num_steps)).astype(np.int32)
         return silent.replace(step=steps, routes=np.zeros((num_steps, *silent.routes.shape), bool))
     length = max(_DRAWN_AT_ONCE, min(setup.updates_per_epoch + 1, _MOST_DRAWN))
-    starts = range(first_step, first_step + num_steps, length)
-    config, schedule, p = setup.config, setup.draw, None
-    if config["peers"] != "graph" and schedule is config.draw:  # one program serves every p
-        schedule, p = config.schedule(1.0, config["period"]), np.float32(config["p"])
-    parts = jax.device_get([_draw_rounds(schedule, p, setup.key, one, length) for one in starts])
-    return jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *parts)
+    config, schedule = setup.config, setup.draw
+    steps = first_step + np.arange(num_steps + -num_steps % length)
+    each = setup.control.at("p", steps) if p is None else np.full(len(steps), p, np.float32)
+    if each is None and config["peers"] in ("uniform", "pairing") and config["p"] < 1:
+        # One program serves every p. Only at 1 may `pairing` take other routes.
+        each = np.full(len(steps), config["p"], np.float32)
+        schedule = config.schedule(0.5, schedule.period)
+    program = _drawing(schedule, length)
+    parts = [
+        program(each if each is None else each[at:][:length], setup.key, first_step + at)
+        for at in range(0, num_steps, length)
+    ]
+    return jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *jax.device_get(parts))
 
 
-def _rounds(
-    schedule: gj.CommunicationSchedule, p: Array | None, key: Array, first: Array, length: int
-) -> gj.Round:
-    drawn = schedule if p is None else dataclasses.replace(cast(Any, schedule), p=p)
-    # Without its own jit, whose cache would keep the traced p.
-    return inspect.unwrap(training.draw_rounds)(drawn, key, first, length)
+@functools.lru_cache(maxsize=8)
+def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., gj.Round]:
+    """Returns the program that draws so many rounds, with each one's p or else the schedule's own."""
 
+    def rounds(p: Array | None, key: Array, first: Array) -> gj.Round:
+        drawn = schedule
+        if p is not None:
+            drawn = dataclasses.replace(cast(Any, schedule), p=lambda count: p[count + 1 - first])
+        # Without its own jit, whose cache would keep the traced p.
+        return inspect.unwrap(training.draw_rounds)(drawn, key, first, length)
 
-_draw_rounds = xla.quick_jit(_rounds, "schedule", "length")
+    return jax.jit(rounds, compiler_options=xla.quick_to_compile())
 
 
 def of_next_epoch(
@@ -111,9 +123,8 @@ def of_next_epoch(
         rounds = jax.device_get(rounds)
         epoch, began = progress.epoch + 1, setup.steps_after(progress.epoch)
         active = np.array([one for one in workers if progress.isolated.get(one, math.inf) > began])
-        plans.append(
-            Plan(rounds, absent, communicates(setup, rounds), epoch, setup.steps_after(epoch), active)
-        )
+        acts, alpha = communicates(setup, rounds), setup.control.at("alpha", np.asarray(rounds.step))
+        plans.append(Plan(rounds, absent, acts, epoch, setup.steps_after(epoch), active, alpha))
     return plans
 
 

@@ -16,7 +16,7 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.spec import Learner
-from gossip_jax.runner.trainer import capacity, layout, measurements
+from gossip_jax.runner.trainer import capacity, control, layout, measurements
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.optimizer import GRADIENTS_ONLY, Usage
 from gossip_jax.runner.trainer.participation import Cohorts
@@ -106,6 +106,7 @@ class Program:
         # Apart from the optimizer, so that the compilation cache serves all protocols with it.
         self._init_model = placement.map(self.step.init_model, in_axes=(None, None))
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
+        self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
         self._workloads: dict[Hashable, workload.Workload] = {}
         self.steps: dict[Hashable, Compiled] = {}  # those of `Compiler`

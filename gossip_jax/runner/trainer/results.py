@@ -15,9 +15,9 @@ class EpochMetrics(NamedTuple):
     scores: dict[str, float]
     """Validation scores for each metric: `validation_accuracy_mean` over workers,
     `validation_accuracy_min`, `validation_accuracy_max`, and `validation_accuracy_aggregate` of the
-    mean replica, which older records lack."""
+    mean replica if it was recorded."""
     consensus_distance: float
-    exchanges: int
+    exchanges: float  # NaN if unknown, like the bytes
     bytes_sent_per_worker: float  # mean over workers
     seconds: float
     other_bytes_sent_per_worker: float | None = None  # beside the protocol's; None on one host
@@ -27,7 +27,7 @@ class EpochMetrics(NamedTuple):
     bytes_needed_per_worker: float | None = None  # see `Result`
     worker_scores: dict[str, list[float]] | None = None
     """Each worker's validation score by metric, NaN if it is lost; stored as
-    `worker_validation_accuracy`. Older records lack it."""
+    `worker_validation_accuracy`. None if it was not recorded."""
     measurements: dict[str, float] | None = None
     """What the user has asked for: `training_NAME` of the loss, `protocol_NAME`, and with
     `--layer-metrics` `gradient_norm`, `gradient_norm/LAYER` and `consensus_distance/LAYER`."""
@@ -65,7 +65,7 @@ class Result(NamedTuple):
     """Test scores for each metric: `rank0_accuracy` of worker 0,
     `aggregate_accuracy` of the mean replica, and `worker_accuracy`, the list of all."""
     consensus_distance: float
-    exchanges: int
+    exchanges: float  # NaN if unknown, like the bytes
     bytes_sent_per_worker: float  # mean over workers
     share_of_all_reduce_bytes: float  # relative to All-reduce SGD over the same steps
     updates: int

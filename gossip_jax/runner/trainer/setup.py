@@ -20,6 +20,7 @@ from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.shards import sizes_of
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.trainer import capacity, inspection, measurements, randomness, statistics, usage
+from gossip_jax.runner.trainer.control import Control
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.trainer.identity import Identity
 from gossip_jax.runner.trainer.participation import sampled
@@ -59,6 +60,7 @@ class Setup(NamedTuple):
     identity: Identity
     label_counts: np.ndarray | None  # examples of each class in each shard, int [W, classes]
     bill: Bill
+    control: Control
     resident: Resident  # the examples that are on the devices
     stream: Stream | None = None
     preprocessing: dict[str, Any] | None = None  # of inputs, for the user of an exported model
@@ -220,6 +222,7 @@ def set_up(
         preprocessing=dataset.preprocessing,
         label_counts=parts.label_counts,
         bill=Bill(settings.workers, 0.0 if group.spans_hosts or config.asynchrony.ray else None),
+        control=Control(config, settings.steps or settings.epochs * parts.updates_per_epoch),
         resident=Resident(),
         stream=parts.stream,
         group=group,
@@ -355,7 +358,7 @@ def traffic_of(setup: Setup, rounds: gj.Round) -> traffic.Traffic:
     """Counts what the workers of stacked rounds send: for the protocol, and their shared statistics."""
     config, state = setup.config, setup.worker_state
     step, steps, sending = setup.program.step, np.asarray(rounds.step), rounds
-    if (averages := steps <= step.averages_until).any():
+    if (averages := steps <= step.sums_until).any():
         sending = traffic.select_rounds(rounds, ~averages | step.completes_gradient(steps))
     found = config.spec.count(sending, step.exchanged(state.params), **config.protocol_options)
     if config["share_statistics"] and (turns := step.turns):

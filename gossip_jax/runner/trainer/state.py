@@ -32,8 +32,7 @@ class Shares:
 
     Attributes:
       history: pairs of a step, and the shares that hold after it.
-      weigh_mean: whether they weight the mean replica. A run that release 0.5.0 began keeps the plain
-        mean, by which its earlier validations were scored.
+      weigh_mean: whether they weight the mean replica. False keeps the plain mean.
     """
 
     history: tuple[tuple[int, tuple[int, ...]], ...]

@@ -22,6 +22,7 @@ from gossip_jax._training.absence import skip_inactive
 from gossip_jax._training.training import WorkerState
 from gossip_jax.protocols._outer import equal_starts
 from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config.own_protocol import OwnSpec
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import accumulation, measurements, optimizer, usage
@@ -56,9 +57,14 @@ class Shared(NamedTuple):
     absent: Array | None  # bool [K, W]: who skips which step; None if nobody can
     key: Array  # the run's
     traced: Traced
+    alpha: Array | None = None  # float32 [K], if it varies
+
+    def traced_at(self, index: Array) -> Traced:
+        """Returns `traced` with the α of one step."""
+        return self.traced if self.alpha is None else self.traced | {"alpha": self.alpha[index]}
 
 
-OVER_SEEDS = Shared._make((0, 0, 0, None))  # the `in_axes` of runs that train together
+OVER_SEEDS = Shared._make((0, 0, 0, None, 0))  # the `in_axes` of runs that train together
 
 
 class Apart(NamedTuple):
@@ -117,6 +123,13 @@ class Step:
         if self.config.spec.name == "post_local_sgd" and self.config.spec.has("start"):
             return self.config["start"]
         return math.inf if self.config.spec.averages_gradients else 0
+
+    @property
+    def sums_until(self) -> float:
+        """Like `averages_until`, also if a user's factory returns such a protocol of ours."""
+        name, arguments = self._parts[1].origin or ("", {})
+        until = {"all_reduce": math.inf, "post_local_sgd": arguments.get("start")}
+        return until.get(name) or self.averages_until
 
     def exchanged(self, params: PyTree) -> PyTree:
         """Returns the shapes of what the protocol exchanges, given those of the parameters."""
@@ -214,9 +227,10 @@ class Step:
         self, state: WorkerState, tally: Tally, batches: PyTree, shared: Shared, index: Array
     ) -> tuple[WorkerState, Tally]:
         """Takes a step of a block."""
-        update = functools.partial(self.on_batch, shared.traced, shared.key)
+        update = functools.partial(self.on_batch, shared.traced_at(index), shared.key)
         # On CPU, transfers do not overlap with computation, and the branches would copy the state.
-        if axis.bound("workers").devices is not None and not axis.is_on_cpu():
+        is_own = isinstance(self.config.spec, OwnSpec)  # it gets the round as it was drawn
+        if axis.bound("workers").devices is not None and not (axis.is_on_cpu() or is_own):
             update = training.by_route(update)
         return _tallied(
             update, state, tally, batch_at(batches, index), _at(shared.rounds, index), shared
@@ -290,13 +304,13 @@ class Step:
     ) -> tuple[WorkerState, Tally]:
         """Applies a gradient. `counts` are the possible numbers of routes; None in a silent step."""
         round = _at(shared.rounds, index)
-        if counts is None:
-            round = silent_round(round.num_workers, round.step)
+        if counts is None and not isinstance(self.config.spec, OwnSpec):
+            round = silent_round(round.num_workers, round.step)  # one program for all graphs
         else:
-            round = round.replace(num_routes=counts)
+            round = round.replace(num_routes=counts or range(1))
 
         def apply(state: WorkerState, found: Gradient, round: gj.Round, key: Array):
-            return self._apply(shared.traced, shared.key, state, found, round, counts is None)
+            return self._apply(shared.traced_at(index), shared.key, state, found, round, counts is None)
 
         return _tallied(apply, state, tally, gradient, round, shared)
 

@@ -148,7 +148,7 @@ def _weight_drains(setup: Setup) -> str | None:
 
 def _mixes_too_rarely(setup: Setup) -> str | None:
     config = setup.config
-    if not config.spec.is_of_every_update:
+    if not config.spec.is_of_every_update or config.varies("p") or config.has_own_peers:
         return None
     p = config["p"] if config.depends_on_p else 1
     involved = p if config.communication.peers == "graph" else 1 - (1 - p) ** 2  # a peer may pick, too
@@ -289,6 +289,8 @@ def _wasted_bytes(setup: Setup) -> str | None:
             f"to send less, give a longer {flag('period')} or {flag('wire_dtype')}"
         )
     if not (config.spec.needs_schedule and setup.are_all_there) or config["peers"] == "graph":
+        return None
+    if config.varies("p") or config.has_own_peers:
         return None
     if setup.draw.graph.receives.sum(axis=1).max(initial=0) <= 2 or config["asynchronous"]:
         return None

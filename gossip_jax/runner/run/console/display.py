@@ -1,6 +1,7 @@
 """Runs on the terminal: their progress, and a table of results."""
 
 import datetime
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -284,7 +285,7 @@ def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[in
                 metric.on_terminal(rank0),
                 metric.on_terminal(aggregate),
                 f"{metric.on_terminal(worst)}-{metric.on_terminal(best)}",
-                f"{result.exchanges:,}",
+                "unknown" if math.isnan(result.exchanges) else f"{result.exchanges:,}",
                 megabytes(result.bytes_sent_per_worker),
                 percent(result.share_of_all_reduce_bytes),
             )

@@ -57,10 +57,13 @@ def _traffic(setup: Setup) -> str:
     steps = setup.steps_after(setup.config.training.epochs)
     counted = min(steps, max(_MAX_COUNTED_STEPS, setup.config.sync_period))
     config = setup.config
+    if config.is_controlled:
+        return "network: as the controller decides"
+    counted = steps if config.varies("p") or config.has_own_peers else counted
     sent = traffic_of(setup, plan.draw(setup, 1, counted))
     protocol = float(sent.bytes_sent.mean()) * steps / counted
     if math.isnan(protocol):
-        return "network: unknown, since the protocol has no Spec that counts its traffic"
+        return "network: unknown in advance, since the protocol has no Spec that counts its traffic"
     others = _other_traffic(setup, protocol)
     if not protocol:
         return f"network: no bytes are sent in these {steps:,} steps{others}"

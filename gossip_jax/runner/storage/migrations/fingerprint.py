@@ -19,6 +19,7 @@ import jax.core
 import jax.numpy as jnp
 import numpy as np
 
+from gossip_jax.protocols import SPECS
 from gossip_jax.runner.tasks.sources import is_users, is_users_module, syntax, users_classes
 
 
@@ -63,6 +64,8 @@ def _contents(value: object) -> list[object]:
     if isinstance(value, MethodType):
         return [value.__func__, value.__self__]
     if isinstance(value, FunctionType):
+        if value.__module__.startswith("gossip_jax.protocols.") and value.__name__ in SPECS:
+            value = inspect.unwrap(value)  # the factories had no decorator
         found = [value.__defaults__, value.__kwdefaults__, *_enclosed(value)]
         if not is_users(value):
             return found

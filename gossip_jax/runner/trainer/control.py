@@ -1,0 +1,244 @@
+"""p and α at each step of a run: by their schedules, or as a controller decides from measurements."""
+
+import functools
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+from jaxtyping import Float32, PyTree
+
+from gossip_jax._base import checks, keys
+from gossip_jax.runner.config import Resolved, own, schedules
+from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.util.spelling import flag
+
+SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
+
+_AIM, _LEAST_P = 0.8, 2**-10  # the share of the target that is aimed at; the p that can grow again
+_CHECKED_AT_ONCE = 2**20  # steps
+
+
+class Decision(NamedTuple):
+    """What was measured after a step, and the p and α that hold from there on. See `Measurement`."""
+
+    step: int
+    distance: float
+    loss: float
+    bytes_sent: float
+    p: float
+    alpha: float
+    epoch_loss: float  # the sum over the epoch so far, from which the next `loss` is counted
+    epoch_steps: int  # of all workers, in that sum
+
+
+class Measurement(NamedTuple):
+    """What a controller gets: before the first step, and then every `control_every` steps."""
+
+    step: int
+    """The number of steps done."""
+    num_steps: int
+    """The length of the run."""
+    distance: float
+    """The consensus distance. For a model of over 1,021 numbers it is an estimate, from a random sketch
+    of that size, and typically 2% off."""
+    loss: float
+    """The mean training loss since the last decision, or since the epoch began if that was later. NaN
+    before the first step."""
+    bytes_sent: float
+    """The mean over workers so far, with the measurements; NaN if it is unknown."""
+    p: float
+    """The present communication probability."""
+    alpha: float
+    """The present moving rate."""
+    every: int
+    """The number of steps for which the decision will hold."""
+    cost: Callable[[float], float]
+    """Maps a p to what `bytes_sent` would grow by up to the next decision. It counts the rounds."""
+    earlier: tuple[Decision, ...]
+    """All earlier decisions, so that a controller needs no state that a resumed run would lack."""
+
+
+Controller = Callable[[Measurement], Mapping[str, float]]
+"""Returns the new "p", "alpha", both or neither."""
+
+
+def consensus_control(now: Measurement, target: float, budget: float | None = None) -> dict[str, float]:
+    """Sets p so that the consensus distance stays below a target, as far as a budget of bytes allows.
+
+    The squared distance is about proportional to 1 / p. So p is multiplied by the square of the
+    distance over 0.8 times the target, but at least by ½ and at most by 4. It is then halved until the
+    next steps cost at most twice their share of the bytes that are left.
+
+    Args:
+      now: the measurement.
+      target: the consensus distance to stay below.
+      budget: the most bytes that a worker sends in the run, on average and with the measurements.
+
+    Raises:
+      ValueError: the bytes are unknown, or the measurements alone exceed the budget.
+
+    References:
+      Kong, Lin, Koloskova, Jaggi, Stich, *Consensus Control for Decentralized Deep Learning*, 2021
+      (https://arxiv.org/abs/2102.04828)
+    """
+    factor = min(max((now.distance / (_AIM * target)) ** 2, 0.5), 4.0) if now.step else 1.0
+    p = min(max(now.p * factor, _LEAST_P), 1.0)
+    if budget is None:
+        return {"p": p}
+    intervals, measuring = -(-(now.num_steps - now.step) // now.every), now.cost(0.0)
+    left = budget - now.bytes_sent - intervals * measuring
+    if math.isnan(left):
+        raise ValueError("a budget needs a protocol whose bytes can be counted in advance")
+    if left < 0 and not now.step:
+        raise ValueError(
+            f"the measurements alone take {intervals * measuring:,.0f} bytes, more than the budget: "
+            f"raise it, or {flag('control_every')}"
+        )
+    while p and now.cost(p) - measuring > left * min(2 / intervals, 1):
+        p = p / 2 if p > _LEAST_P else 0.0
+    return {"p": p}
+
+
+class Control:
+    """Gives each step its p and α.
+
+    Attributes:
+      decisions: those of the controller, in the order of their steps.
+    """
+
+    def __init__(self, config: Resolved, num_steps: int):
+        """Imports the user's schedules and controller. Raises ValueError if a value is out of range."""
+        self._config, self._num_steps, self.decisions = config, num_steps, list[Decision]()
+        names = [name for name in own.RATES if isinstance(config[name], str) and config.varies(name)]
+        self._schedules = {name: self._schedule(name) for name in names}
+        self._controller: Controller | None = None
+        if config["controller"] is not None:
+            self._controller = own.function("controller", config["controller"], config["task_dir"])
+        elif (target := config["target_distance"]) is not None:
+            budget = config["byte_budget"]
+            self._controller = functools.partial(consensus_control, target=target, budget=budget)
+        for name in names:
+            for first in range(1, num_steps + 1, _CHECKED_AT_ONCE):
+                values = self.at(name, np.arange(first, min(first + _CHECKED_AT_ONCE, num_steps + 1)))
+                assert values is not None
+                for extreme in (values.argmin(), values.argmax()):
+                    what = f"{flag(name, config[name])} after {first - 1 + extreme} steps"
+                    self._check(name, what, values[extreme].item())
+
+    def at(self, name: str, steps: np.ndarray) -> Float32[np.ndarray, " T"] | None:
+        """Returns "p" or "alpha" at steps that count from 1; None if it is constant."""
+        if not self._config.varies(name):
+            return None
+        counts = np.clip(steps - 1, 0, self._num_steps - 1).astype(np.int32)  # a plan has spare steps
+        if name in self._schedules:
+            with user_code(flag(name, self._config[name])):
+                return np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
+        decided = [(one.step, getattr(one, name)) for one in self.decisions]
+        return schedules.piecewise([(0, self._config[name]), *decided], counts)
+
+    def next_decision(self, step: int) -> float:
+        """Returns the first later step after which the controller is asked; infinity without one."""
+        every = self._config["control_every"]
+        return math.inf if self._controller is None else (step // every + 1) * every
+
+    def is_due(self, step: int) -> bool:
+        """Returns whether the controller is asked after so many steps."""
+        return self.next_decision(step - 1) == step
+
+    def decide(
+        self,
+        step: int,
+        distance: float,
+        epoch_loss: tuple[float, int, int],
+        bytes_sent: float,
+        cost: Callable[[float], float],
+        agreed: Callable[[list[float]], list[float]],
+    ) -> None:
+        """Records the decision after a step. A replay that measures the same keeps the recorded one.
+
+        Args:
+          step: see `Measurement`.
+          distance: likewise. If it is not finite, nothing changes: the run's recovery comes first.
+          epoch_loss: the sum of the epoch's losses, their number, and the step before the epoch.
+          bytes_sent: see `Measurement`.
+          cost: likewise.
+          agreed: returns the values of the first process.
+
+        Raises:
+          ValueError: the controller fails, or returns anything but allowed values.
+        """
+        assert self._controller is not None
+        if any(one[:2] == (step, distance) for one in self.decisions):
+            return
+        config, (total, count, began) = self._config, epoch_loss
+        self.decisions = earlier = [one for one in self.decisions if one.step < step]
+        last = earlier[-1] if earlier else Decision(0, 0, 0, 0, config["p"], config["alpha"], 0, 0)
+        since = (last.epoch_loss, last.epoch_steps) if last.step > began else (0, 0)
+        loss = (total - since[0]) / (count - since[1] or math.nan)
+        values = {"p": last.p, "alpha": last.alpha}
+        if math.isfinite(distance):
+            every = config["control_every"]
+            measured = step, self._num_steps, distance, loss, bytes_sent, last.p, last.alpha, every
+            values |= self._ask(self._controller, Measurement(*measured, cost, (*earlier,)))
+        p, alpha = agreed([*values.values()])
+        earlier.append(Decision(step, distance, loss, bytes_sent, p, alpha, total, count))
+
+    def recorded(self, step: int) -> list[dict[str, Any]]:
+        """Returns the decisions under which a run's first steps were taken, as JSON values."""
+        return [one._asdict() for one in self.decisions if one.step < step]
+
+    def restore(self, recorded: list[dict[str, Any]]) -> None:
+        """Inverts `recorded`. JSON holds null for a number that is not finite."""
+        rows = ([one[name] for name in Decision._fields] for one in recorded)
+        self.decisions = [Decision._make(math.nan if x is None else x for x in row) for row in rows]
+
+    def _ask(self, controller: Controller, now: Measurement) -> dict[str, float]:
+        name = "target_distance" if self._config["controller"] is None else "controller"
+        with user_code(what := flag(name, self._config[name])):
+            found = controller(now)
+        allowed = [*filter(self._config.varies, own.RATES)]
+        if not (isinstance(found, Mapping) and found.keys() <= {*allowed}):
+            raise ValueError(
+                f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
+                f"got {found!r:.80}"
+            )
+        after = f"of {what} after {now.step} steps"
+        return {key: self._check(key, f"the {key} {after}", one) for key, one in found.items()}
+
+    def _check(self, name: str, what: str, value: object) -> float:
+        config, number = self._config, checks.in_range("train", what, value, "[0, 1]")
+        if name == "alpha" and number:  # it may make replicas diverge
+            round = jax.eval_shape(config.draw, keys.run_key(0), 1)
+            config.spec.check(round, **config.protocol_options | {name: number})
+        return number
+
+    def _schedule(self, name: str) -> Callable[[np.ndarray], Any]:
+        if own.is_own(text := self._config[name]):
+            return jax.jit(jax.vmap(own.function(name, text, self._config["task_dir"])))
+        return functools.partial(schedules.piecewise, schedules.parse(name, text, self._num_steps))
+
+
+def sketch(params: PyTree, key: Array) -> Array:
+    """Returns at most `SKETCH_SIZE` numbers that are about as far from another worker's as `params`.
+
+    This is the count sketch: the entries are added up in buckets, with signs that all workers share.
+    """
+    rows = [jnp.ravel(leaf) for leaf in jax.tree.leaves(params)]
+    rows = [part for row in rows for part in ((row.real, row.imag) if jnp.iscomplexobj(row) else [row])]
+    lowest = float(jnp.finfo(jnp.bfloat16).min)  # masks are at or below this
+    rows = [jnp.where((wide := row.astype(jnp.float32)) <= lowest, 0, wide) for row in rows]
+    if sum(map(len, rows)) <= SKETCH_SIZE:
+        return jnp.concatenate(rows)
+    total, offset = jnp.zeros(SKETCH_SIZE, jnp.float32), 0
+    for row, own_key in zip(rows, jax.random.split(key, len(rows)), strict=True):
+        signed = row * jax.random.rademacher(own_key, row.shape, jnp.float32)
+        padded = jnp.pad(signed, (offset, -(offset + len(row)) % SKETCH_SIZE))
+        total, offset = (
+            total + padded.reshape(-1, SKETCH_SIZE).sum(0),
+            (offset + len(row)) % SKETCH_SIZE,
+        )
+    return total

@@ -1,0 +1,230 @@
+"""p and α by schedule and by controller, a user's own rounds, and counts that are true or unknown."""
+
+import math
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+
+import gossip_jax as gj
+from gossip_jax import exchange, runner
+from gossip_jax.runner import Config, Dataset, Task
+from gossip_jax.runner.config import resolve
+from gossip_jax.runner.trainer import control, loop, plan
+from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.steps import workload
+from gossip_jax.spec import Spec
+from tests.support.trainer import set_up
+
+W, STEPS = 4, 24
+
+
+class Targets:
+    """Worker i always reads i², so its gradient is θ - i²."""
+
+    def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+        return np.full((num_steps, batch_size, 1), worker**2, np.float32)
+
+
+TASK = Task(
+    data=Dataset(Targets(), np.zeros((2, 1), np.float32)),
+    init=lambda key: jnp.zeros(3),
+    loss=lambda w, x: jnp.sum((w - x.mean()) ** 2) / 2,
+)
+SETTINGS = {"workers": W, "batch_size": W, "steps": STEPS, "eval_every": 12, "backend": "vmap"}
+SETTINGS |= {"learning_rate": 0.125, "momentum": 0.0, "peers": "pairing", "cache": False}
+FALLING = {"p": "1,1/2@25%,1/8@15", "alpha": "1/2,1/8@10"}
+P, ALPHA = np.repeat([1, 0.5, 0.125], [6, 9, 9]), np.repeat([0.5, 0.125], [10, 14])
+
+
+@pytest.fixture(autouse=True)
+def with_standard_promotion():
+    with jax.numpy_dtype_promotion("standard"):  # optax mixes float and int32
+        yield
+
+
+def trained(pauses=(), **settings):
+    setup = set_up(Config(**SETTINGS | settings, task=TASK.name, task_object=TASK))
+    progress = initial_progress(setup)
+    for step in (*pauses, STEPS):
+        progress = loop.train_to(setup, progress, step)
+    return np.asarray(progress.state.params)[:, 0], progress.traffic, setup.control.decisions
+
+
+def replayed(p, alpha):
+    """Returns the replicas before the first step and after each, and the number of exchanges."""
+    draw = gj.pairing(W, lambda count: jnp.asarray(p)[count])
+    contacts = np.asarray(gj.in_contact(gj.training.draw_rounds(draw, gj.keys.run_key(0), 1, STEPS)))
+    found = [x := np.zeros(W)]
+    for contact, rate in zip(contacts, alpha, strict=True):
+        x = x - 0.125 * (x - np.arange(W) ** 2) - rate * (contact.sum(axis=1) * x - contact @ x)
+        found.append(x)
+    return np.array(found), contacts.sum() // 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["vmap", "pmap", "split", "gpu"])
+def test_falling_p_and_alpha_equal_numpy(way, monkeypatch):
+    if way == "split":
+        monkeypatch.setattr(workload, "_LIGHT_STATE", 0)
+    if way == "gpu":
+        monkeypatch.setattr("gossip_jax._base.axis._platform", lambda: "gpu")
+    found, sent, _ = trained(**FALLING, backend="vmap" if way in ("vmap", "split") else "pmap")
+    expected, exchanges = replayed(P, ALPHA)
+    np.testing.assert_allclose(found, expected[-1], rtol=1e-5)
+    assert (sent.exchanges, sent.bytes_sent.sum()) == (exchanges, 2 * 12 * exchanges)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", [0, 2])
+def test_a_constant_schedule_equals_the_number_to_the_bit(overlap):
+    schedules = {"p": optax.constant_schedule(0.3), "alpha": optax.constant_schedule(0.3)}
+    found = trained(**schedules, overlap=overlap)[0]
+    np.testing.assert_array_equal(found, trained(p=0.3, alpha=0.3, overlap=overlap)[0])
+
+
+@pytest.mark.slow
+def test_a_controller_gets_true_measurements_wherever_the_run_pauses():
+    def controller(now):
+        seen.append(now)
+        return {"p": 1 / (1 + now.step), "alpha": 0.5 / (1 + now.distance)}
+
+    seen = []
+    found, sent, decisions = trained((3, 5, 11), controller=controller, control_every=5)
+    assert [one.step for one in seen] == [0, 5, 10, 15, 20]
+    assert seen[-1].earlier == (*decisions[:4],)
+    x, exchanges = replayed(*np.repeat([[one.p, one.alpha] for one in decisions], 5, axis=0)[:STEPS].T)
+    np.testing.assert_allclose(found, x[-1], rtol=1e-5)
+    np.testing.assert_allclose([one.distance for one in seen], 3**0.5 * x[::5].std(axis=1), rtol=1e-5)
+    losses = 1.5 * ((x - np.arange(W) ** 2) ** 2).mean(axis=1)
+    since = [losses[first:last].mean() for first, last in ((0, 5), (5, 10), (12, 15), (15, 20))]
+    np.testing.assert_allclose([one.loss for one in seen[1:]], since, rtol=1e-5)
+    measured = 4 * 2 * (W - 1) * 4 * (3 + 1)  # four all-reduces of the parameters and of a number
+    assert sent.bytes_sent.sum() == 2 * 12 * exchanges + measured
+
+
+@pytest.mark.slow
+def test_a_controlled_run_resumes_bit_exactly_and_keeps_its_budget(tmp_path):
+    config = Config(**SETTINGS, p=1.0, target_distance=0.1, byte_budget=250, control_every=5)
+    whole = runner.train(TASK, config.replace(out=tmp_path / "whole"), quiet=True).record
+    runner.train(TASK, config.replace(out=tmp_path / "run"), callback=lambda _: True, quiet=True)
+    resumed = runner.train(TASK, Config(resume=tmp_path / "run"), quiet=True).record
+    assert resumed.result[:4] == whole.result[:4]
+    assert resumed.provenance[-1]["decisions"][1:] == whole.provenance[-1]["decisions"][1:]
+    assert 150 < whole.result.bytes_sent_per_worker <= 250
+
+
+def test_the_built_in_controller_approaches_its_target_from_below():
+    now = control.Measurement(0, 1000, 0.0, 0.0, 0.0, 1.0, 0.5, 10, lambda p: p, ())
+    for step in range(10, 200, 10):
+        p = control.consensus_control(now, target=1.0)["p"]
+        now = now._replace(step=step, p=p, distance=0.1 / p**0.5)
+        assert now.distance < 1
+    assert now.distance == pytest.approx(0.8)
+    with pytest.raises(ValueError, match="measurements alone"):
+        control.consensus_control(now._replace(step=0, cost=lambda p: 1 + p), 1.0, budget=99)
+
+
+@pytest.mark.slow
+def test_a_sketch_keeps_distances(rng):
+    params = [rng.normal(1, size=(W, 1021, 8)), np.ones((W, 900)) * np.arange(W)[:, None]]
+    params = [one.astype(np.float32) for one in params]
+    sketches = jax.jit(jax.vmap(control.sketch, (0, None)))(params, gj.keys.run_key(0))
+    found, exact = map(gj.metrics.consensus_distance, (sketches, params))
+    assert sketches.shape == (W, 1021)
+    assert float(found) == pytest.approx(float(exact), rel=0.06)
+
+
+@pytest.mark.slow
+def test_a_protocol_gets_the_rounds_of_a_users_function_and_may_count_for_itself(monkeypatch):
+    class Sent(NamedTuple):
+        count: jax.Array
+
+        def sent(self):
+            return self.count, self.count * 2**31
+
+    def peers(key, t):
+        return gj.Round(jnp.where(t % 2 == 0, jnp.array([1, -1, -1, -1]), -1), t)
+
+    def late():
+        inner = gj.elastic_gossip(0.5)
+
+        def update(updates, state, params=None, *, round=None, **_):
+            kept = gj.Round(jnp.where(round.step > 12, round.peer, -1), round.step)
+            count = state.count + exchange.select_worker(gj.in_contact(kept), "workers").sum()
+            return inner.update(updates, (), params, round=kept)[0], Sent(count)
+
+        return gj.Protocol(lambda params: Sent(jnp.int32(0)), update)
+
+    monkeypatch.setattr(workload, "_LIGHT_STATE", 0)  # so that silent steps are compiled apart
+    _, sent, _ = trained((17,), peers=peers, protocol=Spec(factory=late, rounds="peers"))
+    assert (sent.exchanges, *sent.bytes_sent) == (6, 6 * 2**31, 6 * 2**31, 0, 0)
+
+
+@pytest.mark.slow
+def test_a_factory_keeps_the_counts_of_a_built_in_protocol_and_others_are_unknown():
+    def renamed(alpha):
+        return gj.elastic_gossip(alpha)
+
+    def rebuilt():
+        return gj.Protocol(*gj.elastic_gossip(0.5))
+
+    def sometimes():
+        def update(updates, state, params=None, *, round=None, **_):
+            def mix(updates):
+                return rebuilt().update(updates, state, params, round=round)[0]
+
+            return exchange.when(round.step % 6 == 0, mix, updates, "workers"), state
+
+        return gj.Protocol(optax.init_empty_state, update)
+
+    (found, sent, _), (expected, exchanges) = trained(**FALLING, protocol=renamed), replayed(P, ALPHA)
+    np.testing.assert_allclose(found, expected[-1], rtol=1e-5)
+    assert (sent.exchanges, sent.bytes_sent.sum()) == (exchanges, 2 * 12 * exchanges)
+    sent = trained(p=FALLING["p"], protocol=rebuilt)[1]
+    assert (sent.exchanges, math.isnan(sent.busiest)) == (exchanges, True)
+    assert math.isnan(trained(protocol=sometimes)[1].exchanges)
+
+
+@pytest.mark.slow
+def test_a_schedule_belongs_to_the_identity_of_a_run():
+    def digest(end):
+        config = Config(
+            **SETTINGS, p=optax.linear_schedule(1, end, 9), task=TASK.name, task_object=TASK
+        )
+        return set_up(config).identity.of_communication()
+
+    assert digest(0.5) == digest(0.5) != digest(0.25)
+
+
+def test_pairing_keeps_the_routes_of_its_own_p():
+    setup = set_up(
+        Config(dataset="quadratic", workers=10, batch_size=10, peers="pairing", backend="vmap")
+    )
+    assert plan.draw(setup, 1, 1).graph == gj.pairing(10, 1 / 32).graph
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"p": "1,0.5"}, "values at rising steps"),
+        ({"p": "1@5,0@9"}, "values at rising steps"),
+        ({"p": "1,0@150%"}, "values at rising steps"),
+        ({"p": "1/0"}, "values at rising steps"),
+        ({"alpha": "1/2,2@5"}, "each value of --alpha"),
+        ({"p": "1,0@5", "asynchronous": True}, "a number with --asynchronous"),
+        ({"p": "1,0@5", "target_distance": 1}, "a number with --target-distance"),
+        ({"p": "1,0@5", "peers": "graph", "routes": "matcha"}, "needs a constant --p"),
+        ({"byte_budget": 1e6}, "left out without --target-distance"),
+        ({"target_distance": 1, "protocol": "diloco"}, "nothing to set"),
+        ({"p": "1,0@50%,1@3"}, "values at rising steps"),
+        ({"p": lambda count: count / 50}, r"after 99 steps must be a number in \[0, 1\]"),
+        ({"alpha": "0.1,0.9@5", "protocol": "elastic_averaging"}, "alpha must be less than"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_the_run(settings, message):
+    with pytest.raises(ValueError, match=message):
+        control.Control(resolve(Config(**settings)), num_steps=100)
