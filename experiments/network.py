@@ -1,14 +1,20 @@
 """Trains with each worker behind a slow link: `python -m experiments.network --help`."""
 
 import dataclasses
+import datetime
 import functools
 import itertools
 import json
+import os
 import shlex
 import signal
+import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
+import numpy as np
 import tyro
 
 from experiments import tables
@@ -16,17 +22,37 @@ from experiments.links import hosts
 from experiments.links import records as link_records
 from experiments.links import report as link_report
 from experiments.links.namespaces import UNLIMITED, bits_per_second, require_tools
-from experiments.links.worker import Job
+from experiments.links.records import LinkRecord
+from gossip_jax._training.training import draw_rounds
 from gossip_jax.cluster import launcher
 from gossip_jax.cluster.launcher import check_slowdown
-from gossip_jax.runner.config import DEFAULTS, Config, DatasetName, ProtocolName, Resolved, resolve
+from gossip_jax.runner.config import (
+    DEFAULTS,
+    Config,
+    DatasetName,
+    ProtocolName,
+    Resolved,
+    names_of,
+    resolve,
+)
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.registry import TASKS
+from gossip_jax.runner.trainer.results import EpochMetrics
+from gossip_jax.runner.trainer.setup import Setup, count_traffic, set_up
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.cli import make_console, reported
+from gossip_jax.runner.util.cli import announce, make_console, reported
 from gossip_jax.runner.util.files import exists
+from gossip_jax.runner.util.spelling import flag
+
+_MAX_INTERVAL = 100  # steps; within an interval, workers that do not communicate wait for nobody
+_MAX_RACE_INTERVAL = 25  # the same, if the time to the target accuracy is measured
+_STEP_SECONDS = 0.05  # a rough guess of one step's computation
+_NUM_INTERVALS = 4  # in a measurement, according to that guess
+_TIMEOUT = 6000  # seconds; one interval may have no exchange, and the next several over a slow link
+_ENDLESS = 10**7  # steps
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,6 +129,18 @@ class Options:
         for dataset in {config.data.dataset for config in self.runs.values()}:
             if ACCURACY not in TASKS[dataset].metrics:
                 raise ValueError(f"network: --dataset must be scored by accuracy; got {dataset}")
+        if any(config["halve_after"] or config["tenth_after"] for config in self.runs.values()):
+            raise ValueError("network: runs count steps, so no row may lower its rate after an epoch")
+
+    def is_race(self, rate: str) -> bool:
+        """Returns whether the runs at a rate end at the target accuracy."""
+        return rate == UNLIMITED or self.table is not None
+
+    def is_enough(self, record: LinkRecord) -> bool:
+        """Returns whether a run has been measured for long enough."""
+        if self.is_race(record.settings["rate"]):
+            return record.samples[-1][1] >= self.longest or record.reached is not None
+        return record.seconds >= self.seconds  # whatever the accuracy: this measures speed
 
     @functools.cached_property
     def runs(self) -> dict[str, Resolved]:
@@ -180,7 +218,7 @@ def _missing(options: Options, rate: str) -> dict[str, Resolved]:
     Raises:
       ValueError: a record has different settings.
     """
-    missing, straggler, job = {}, options.straggler, _job(options, rate, {})
+    missing, straggler = {}, options.straggler
     for repeat, (name, config) in itertools.product(range(options.seeds), options.runs.items()):
         if repeat:
             config = config.replace(seed=config["seed"] + repeat)
@@ -189,35 +227,115 @@ def _missing(options: Options, rate: str) -> dict[str, Resolved]:
         path = options.out.absolute() / "network" / f"{name}{of_straggler}-{rate}.json"
         if exists(path):
             settings = link_records.settings(config, rate, options.accuracy, straggler)
-            record = link_records.read_expected(path, settings)
-            if job.is_enough(record.seconds, record.samples[-1][1], record.reached):
+            if options.is_enough(link_records.read_expected(path, settings)):
                 continue
         missing[str(path)] = config
     return missing
 
 
-def _job(options: Options, rate: str, runs: dict[str, Resolved]) -> Job:
-    """Returns the workers' job for one rate."""
-    first = next(iter(options.runs.values()))
-    return Job(
-        runs={path: config.settings() for path, config in runs.items()},
-        rate=rate,
-        workers=first.training.workers,
-        accuracy=options.accuracy,
-        straggler=options.straggler,
-        seconds=options.seconds,
-        longest=options.longest,
-        is_race=rate == UNLIMITED or options.table is not None,
-        data_dir=str(options.data_dir.absolute()) if options.data_dir else None,
-    )
-
-
 def _run(options: Options, rate: str, runs: dict[str, Resolved]) -> None:
     cache.use()  # the dataset is decoded once here, and not by each worker
-    next(iter(runs.values())).replace(data_dir=options.data_dir).load()
-    job = _job(options, rate, runs)
-    worker = launcher.module_command("experiments.links.worker", json.dumps(dataclasses.asdict(job)))
-    hosts.run([[*worker, str(i)] for i in range(job.workers)], rate, straggler=options.straggler)
+    dataset = next(iter(runs.values())).replace(data_dir=options.data_dir).load()
+    for path, config in runs.items():
+        record = _measure(options, rate, set_up(config, dataset))
+        link_records.write(Path(path), record)
+        announce(f"{Path(path).stem}: {record.updates_per_second:.3g} steps/s")
+
+
+def _measure(options: Options, rate: str, setup: Setup) -> LinkRecord:
+    """Runs `gossip-jax train` on each host, and reads the counters whenever it logs a validation."""
+    config, workers = setup.config, setup.config.training.workers
+    settings = link_records.settings(config, rate, options.accuracy, options.straggler)
+    about = describe_environment(setup.program.placement) | {"placement": "shard_map"}
+    about |= {"began": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")}
+    about |= {"cpus": os.cpu_count(), "load": os.getloadavg()[1]}
+    del about["devices"], about["local_devices"]  # those of this process
+    epochs, counted = list[EpochMetrics](), list[np.ndarray]()
+    with tempfile.TemporaryDirectory() as out:
+        log = Path(out, "metrics.jsonl")
+
+        def is_enough(names: Sequence[str]) -> bool:
+            lines = log.read_bytes().split(b"\n")[:-1] if log.exists() else []
+            if len(lines) == len(epochs):
+                return False
+            # An interval that is seen late has the counters of the next one.
+            now, new = np.array([*map(hosts.counters, names)]), lines[len(epochs) :]
+            epochs.extend(EpochMetrics.of(json.loads(line)) for line in new)
+            counted.extend([now] * len(new))
+            return len(epochs) > 1 and options.is_enough(_record(settings, epochs, counted, about))
+
+        flags = [*_flags(options, rate, setup), "--out", out]
+        train = launcher.module_command("gossip_jax", "train", *flags)
+        commands = [[*train, *hosts.member(host, workers)] for host in range(workers)]
+        hosts.run(commands, rate, until=is_enough, straggler=options.straggler)
+    if len(epochs) < 2:
+        raise ValueError("network: a run has ended before its second validation; give it more steps")
+    return _record(settings, epochs, counted, about)
+
+
+def _flags(options: Options, rate: str, setup: Setup) -> list[str]:
+    """Returns those of the run, which validates after each interval and saves nothing."""
+    config, words = setup.config, list[str]()
+    has_end = config.optimization.schedule == "cosine"
+    names = {*names_of("result")} - {*config.unused}
+    given = {name: value for name, value in config.given().items() if name in names}
+    given |= {
+        "epochs": None,
+        "steps": setup.steps_after(config.training.epochs) if has_end else _ENDLESS,
+        "eval_every": _interval(options, rate, setup),
+        "validate_every": 1,
+        "backend": "shard_map",
+        "checkpoint_every": 0,
+        "peer_timeout": _TIMEOUT,
+        "data_dir": options.data_dir and options.data_dir.absolute(),
+    }
+    for name, value in given.items():
+        if isinstance(value, bool):
+            words.append(flag(name, value))
+        elif value is not None:
+            words += [flag(name), *map(str, value if isinstance(value, tuple) else [value])]
+    return words
+
+
+def _interval(options: Options, rate: str, setup: Setup) -> int:
+    """Returns the steps between two validations, such that a measurement has several of them.
+
+    If workers synchronise every τ steps, an interval ends at such a step: in between they drift apart.
+    """
+    rounds, period = draw_rounds(setup.draw, setup.key, 1, 1_000), setup.config["period"]
+    sent = count_traffic(setup, rounds).bytes_sent.mean() / 1_000
+    step = _STEP_SECONDS + 8 * sent / bits_per_second(rate)
+    longest = _MAX_RACE_INTERVAL if options.is_race(rate) else _MAX_INTERVAL
+    interval = min(max(int(options.seconds / _NUM_INTERVALS / step), 1), longest)
+    return -(-interval // period) * period
+
+
+def _record(
+    settings: dict[str, Any],
+    epochs: Sequence[EpochMetrics],
+    counted: Sequence[np.ndarray],
+    about: dict[str, Any],
+) -> LinkRecord:
+    """Returns the record of all intervals but the first, in which connections are made.
+
+    `counted` has the `hosts.counters` of all hosts after each interval.
+    """
+    first, last, name = epochs[0], epochs[-1], f"validation_{ACCURACY.name}_mean"
+    samples = [[one.updates, one.seconds, one.scores[name]] for one in epochs]
+    of_validation = (last.other_bytes_sent_per_worker or 0) - (first.other_bytes_sent_per_worker or 0)
+    sent, framed = (counted[-1] - counted[0] - of_validation).T.tolist()
+    return LinkRecord(
+        settings=settings,
+        updates=last.updates - first.updates,
+        seconds=last.seconds - first.seconds,
+        exchanges=last.exchanges - first.exchanges,
+        bytes_counted=[last.bytes_sent_per_worker - first.bytes_sent_per_worker],
+        bytes_sent=sent,
+        bytes_framed=None if settings["rate"] == UNLIMITED else framed,
+        samples=samples,
+        reached=next((one[:2] for one in samples if one[2] >= settings["accuracy"]), None),
+        provenance=about,
+    )
 
 
 def _terminate(number: int, frame: FrameType | None) -> None:

@@ -22,11 +22,9 @@ from experiments.bench import (
     host,
     limits,
     loop,
-    peers,
     steps,
     tables,
     thesis,
-    torch_group,
     tpu,
 )
 from experiments.bench.limits import Rates
@@ -52,7 +50,6 @@ Section = Literal[
     "steps",
     "overhead",
     "scaling",
-    "peers",
     "compile",
     "exchanges",
     "coding",
@@ -80,13 +77,12 @@ class Bench:
     sections: tuple[Section, ...] = ("steps", "exchanges")
     """What to measure. steps: the trainer's step against a hand-written one. overhead: a protocol's
     silent step against the bare optimizer, in the README's loop. scaling: that loop with more and more
-    workers. peers: steps a second beside PyTorch DDP and decent-dp, with four workers on the CPU and
-    the first of --backends; needs pip install '.[peers]'.
+    workers.
     compile: the trainer's compile time for 16 workers. exchanges: communication alone.
     coding: the arithmetic of --wire-bits, beside a copy. deep: compiling and running an update with the
     most of --workers. These two use the arrays of a transformer and of ResNet-50, scaled by --width.
     commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
-    thesis: the row EG-4-0.031 of both datasets on the CPU, beside PyTorch if that is installed.
+    thesis: the row EG-4-0.031 of both datasets on the CPU, as a whole command.
     host: what a step of the thesis's rows costs the host of an accelerator, beside a plain lax.scan.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     qlora: the same with and without a 4-bit base, beside PEFT with bitsandbytes.
@@ -115,9 +111,6 @@ class Bench:
     updates: int = 16
     """Steps in one timing."""
 
-    peer_updates: int = 96
-    """Steps in one timing of peers, which must include several exchanges at p = 1/32."""
-
     model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
     """The pretrained model of finetune: a Hugging Face name or a folder."""
 
@@ -132,7 +125,7 @@ class Bench:
 
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
-        for name in ("width", "updates", "peer_updates", "repeats"):
+        for name in ("width", "updates", "repeats"):
             checks.at_least_one("bench", flag(name), getattr(self, name))
         for context in self.contexts:
             checks.at_least_one("bench", "--contexts", context)
@@ -157,8 +150,6 @@ def main() -> None:
             os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
         make_cpu_devices(max(*bench.workers, *(number for number, _ in _EXCHANGED)))
         require_devices()
-        if "peers" in bench.sections:
-            peers.check_platform()
         found: dict[str, Any] = {"options": dataclasses.asdict(bench) | {"out": str(out)}}
         found["made_on"] = describe_environment(gj.place(1, devices=jax.devices()[:1]))
         write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
@@ -197,11 +188,6 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             placements = [gj.place(n, layout, devices=jax.devices()) for n in bench.scaling_workers]
             if rows := [loop.scaling(name, workers, *timing) for workers in placements]:
                 yield "scaling", rows, tables.scaling(rows)
-    if "peers" in bench.sections:
-        libraries = torch_group.installed()
-        for backend in [one for one in bench.backends if _fits(peers.NUM_WORKERS, one)][:1]:
-            rows = peers.measure(libraries, backend, bench.width, bench.peer_updates, bench.repeats)
-            yield "peers", rows, tables.peers(rows, torch_group.describe_missing(libraries))
     if "compile" in bench.sections:
         for backend in bench.backends:
             if _fits(compiling.NUM_WORKERS, backend):
@@ -232,10 +218,12 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             rows = commands.measure(name, bench.repeats)
             yield "commands", rows, tables.commands(rows)
     if "thesis" in bench.sections:
-        for dataset in get_args(thesis.Name):
-            count = 8 * bench.updates if dataset == "mnist" else max(bench.updates // 2, 1)
-            rows = thesis.measure(dataset, bench.width, count, bench.repeats)
-            yield "thesis", rows, tables.thesis(rows)
+        counts: dict[thesis.Name, int] = {
+            "mnist": 8 * bench.updates,
+            "cifar10": bench.updates // 2 or 1,
+        }
+        rows = [thesis.measure(name, bench.width, n, bench.repeats) for name, n in counts.items()]
+        yield "thesis", rows, tables.thesis(rows)
     if "host" in bench.sections:
         cases = itertools.product(host.MODELS, [one for one in bench.workers if _fits(one, "pmap")])
         rows = [host.measure(name, number, bench.repeats) for name, number in cases]

@@ -9,7 +9,6 @@ from experiments.bench.deep import Update
 from experiments.bench.exchanges import Exchange
 from experiments.bench.host import Row as HostRow
 from experiments.bench.limits import Rates
-from experiments.bench.peers import NUM_WORKERS, Speed
 from experiments.bench.steps import Step
 from experiments.bench.thesis import Row
 from experiments.bench.tpu import Compiled
@@ -82,20 +81,6 @@ def scaling(rows: Sequence[loop.Scaling]) -> Grid:
     return Grid(f"Scaling, {rows[0].protocol}", header, tuple(lines))
 
 
-def peers(rows: Sequence[Speed], note: str) -> Grid:
-    """Steps a second, and their ratios to those of each PyTorch library."""
-    lines = [
-        (
-            f"{row.program}: {row.protocol}",
-            f"{row.steps_per_second:.1f}",
-            *(f"{speedup:.2f}" for speedup in row.speedups.values()),
-        )
-        for row in rows
-    ]
-    header = ("program", "steps/s", *(f"x {library}" for library in rows[0].speedups))
-    return Grid(f"Peers, W = {NUM_WORKERS}, {rows[0].backend}", header, tuple(lines), note)
-
-
 def compile_times(rows: Sequence[compiling.Compiled]) -> Grid:
     """Programs that were compiled but not run."""
     lines = [
@@ -126,23 +111,18 @@ def commands(rows: Sequence[Command]) -> Grid:
 
 
 def thesis(rows: Sequence[Row]) -> Grid:
-    """A row of the thesis, beside PyTorch."""
+    """The thesis's row of each dataset."""
     lines = [
         (
-            row.program,
+            row.dataset,
             f"{row.step * 1e3:,.1f}",
-            "" if row.over_pytorch is None else f"{row.over_pytorch:.2f}",
             f"{row.first_start:.1f}",
             "" if row.start is None else f"{row.start:.1f}",
         )
         for row in rows
     ]
-    return Grid(
-        f"EG-4-0.031, {rows[0].dataset}",
-        ("program", "step ms", "x PyTorch", "first start s", "later start s"),
-        tuple(lines),
-        "The start is all but the steps." if rows[1:] else "Not installed: PyTorch (extra peers)",
-    )
+    header = "dataset", "step ms", "first start s", "later start s"
+    return Grid("EG-4-0.031", header, tuple(lines), "The start is all but the steps.")
 
 
 def host(rows: Sequence[HostRow]) -> Grid:

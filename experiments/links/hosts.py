@@ -1,14 +1,15 @@
 """Runs one command on each of several hosts behind slow links, and measures them from outside."""
 
+import json
 import os
 import secrets
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from experiments.links.namespaces import DEVICE, ROOT, address, inside, network
 from gossip_jax.cluster import launcher
@@ -16,8 +17,7 @@ from gossip_jax.cluster import launcher
 COORDINATOR = f"{address(0)}:29400"
 """A free port of host 0: no other process is in its namespace."""
 
-BYTES_SENT = Path(f"/sys/class/net/{DEVICE}/statistics/tx_bytes")
-"""The kernel's counter, as seen on a host."""
+_POLL_INTERVAL = 0.02  # seconds
 
 
 class Outcome(NamedTuple):
@@ -41,6 +41,7 @@ def run(
     round_trip_ms: float = 0,
     disks: Sequence[Path] = (),
     longest: float = 0,
+    until: Callable[[Sequence[str]], bool] = lambda hosts: False,
     straggler: float = 1.0,
 ) -> Outcome:
     """Runs the commands on CPUs, and shows their output.
@@ -51,6 +52,7 @@ def run(
       round_trip_ms: between any two hosts.
       disks: each host's working folder and home. Default: those of this process.
       longest: the seconds after which the commands are killed; 0 for no limit.
+      until: called often, with the hosts' namespaces. The commands are killed once it returns true.
       straggler: the slowdown factor of the last host.
 
     Raises:
@@ -67,24 +69,43 @@ def run(
     if disks:
         commands = [[*_on(disk), *command] for disk, command in zip(disks, commands, strict=True)]
     with network(len(commands), rate, round_trip_ms) as hosts:
-        handler, began, is_cut_off = signal.signal(signal.SIGALRM, _cut_off), time.perf_counter(), False
-        signal.setitimer(signal.ITIMER_REAL, longest)
+        began, is_cut_off = time.perf_counter(), False
+
+        def poll(number: int, frame: FrameType | None) -> None:
+            if 0 < longest < time.perf_counter() - began or until(hosts):
+                raise _CutOff
+            signal.setitimer(signal.ITIMER_REAL, _POLL_INTERVAL)
+
+        handler = signal.signal(signal.SIGALRM, poll)
+        signal.setitimer(signal.ITIMER_REAL, _POLL_INTERVAL)
         try:
             if code := launcher.run([*map(inside, hosts, commands)], environment, straggler):
                 raise SystemExit(code)
-        except TimeoutError:
+        except _CutOff:
             is_cut_off = True
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, handler)
-        seconds = time.perf_counter() - began
-        sent = [int(subprocess.check_output(inside(host, ["cat", str(BYTES_SENT)]))) for host in hosts]
-        return Outcome(seconds, sent, is_cut_off)
+        return Outcome(time.perf_counter() - began, [counters(one)[0] for one in hosts], is_cut_off)
+
+
+def counters(host: str) -> tuple[int, int]:
+    """Returns the bytes that a host has sent, as the kernel counts them for its device and its queue.
+
+    The kernel hands its devices packets of up to 64 KiB, with one header each; the queue counts them as
+    the packets that they become on a cable, with all their headers. An unlimited link has no queue.
+    """
+
+    def show(program: str, kind: str) -> Any:
+        command = [program, "-n", host, "-s", "-json", kind, "show", "dev", DEVICE]
+        return json.loads(subprocess.check_output(command))[0]
+
+    return show("ip", "link")["stats64"]["tx"]["bytes"], show("tc", "qdisc").get("bytes", 0)
+
+
+class _CutOff(Exception):
+    """The commands have run for long enough."""
 
 
 def _on(disk: Path) -> list[str]:
     return ["env", "--chdir", str(disk), "--unset", "XDG_CACHE_HOME", f"HOME={disk.absolute()}"]
-
-
-def _cut_off(number: int, frame: FrameType | None) -> None:
-    raise TimeoutError

@@ -27,7 +27,7 @@ class LinkRecord:
     updates: int  # the measured steps
     seconds: float  # that those took, without validation
     exchanges: int
-    bytes_counted: list[float]  # by worker: from the rounds
+    bytes_counted: list[float]  # from the rounds: by worker, or only their mean
     bytes_sent: list[float]  # by worker: by the kernel's counter of its interface
     bytes_framed: list[float] | None  # by worker: as a limited link counts, with every packet's headers
     samples: list[list[float]]  # since the start: steps, seconds, mean validation accuracy

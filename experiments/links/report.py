@@ -109,8 +109,8 @@ def measured(records: Sequence[LinkRecord], title: str) -> Grid:
         ),
         tuple(lines),
         "Steps, exchanges and MB are those of the measured part of a run. Sent and framed: the excess "
-        "over the counted bytes. The accuracy is the mean over workers, on up to 1,000 validation "
-        f"images; n = 1. {_EXTRAPOLATED} extrapolated.",
+        "over the counted bytes. The accuracy is the mean over workers, on the validation images "
+        f"(before 0.9.0, on up to 1,000); n = 1. {_EXTRAPOLATED} extrapolated.",
     )
 
 

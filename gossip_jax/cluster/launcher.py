@@ -63,6 +63,8 @@ def run(
         for number, command in enumerate(commands):
             children.append(_Child(command, environment, str(number)))
             on_exit.callback(children[-1].kill)
+        for child in children:  # all at once, so that none reports the loss of another
+            on_exit.callback(child.process.kill)
         with _slowed(children[-1].process.pid, straggler):
             failed = _wait_for_failure(children, received)
         if failed is None:

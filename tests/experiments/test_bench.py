@@ -8,7 +8,7 @@ import pytest
 import tyro
 
 from experiments.bench import __main__ as bench
-from experiments.bench import arrays, finetuning, host, limits, torch_group
+from experiments.bench import arrays, finetuning, host, limits, processes
 from tests.support import tiny_llama
 
 TINY = ["--width", "8", "--updates", "2", "--repeats", "1", "--backends", "vmap"]
@@ -89,33 +89,13 @@ def test_compile_reports_the_baseline_and_elastic_gossip(measured):
     assert [row["program"] for row in found["compile"]] == ["floor", "elastic_gossip"]
 
 
-@pytest.mark.slow
-def test_peers_measures_gossip_jax_and_names_the_missing_libraries(measured, monkeypatch):
-    monkeypatch.setattr(torch_group, "installed", list)
-    found, out = measured("--sections", "peers", "--peer-updates", 2)
-    assert len({(row["program"], row["protocol"]) for row in found["peers"]}) == 4
-    assert all(row["steps_per_second"] > 0 and not row["speedups"] for row in found["peers"])
-    assert "PyTorch DDP and decent-dp" in " ".join(out.split())
-    assert "'.[peers]'" in out
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not torch_group.installed(), reason="needs the extra peers")
-def test_the_pytorch_workers_learn():
-    libraries = torch_group.installed()
-    with torch_group.started(libraries, 2, 64, 300) as train:
-        for library in libraries:
-            assert max(train(library)) < math.log(10) - 0.3  # below the loss of guessing
-
-
-def test_a_failed_pytorch_worker_is_reported_with_its_cause(monkeypatch, tmp_path):
-    (tmp_path / "torch.py").write_text("raise ImportError('a broken installation')")
-    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+def test_a_failed_worker_is_reported_with_its_cause(tmp_path):
+    (tmp_path / "broken.py").write_text("raise ImportError('a broken installation')")
     with (
-        torch_group.started(["PyTorch DDP"], 2, 8, 1) as train,
+        processes.started("a worker", ["broken"], {"PYTHONPATH": str(tmp_path)}) as worker,
         pytest.raises(OSError, match="a broken installation"),
     ):
-        train("PyTorch DDP")
+        processes.ask([worker])
 
 
 @pytest.mark.slow

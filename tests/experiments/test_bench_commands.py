@@ -25,12 +25,10 @@ def test_the_benchmark_reports_the_overhead_of_a_command_over_training(monkeypat
 
 
 @pytest.mark.slow
-def test_a_row_of_the_thesis_is_timed_beside_pytorch():
-    pytest.importorskip("torch", reason="needs torch")
-    ours, *theirs = rows = thesis.measure("mnist", width=8, steps=24, repeats=1)
-    assert ours.over_pytorch == pytest.approx(ours.step / min(one.step for one in theirs))
-    assert [row.first_start > row.step > 0 for row in rows] == [True] * 3
-    assert "PyTorch, processes" in str(tables.thesis(rows))
+def test_a_row_of_the_thesis_is_timed():
+    row = thesis.measure("mnist", width=8, steps=4, repeats=1)
+    assert row.first_start > row.step > 0
+    assert "mnist" in str(tables.thesis([row]))
 
 
 @pytest.mark.slow

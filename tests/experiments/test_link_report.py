@@ -3,7 +3,6 @@
 import dataclasses
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import jax
@@ -14,7 +13,6 @@ import gossip_jax as gj
 from experiments import network, report, tables
 from experiments.links import records as link_records
 from experiments.links import report as link_report
-from experiments.links import worker
 from experiments.links.records import LinkRecord
 from experiments.thesis.hypotheses import HYPOTHESES, findings
 from experiments.thesis.requirements import Evidence, Verdict
@@ -23,7 +21,8 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
-from gossip_jax.schedules.traffic import Traffic
+from gossip_jax.runner.trainer.results import EpochMetrics
+from tests.experiments.test_namespaces import needs_namespaces
 from tests.support.fabricated import write_choices, write_run
 
 
@@ -326,39 +325,32 @@ def test_protocols_take_turns_over_the_seeds(tmp_path):
     assert found == [(seed, protocol) for seed in range(3) for protocol in protocols]
 
 
-def test_a_measurement_uses_the_slowest_worker_and_skips_the_first_part(monkeypatch):
-    """The first part includes connection setup. Here, the second worker takes twice as long."""
-    counted = [[0, 0], [100, 110], [100, 110], [250, 270], [250, 270], [450, 480], [450, 480]]
-    of_all = SimpleNamespace(all_gather=lambda own, name: [own, [2 * one for one in own]])
-    monkeypatch.setattr(worker, "_counters", map(np.array, counted).__next__)
-    scores = SimpleNamespace(scores=lambda *_: {"accuracy": np.array([0.5, 0.9])})
-    monkeypatch.setattr(worker, "evaluation", scores)
-    monkeypatch.setattr(worker, "link_records", SimpleNamespace(settings=lambda *_: {}))
-    monkeypatch.setattr(worker, "describe_environment", lambda _: {})
-    job = worker.Job(
-        runs={},
-        rate="100mbit",
-        workers=2,
-        accuracy=0.6,
-        straggler=1,
-        seconds=10.0,
-        longest=99.0,
-        is_race=False,
-        data_dir=None,
+def test_a_record_leaves_out_the_first_interval_and_the_bytes_of_validation():
+    epochs = [
+        EpochMetrics(
+            i, 5 * i, 0.0, {"validation_accuracy_mean": i / 4}, 0.0, i, 90.0 * i, 3.0 * i, 7.0 * i
+        )
+        for i in (1, 2, 3)
+    ]
+    counted = [np.array([[100, 110], [200, 220]]) * i for i in (1, 2, 3)]
+    found = network._record({"rate": "100mbit", "accuracy": 0.4}, epochs, counted, {})
+    assert (found.updates, found.seconds, found.exchanges, found.reached) == (10, 6.0, 2, [10, 6.0])
+    assert (found.bytes_counted, found.bytes_sent, found.bytes_framed) == (
+        [180],
+        [186, 386],
+        [206, 426],
     )
-    program = SimpleNamespace(placement=None)
-    setup: Any = SimpleNamespace(updates_per_epoch=5, validation=None, program=program, group=of_all)
-    measure = worker._Measure(job, Config(), setup)
-    ends = []
-    for epoch in (1, 2, 3):
-        sent = Traffic(epoch, np.full(2, 90.0 * epoch))
-        progress: Any = SimpleNamespace(epoch=epoch, seconds=3.0 * epoch, state=None, traffic=sent)
-        ends.append(measure(progress))
-    assert ends == [False, False, True], "after ten seconds without the first part"
-    found = measure.record()
-    assert (found.updates, found.seconds, found.exchanges) == (10, 12.0, 2)
-    assert found.reached == [5, 6.0]
-    assert (found.bytes_counted, found.bytes_sent) == ([180, 180], [350, 700])
+
+
+@pytest.mark.slow
+@needs_namespaces
+def test_the_kernel_counts_the_bytes_of_the_command_that_is_measured(monkeypatch, tmp_path):
+    flags = "--rate 10mbit --protocols all_reduce --workers 2 --dataset digits --width 64 --seconds 2"
+    monkeypatch.setattr(sys, "argv", ["network", *flags.split(), "--out", str(tmp_path)])
+    network.main()
+    (found,) = link_records.read_all(tmp_path)
+    assert found.seconds >= 2
+    assert np.mean(found.bytes_sent) == pytest.approx(np.mean(found.bytes_counted), rel=0.3)
 
 
 def test_a_finished_measurement_is_not_repeated(monkeypatch, tmp_path, capsys):

@@ -1,1 +1,0 @@
-"""What a second machine gains, on two hosts with a core each."""
