@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import os
 import secrets
+import signal
 import subprocess
 import sys
 import tempfile
@@ -79,6 +80,12 @@ class Cluster:
                 if title.encode() in Path("/proc", pid, "cmdline").read_bytes():
                     found.append(int(pid))
         return found
+
+    def kill_ray(self, but: int) -> None:
+        """Kills all processes on the head node's host, except one."""
+        for pid in {*self.pids("")} - {but}:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     def unroutable_packets(self) -> int:
         """Counts the attempts of all hosts to reach an address outside the cluster."""

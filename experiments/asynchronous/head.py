@@ -1,8 +1,5 @@
 """Loses the Ray head node during `gossip-jax train --ray`, and resumes the run on a new cluster."""
 
-import contextlib
-import os
-import signal
 import tempfile
 import time
 from collections.abc import Iterator
@@ -24,9 +21,7 @@ def lose_and_resume() -> Iterator[dict[str, Any]]:
             command = cluster.start(*_TRAIN, *_SETTINGS, "--out", out, stdout=file, stderr=file)
             while not (out / "checkpoints" / "1").exists() and command.poll() is None:
                 time.sleep(0.1)
-            for pid in set(cluster.pids("")) - {command.pid}:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            cluster.kill_ray(but=command.pid)
             killed = time.monotonic()
             code = command.wait(600)
             seconds = time.monotonic() - killed

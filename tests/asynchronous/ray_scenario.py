@@ -102,10 +102,10 @@ def main():
     ray.get(there.start.remote(0, 120))
     os.kill(pid, signal.SIGSTOP)
     since = len(here.events)
-    here.start(1, timeout=3)
+    here.start(1, timeout=2)
     wait_for(lambda: here.count("failure", since))
     steps = here.peer.stats.steps
-    wait_for(lambda: here.peer.stats.steps > steps + 200)  # longer than the timeout
+    wait_for(lambda: here.peer.stats.steps > steps + 130)  # longer than the timeout
     assert here.count("failure", since) == 1
     os.kill(pid, signal.SIGCONT)
     wait_for(lambda: here.count("apply", since))

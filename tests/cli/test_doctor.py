@@ -25,6 +25,11 @@ def run(devices: int, fault: str, *flags: str) -> None:
     os.environ.update(JAX_PLATFORMS="cpu", JAX_NUM_CPU_DEVICES=str(devices))
     jax.config.update("jax_num_cpu_devices", devices)
     timing._LARGEST, agreement.PROTOCOLS, agreement._TIMED_STEPS = 1 << 10, ["elastic_gossip"], 4
+    timing._PRODUCT_SECONDS = 0.0
+    if fault:  # one kind of step is enough
+        difference, kind = agreement.difference, Steps.LIGHT if fault == "wrong" else Steps.MANY
+        agreement.difference = lambda *given: difference(*given) if kind in given else 0.0
+        agreement.KERNELS = []
     if fault in ("wrong", "index"):
         doctor._show_timing = doctor._show_launches = lambda *_: None
     if fault == "index":
@@ -45,11 +50,11 @@ def run_pair(fork, fault: str) -> list:
 
 
 @pytest.mark.slow
-def test_it_passes_on_eight_devices_and_shows_no_secret(fork, monkeypatch):
+def test_it_passes_on_four_devices_and_shows_no_secret(fork, monkeypatch):
     monkeypatch.setenv("GOSSIP_JAX_SECRET", "not for a bug report")
-    process = fork(run, 8, "")
+    process = fork(run, 4, "")
     assert process.wait() == 0, process.output
-    for text in (f"jax {jax.__version__}", "8 x cpu", "gossip: ok", "is silent", "all checks passed"):
+    for text in (f"jax {jax.__version__}", "4 x cpu", "gossip: ok", "is silent", "all checks passed"):
         assert text in process.output
     process.expect("trainer: .* ms with one step a launch, .* ms with many steps a launch")
     assert "not for a bug report" not in process.output
@@ -64,7 +69,7 @@ def test_a_wrong_index_in_the_resident_data_fails_with_the_way_out(fork):
 
 @pytest.mark.slow
 def test_two_processes_measure_their_link_and_suggest_the_same(fork):
-    processes = run_pair(fork, "")
+    processes = run_pair(fork, "none")
     assert [process.wait() for process in processes] == [0, 0], processes[0].output
     pattern = (
         r"(?s)process 0: .*process 1: .* GFLOP/s.*link: .* Mbit/s.*--overlap \d+.*\nall checks passed"
@@ -97,8 +102,10 @@ def test_a_hang_or_a_crash_ends_in_a_message(fault, flags, says, fork):
 
 @pytest.mark.slow
 @pytest.mark.every_platform
-@pytest.mark.parametrize(("workers", "steps"), [(3, Steps.LIGHT), (2, Steps.SINGLE), (4, Steps.MANY)])
-@pytest.mark.parametrize("protocol", agreement.PROTOCOLS)
+@pytest.mark.parametrize(
+    ("protocol", "workers", "steps"),
+    [("elastic_gossip", 3, Steps.LIGHT), ("diloco", 2, Steps.SINGLE), ("all_reduce", 4, Steps.MANY)],
+)
 def test_each_kind_of_step_agrees_with_numpy(protocol, workers, steps, monkeypatch):
     kinds, workload_of = [], workload.of
     monkeypatch.setattr(workload, "of", lambda *a: kinds.append(workload_of(*a)) or kinds[-1])

@@ -8,7 +8,6 @@ import runpy
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -42,6 +41,10 @@ from tools.repeat_faults import distance_from_isolated
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 
+def sockets() -> int:
+    return sum(file.is_socket() for file in Path("/proc/self/fd").iterdir())
+
+
 def script(faults: dict[str, Any], arguments: list[str]) -> None:
     """Runs `gossip-jax train` with faults.
 
@@ -50,7 +53,7 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
       "kill_at_save": an epoch whose snapshot the process takes before it is killed.
       "in_snapshot": an epoch, a file, and "kill" or "crash": that happens in the middle of the epoch's
         snapshot, once the file exists. With None in their place, the trainer only waits there.
-      "sleep": an epoch in which the trainer is 35 s late.
+      "connections": the trainer prints its number of sockets before and after each epoch.
       "signal": an epoch, and a signal that the process gets in it.
       "pause": an epoch, and a file that the trainer waits for before it.
       "connected": a file that is created once the coordinator has admitted the process.
@@ -80,8 +83,10 @@ def script(faults: dict[str, Any], arguments: list[str]) -> None:
                 number == faults.get("crash") and not group.has_restarted
             ):
                 os.kill(os.getpid(), signal.SIGKILL)
-            time.sleep(35 if number == faults.get("sleep") else 0)
+            before = sockets()
             yield
+        if "connections" in faults:
+            print(f"sockets: {before} before, {sockets()} after")
 
     def handle_and_tell(supervisor: Supervisor, message: Any) -> None:
         faults["connected"].touch()
@@ -231,18 +236,9 @@ def test_different_settings_of_jax_are_named_in_all_processes(fork, tmp_path):
     assert not processes.out.exists()
 
 
-def test_a_crashed_trainer_loses_nothing_even_if_jax_numbers_the_processes_differently(
-    assert_as_in_one_process, fork, tmp_path
-):
-    processes = Run(fork, TWO, tmp_path / "two", {"reversed": 1}, {"reversed": 1, "crash": 3})
-    processes.finish(0, 0)
-    processes[0].expect("(?s)was killed by SIGKILL; all 2 processes continue.*resumed at epoch 2")
-    assert_as_in_one_process(processes.out, TWO)
-    assert RunDirectory(processes.out).checkpoints.parts(4) == ["mean", "worker-0", "worker-1"]
-
-
 def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fork, tmp_path):
-    faults = {"reversed": 1, "kill": 3}, {"reversed": 1}, {"reversed": 1}
+    """Gloo gives a group only 30 s to connect, so no exchange may need a new connection."""
+    faults = {"reversed": 1, "kill": 3}, {"reversed": 1, "connections": 1}, {"reversed": 1}
     processes = Run(fork, f"{THREE} --p 0.2", tmp_path / "three", *faults)
     processes.finish(KILLED, 0, 0)
     processes[1].expect(rf"PID {processes[0].pid}\) is lost: .*2 of 3 processes continue")
@@ -250,6 +246,8 @@ def test_the_loss_of_process_0_isolates_its_own_worker_however_jax_numbers_it(fo
     assert list(processes.record["provenance"][-1]["lost"]) == ["0"]
     assert processes.record["result"]["worker_accuracy"].index(None) == 0
     assert distance_from_isolated(processes.out) < 1e-6
+    counts = re.findall(r"sockets: (\d+) before, (\d+) after", processes[1].output)
+    assert [int(after) <= int(before) for before, after in counts] == [True] * 5
 
 
 @pytest.mark.parametrize("fault", ["kill", "crash"])
@@ -303,38 +301,25 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
     ("flags", "devices"),
     [("--workers 2 --protocol diloco --shares 3 1", 1), ("--workers 4 --peers pairing --p 1", 2)],
 )
-def test_a_crash_with_a_correction_pending_loses_nothing(
+def test_a_crash_with_a_correction_pending_loses_nothing_however_jax_numbers_the_processes(
     flags, devices, assert_as_in_one_process, fork, tmp_path
 ):
     """Epoch 2 ends at step 18, between the exchange of step 16 and its arrival."""
     flags += " --width 8 --epochs 3 --period 8 --overlap 4"
-    same = {"jax": {"jax_num_cpu_devices": devices}}
+    same = {"jax": {"jax_num_cpu_devices": devices}, "reversed": 1}
     processes = Run(fork, flags, tmp_path / "two", same, same | {"crash": 3})
     processes.finish(0, 0)
-    processes[0].expect("resumed at epoch 2")
+    processes[0].expect("(?s)was killed by SIGKILL; all 2 processes continue.*resumed at epoch 2")
     assert_as_in_one_process(processes.out, flags)
-
-
-def test_the_slower_process_takes_every_step_once_the_faster_is_lost(fork, tmp_path):
-    flags = "--workers 2 --width 8 --epochs 3 --protocol local_sgd --period 8 --overlap 4 --shares 1 3"
-    processes = Run(fork, flags, tmp_path / "two", {}, {"kill": 3})
-    processes.finish(0, KILLED)
-    assert processes.record["provenance"][-1]["shares"] == [[0, [1, 3]], [18, [1, 1]]]
+    workers = [f"worker-{worker}" for worker in range(2 * devices)]
+    assert RunDirectory(processes.out).checkpoints.parts(3) == ["mean", *workers]
 
 
 def test_a_run_can_start_without_a_process_that_joins_later(fork, tmp_path):
     connected, out = tmp_path / "connected", tmp_path / "two"
     arguments = [*TWO.split(), "--out", str(out), "--coordinator", f"localhost:{free_port()}"]
-    arguments += [
-        "--num-processes",
-        "2",
-        "--min-processes",
-        "1",
-        "--peer-timeout",
-        "15",
-        "--process-id",
-    ]
-    first = fork(script, {"pause": (3, connected)}, [*arguments, "0"])
+    arguments += ["--num-processes", "2", "--peer-timeout", str(PATIENCE), "--process-id"]
+    first = fork(script, {"pause": (3, connected)}, [*arguments, "0", "--without", "1"])
     first.expect("(?s)starting with 1 of 2 processes.*paused")
     second = fork(script, {"connected": connected}, [*arguments, "1"])
     assert (first.wait(), second.wait()) == (0, 0), first.output
@@ -378,15 +363,6 @@ def test_a_diverged_worker_is_found_without_a_shared_file_system(fork, tmp_path)
     assert max(RunDirectory(tmp_path / "a" / "run").checkpoints.epochs()) == int(step) - 1
 
 
-def test_a_process_may_pause_for_longer_than_gloo_waits_for_a_connection(fork, tmp_path):
-    """Gloo gives a group 30 s to connect. Here the first exchange comes while one process is late."""
-    flags = "--workers 3 --batch-size 96 --width 8 --epochs 2 --p 0.9 --period 15"
-    processes = Run(fork, flags, tmp_path / "three", {}, {}, {"sleep": 2})
-    processes.finish(0, 0, 0)
-    assert len(processes.record["provenance"]) == 1
-    assert processes.record["result"]["exchanges"] > 0
-
-
 TASK = """
 import jax, jax.numpy as jnp, numpy as np
 from gossip_jax.runner import Dataset, Task
@@ -411,10 +387,13 @@ task = Task(
 def test_a_users_task_survives_a_lost_process_and_its_export_gives_its_test_score(
     fork, called, tmp_path
 ):
+    """Once the faster process is lost, the slower one takes every step."""
     (source := tmp_path / "mine.py").write_text(TASK)
-    flags = f"--task {source}:task --workers 4 --batch-size 32 --epochs 4 --p 0.2 --learning-rate 0.01"
+    flags = f"--task {source}:task --workers 4 --batch-size 32 --epochs 3 --learning-rate 0.01"
+    flags += " --protocol local_sgd --period 8 --overlap 4 --shares 3 3 1 1"
     processes = Run(fork, flags, tmp_path / "run", {"kill": 3}, {})
     processes.finish(KILLED, 0)
+    assert processes.record["provenance"][-1]["shares"] == [[0, [3, 3, 1, 1]], [28, [1, 1, 1, 1]]]
     code, _, message = called(export.main, processes.out, "--out", tmp_path / "model.safetensors")
     assert code == 0, message
     model, data = (

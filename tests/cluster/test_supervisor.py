@@ -22,7 +22,7 @@ from gossip_jax.runner.util.snapshots import BARRIER
 from tests.support.commands import PATIENCE, wait_for
 from tests.support.forked import Forked
 
-SHORT = 6  # seconds, for the tests in which a heartbeat timeout must expire
+SHORT = 3  # seconds, for the tests in which a heartbeat timeout must expire
 EPOCHS = 10
 
 
@@ -158,7 +158,7 @@ def test_the_others_continue_without_a_killed_process(victim, fork):
 @pytest.mark.slow
 def test_a_suspended_process_is_lost_and_its_trainer_exits(fork):
     """That trainer may hold the run's lock."""
-    run = Run(fork, *["until 1"] * 2, peer_timeout=SHORT, join_timeout=SHORT)
+    run = Run(fork, *["until 1"] * 2, peer_timeout=SHORT, join_timeout=2 * SHORT)
     (trainer,) = run[1].children
     run[1].signal(signal.SIGSTOP)
     assert run[0].wait() == 0

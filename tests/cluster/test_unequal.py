@@ -60,7 +60,7 @@ def test_wrong_workers_per_process_are_refused(counts, train_cli):
 
 def count_devices(port, quorum):
     hardware.probe = lambda: hardware.Hardware("cpu", 2)
-    timeouts = {"peer_timeout": 5, "join_timeout": 6}
+    timeouts = {"peer_timeout": 2, "join_timeout": 3}
     print(division.by_devices(ProcessOptions(f"localhost:{port}", 2, 0, quorum, **timeouts), 1))
 
 
