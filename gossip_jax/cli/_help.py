@@ -1,60 +1,102 @@
-"""Lays out `-h` and `--help`.
+"""`-h` and `--help`: describes the flags that tyro makes of a dataclass, and has argparse show them.
 
-tyro's own help keeps the line breaks of docstrings, adds a default to a text that states one, and
-puts groups side by side on a wide terminal.
+tyro's own help keeps the line breaks of docstrings, adds "(default: None)" to a text that states the
+default, and puts groups side by side on a wide terminal. It has no public way to list its flags.
 """
 
+import argparse
+import ast
+import dataclasses
+import inspect
+import itertools
 import re
-import shutil
+import textwrap
 from collections.abc import Iterator
+from types import NoneType, UnionType
+from typing import Annotated, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
 
-from gossip_jax.cli._flags import Flag, Group, groups_of
-from gossip_jax.cli._overviews import OVERVIEWS
+import tyro
+
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.util.cli import make_console
+from gossip_jax.runner.util.spelling import flag
 
-_TEXT_COLUMN = 26
-_MIN_WIDTH = 50
-_MARGIN = 2  # for the backslash that continues an example
-_WORDS = re.compile(r"(?<= )(?<!Default: )|(?<=,)(?=\S{15})")  # and the items of a long list
-_CHOICES = re.compile(r"(?<=,)(?! )")
-_FLAGS = re.compile(r"(?<= )(?=--)")
-_HELP = Flag("help", "-h, --help", "", "Show this help.")
-_TWO_HELPS = _HELP._replace(text="Show the common flags (-h), or all of them (--help).")
+_STATES_DEFAULT = re.compile(r"\bDefault\b|\(default: ")
+
+_EXAMPLES = {
+    "train": """examples:
+  # Elastic Gossip on handwritten digits
+  gossip-jax train --workers 4 --p 0.125 --out runs/first
+  # DiLoCo on a text
+  gossip-jax train --dataset text --protocol diloco --period 20 --steps 200
+  # Your own Task, such as this one
+  gossip-jax train --task examples/own_task.py:regression --workers auto
+  # Train a run for longer
+  gossip-jax train --resume runs/first --epochs 40""",
+    "finetune": """examples:
+  # See how the data is read
+  gossip-jax finetune HuggingFaceTB/SmolLM2-135M --text-file book.txt --dry-run
+  # Train LoRA adapters on chats, with a worker on each device
+  gossip-jax finetune HuggingFaceTB/SmolLM2-135M-Instruct --epochs 3 \\
+      --text-file chats.jsonl --workers auto --protocol all_reduce
+  # Continue after an interrupt
+  gossip-jax finetune --resume runs/chat""",
+}
+_OF_BOTH = "protocol workers epochs steps batch_size learning_rate out resume"
+_COMMON = {
+    "train": f"dataset download task p period {_OF_BOTH}",
+    "finetune": f"model text_file dry_run lora_rank context {_OF_BOTH} export",
+}
+"""What `-h` shows of the commands that have too many flags for one screen."""
+
+
+class Flag(NamedTuple):
+    """A flag or a positional argument."""
+
+    name: str  # such as "batch_size"
+    spelling: str  # such as "--seed" or "--cache, --no-cache"; empty if it is positional
+    takes: str  # such as "INT"; empty for a switch
+    text: str  # one paragraph, which states the default once
+
+
+class Group(NamedTuple):
+    """The flags of one dataclass."""
+
+    title: str
+    text: str
+    flags: list[Flag]
 
 
 def show(command: str, options: type, is_short: bool) -> None:
     """Prints the help of a command whose flags are the fields of the dataclass `options`."""
     own, *groups = groups_of(options)
-    program, overview = f"gossip-jax {command}", OVERVIEWS.get(command)
-    positional = [one.takes for one in own.flags if not one.spelling]
-    sections = [[" ".join(["usage:", program, *positional, "[OPTIONS]"])]]
-    sections += [_wrapped(paragraph) for paragraph in own.text.split("\n\n")]
-    if overview:
-        sections.append(["examples:", *_examples(program, overview.examples)])
-    if overview and is_short:
-        flags = {one.name: one for group in (own, *groups) for one in group.flags}
-        common = [_brief(flags[name]) for name in overview.common.split()]
-        sections.append(_section(Group("common options", "", common)))
-        sections.append(_wrapped(f"{program} --help lists all flags and explains the protocols."))
-    else:
-        sections.append(_section(Group(own.title, "", [*own.flags, _TWO_HELPS if overview else _HELP])))
-        for group in groups:
-            sections.append(_section(group))
-            if any(one.name == "protocol" for one in group.flags):
-                lines = (line for one in SPECS.values() for line in _entry(one.name, one.summary))
-                sections.append(["protocols:", *lines])
+    program, end = f"gossip-jax {command}", None
+    flags = {one.name: one for group in (own, *groups) for one in group.flags}
+    own.flags.append(Flag("help", "-h, --help", "", "Show this help."))
+    groups = [own._replace(text=""), *groups]
+    if is_short and command in _COMMON:
+        groups = [Group("common options", "", [_brief(flags[one]) for one in _COMMON[command].split()])]
+        end = f"{program} --help lists all flags and explains the protocols."
+    elif "protocol" in flags:
+        end = "protocols:" + "".join(f"\n  {one.name:<24}{one.summary}" for one in SPECS.values())
+    paragraphs = [*map(textwrap.fill, own.text.split("\n\n")), _EXAMPLES.get(command, "")]
+    parser = argparse.ArgumentParser(
+        usage=" ".join([program, *(one.takes for one in own.flags if not one.spelling), "[OPTIONS]"]),
+        description="\n\n".join(paragraphs),
+        epilog=end,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        add_help=False,
+    )
+    for group in groups:
+        section = parser.add_argument_group(group.title, textwrap.fill(group.text) or None)
+        for one in group.flags:
+            names, text = (one.spelling or one.name).split(", "), one.text.replace("%", "%%")
+            if one.takes:
+                section.add_argument(*names, metavar=one.takes, help=text)
+            else:
+                section.add_argument(*names, action="store_true", help=text)
     make_console()  # which escapes α where the encoding lacks it
-    print("\n\n".join(map("\n".join, sections)), flush=True)
-
-
-def _examples(program: str, examples: dict[str, str]) -> Iterator[str]:
-    """Yields lines that can be pasted into a shell."""
-    for purpose, arguments in examples.items():
-        yield from _wrapped(purpose, "  # ", "  # ")
-        *lines, last = _wrapped(f"{program} {arguments}", "  ", " " * 6, _FLAGS)
-        yield from (line + " \\" for line in lines)
-        yield last
+    print(parser.format_help(), end="", flush=True)
 
 
 def _brief(flag: Flag) -> Flag:
@@ -64,30 +106,74 @@ def _brief(flag: Flag) -> Flag:
     return flag._replace(takes=flag.takes.removesuffix("|None"), text=text)
 
 
-def _section(group: Group) -> list[str]:
-    lines = _wrapped(f"{group.title}: {group.text}", later="  ")
-    for flag in group.flags:
-        lines += _entry(f"{flag.spelling} {flag.takes}".strip(), flag.text)
-    return lines
+def groups_of(options: type, title: str = "options") -> Iterator[Group]:
+    """Yields the flags of a dataclass, and then those of each dataclass within it."""
+    hints, docstrings = get_type_hints(options, include_extras=True), _docstrings(options)
+    flags, inner = list[Flag](), list[Group]()
+    for field in dataclasses.fields(options):
+        hint = hints[field.name]
+        kind, *marks = get_args(hint) if get_origin(hint) is Annotated else (hint,)
+        if tyro.conf.Suppress in marks:
+            continue
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+            inner += groups_of(kind, _marked(marks, "name") or field.name)
+        else:
+            flags.append(_flag(field, kind, marks, docstrings.get(field.name, "")))
+    flags.sort(key=lambda one: bool(one.spelling))  # positional arguments first
+    yield Group(title, inspect.getdoc(options) or "", flags)
+    yield from (group for group in inner if group.flags)
 
 
-def _entry(term: str, text: str) -> list[str]:
-    """Returns a term with its text beside it or, if the term is too long for that, below it."""
-    indent = " " * _TEXT_COLUMN
-    if len(beside := f"  {term}  ") <= _TEXT_COLUMN:
-        return _wrapped(text, beside.ljust(_TEXT_COLUMN), indent)
-    return _wrapped(term, "  ", " " * 6, _CHOICES) + _wrapped(text, indent, indent)
+def _flag(field: dataclasses.Field[object], kind: object, marks: list[object], docstring: str) -> Flag:
+    if tyro.conf.DisallowNone in marks:
+        (kind,) = (one for one in get_args(kind) if one is not NoneType)
+    text = " ".join((_marked(marks, "help") or docstring).split())
+    if (default := _shown(field.default)) and not _STATES_DEFAULT.search(text):
+        text += f" Default: {default}."
+    name = _marked(marks, "name") or field.name
+    if kind is bool:
+        return Flag(name, f"{flag(name)}, {flag('no_' + name)}", "", text)
+    spelling = "" if tyro.conf.Positional in marks else flag(name)
+    return Flag(name, spelling, _marked(marks, "metavar") or _placeholder(kind), text)
 
 
-def _wrapped(
-    text: str, first: str = "", later: str = "", breaks: re.Pattern[str] = _WORDS
-) -> list[str]:
-    """Fills lines, which begin with `first` and then `later`. They end only where `breaks` matches."""
-    width = max(shutil.get_terminal_size().columns - _MARGIN, _MIN_WIDTH)
-    start, *pieces = breaks.split(" ".join(text.split()))
-    lines = [first + start]
-    for piece in pieces:
-        if len(lines[-1] + piece.rstrip()) > width:
-            lines.append(later)
-        lines[-1] += piece
-    return [line.rstrip() for line in lines]
+def _marked(marks: list[object], attribute: str) -> str:
+    """Returns what a field's `tyro.conf.arg` or constructor says, if it has one."""
+    return next(filter(None, (getattr(mark, attribute, None) for mark in marks)), "")
+
+
+def _placeholder(kind: object) -> str:
+    origin, parts = get_origin(kind), get_args(kind)
+    if origin in (Union, UnionType):
+        return "|".join(map(_placeholder, parts))
+    if origin is tuple:
+        return f"[{_placeholder(parts[0])} ...]"
+    if origin is Literal:
+        words = ",".join(map(str, parts))
+        return f"{{{words}}}" if len(parts) > 1 else words
+    if kind is bool:
+        return "{True,False}"
+    return "None" if kind is NoneType else getattr(kind, "__name__", "value").upper()
+
+
+def _shown(default: object) -> str:
+    """Returns a default as it would be typed; nothing if the flag is off or unset by default."""
+    if default is None or default is False or default is dataclasses.MISSING:
+        return ""
+    if isinstance(default, tuple):
+        return " ".join(map(str, default))
+    return "on" if default is True else str(default).removesuffix(".0")
+
+
+def _docstrings(options: type) -> dict[str, str]:
+    """Returns the string below each field of a class and its bases."""
+    found = dict[str, str]()
+    for base in reversed(options.__mro__[:-1]):  # without object
+        (definition,) = ast.parse(inspect.getsource(base)).body
+        for pair in itertools.pairwise(ast.iter_child_nodes(definition)):
+            match pair:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(ast.Constant(str(text))):
+                    found[name] = text
+                case _:
+                    pass
+    return found
