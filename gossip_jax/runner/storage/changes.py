@@ -158,7 +158,7 @@ def _other_software(start: Start) -> str:
 
 
 def _has_other_data(starts: Sequence[Start], now: Identity, workers: set[int], any_order: bool) -> bool:
-    """Compares the checksums of `Dataset.about`, which all releases have stored."""
+    """Compares the checksums of `Dataset.about`."""
     count, before = now.config.training.workers, dict[str, str]()
     for start in starts:
         if "data" in start:

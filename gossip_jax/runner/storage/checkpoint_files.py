@@ -3,6 +3,8 @@
 `arrays.json` gives each array's dtype and shape, by name. `arrays.bin` holds their values in that
 order, row-major and without padding. Unlike safetensors, this can hold every dtype of JAX.
 
+The metrics of earlier epochs are in a folder that the checkpoints of a run share; see `MetricBlocks`.
+
 docs/architecture.md lists the formats. Every future one must keep `format.json`, so that this version
 can refuse it.
 """
@@ -11,9 +13,10 @@ import contextlib
 import hashlib
 import json
 import os
+import re
 import shutil
 import stat
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,20 +25,90 @@ import numpy as np
 import xxhash
 from rich.filesize import decimal
 
+from gossip_jax.runner.storage.migrations import checkpoints as earlier
 from gossip_jax.runner.util import packing, strict_json
-from gossip_jax.runner.util.files import checksum, files_below
+from gossip_jax.runner.util.files import checksum, copy_contents, files_below, sync, write_atomically
 
-FORMAT = 5
+FORMAT = 6
 """Increase it whenever a leaf or a note changes its name or meaning, and add a migration."""
 
 _FORMAT_FILE = "format.json"
-_CHECKSUMS_FILE, _EARLIER_CHECKSUMS_FILE = "xxh128.json", "sha256.json"
+_CHECKSUMS_FILE = "xxh128.json"
 _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE = "notes.json", "arrays.json", "arrays.bin"
 CONFIRMED = "confirmed"  # an empty file
 _FILES = (_FORMAT_FILE, _NOTES_FILE, _LAYOUT_FILE, _ARRAYS_FILE, CONFIRMED)
 _OF_THE_SYSTEM = (".DS_Store", "._", ".nfs")  # prefixes of files that macOS and NFS add
-_LAST_ORBAX_FORMAT, _LAST_SHA256_FORMAT = 3, 4
 _CHUNK = 2**19  # bytes that are written while their checksum has left them in the cache
+_BLOCK = 16  # validations
+_BLOCK_NAME = re.compile(r"[0-9a-f]{16}\.json")
+
+
+class MetricBlocks:
+    """The earlier metrics of a run's checkpoints, in files that are written once.
+
+    A file holds consecutive validations, and is named by its checksum. So several processes and several
+    histories can share the folder. A checkpoint's notes list its files, and hold the latest metrics.
+    """
+
+    def __init__(self, checkpoints: Path):
+        self.path = checkpoints / "metrics"
+        self._written: dict[int, tuple[str, list[Any]]] = {}  # name and entries, by the first's index
+
+    def without_earlier(self, notes: dict[str, Any]) -> tuple[dict[str, Any], Callable[[], None]]:
+        """Returns the notes to store, and a function that writes the files that they newly need."""
+        metrics, names, new = notes.get("metrics", []), list[str](), list[Any]()
+        for start in range(0, len(metrics) - _BLOCK, _BLOCK):  # the last entry may yet be replaced
+            (name, written), entries = (
+                self._written.get(start, ("", [])),
+                metrics[start : start + _BLOCK],
+            )
+            if written != entries:
+                text = strict_json.dumps(entries).encode()
+                name = _block_name(text)
+                new.append((start, name, entries, text))
+            names.append(name)
+
+        def write_new() -> None:
+            for start, name, entries, text in new:
+                write_atomically(self.path / name, text)
+                self._written[start] = name, entries
+            if new:
+                sync(self.path, is_deep=False)
+
+        shortened = {"metrics": metrics[len(names) * _BLOCK :], "metric_blocks": names} if names else {}
+        return notes | shortened, write_new
+
+    def with_earlier(self, notes: dict[str, Any]) -> dict[str, Any]:
+        """Inverts `without_earlier`. The note `gaps` names the files that are missing or damaged."""
+        if not (names := notes.pop("metric_blocks", None)):
+            return notes
+        metrics, gaps = list[Any](), list[str]()
+        for name in filter(_BLOCK_NAME.fullmatch, names):
+            text = (self.path / name).read_bytes() if (self.path / name).is_file() else b""
+            if _block_name(text) == name:
+                metrics += strict_json.loads(text)
+            else:  # no reason to give up the state
+                gaps.append(
+                    f"{self.path / name} is missing or damaged, so some earlier scores are lost"
+                )
+        return notes | {"metrics": metrics + notes["metrics"], "gaps": gaps}
+
+    def copy_to(self, checkpoints: Path) -> None:
+        """Copies the files for a checkpoint that moves there. Raises OSError."""
+        if self.path.is_dir() and not (copy := MetricBlocks(checkpoints).path).exists():
+            copy_contents(self.path, copy)
+
+    def delete(self) -> None:
+        """Deletes the files, and the folder unless it holds others."""
+        self._written.clear()
+        with contextlib.suppress(OSError):
+            for name in filter(_BLOCK_NAME.fullmatch, os.listdir(self.path)):
+                (self.path / name).unlink(missing_ok=True)
+            self.path.rmdir()
+
+
+def _block_name(text: bytes) -> str:
+    return f"{xxhash.xxh3_64_hexdigest(text)}.json"
 
 
 def write(path: Path, leaves: Mapping[str, np.ndarray], notes: bytes) -> None:
@@ -93,7 +166,7 @@ def verify(path: Path, with_arrays: bool = True) -> int:
 
 def foreign_files(path: Path) -> list[Path]:
     """Returns the files in a checkpoint's folder that it does not list. Raises OSError."""
-    listing, names = _checksums_file(path, FORMAT), {*_FILES, _CHECKSUMS_FILE, _EARLIER_CHECKSUMS_FILE}
+    listing, names = _checksums_file(path, FORMAT), {*_FILES, _CHECKSUMS_FILE, earlier.SHA256_FILE}
     with contextlib.suppress(ValueError):
         names |= _written_checksums(listing).keys()
     files = (file for file in files_below(path) if not file.name.startswith(_OF_THE_SYSTEM))
@@ -102,19 +175,15 @@ def foreign_files(path: Path) -> list[Path]:
 
 def read_notes(path: Path) -> Any:
     """Returns the JSON metadata of a checkpoint: its settings, metrics and provenance."""
-    if _declared_format(path) <= _LAST_ORBAX_FORMAT:
-        from gossip_jax.runner.storage import orbax_files
-
-        return strict_json.loads(orbax_files.read_notes(path))
+    if _declared_format(path) in earlier.IN_ORBAX:
+        return strict_json.loads(earlier.orbax_notes(path))
     return strict_json.loads((path / _NOTES_FILE).read_bytes())
 
 
 def read_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]:
     """Returns the arrays whose names start with one of the prefixes."""
-    if _declared_format(path) <= _LAST_ORBAX_FORMAT:
-        from gossip_jax.runner.storage import orbax_files
-
-        return orbax_files.read_leaves(path, prefixes)
+    if _declared_format(path) in earlier.IN_ORBAX:
+        return earlier.orbax_leaves(path, prefixes)
     layout, found = strict_json.read(path / _LAYOUT_FILE), dict[str, np.ndarray]()
     if packing.size(layout) != (path / _ARRAYS_FILE).stat().st_size:
         raise ValueError(f"{_LAYOUT_FILE} does not describe {_ARRAYS_FILE}")
@@ -129,17 +198,17 @@ def read_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]:
 
 
 def _declared_format(path: Path) -> int:
-    """Returns the number in the format file; 1 if it is missing or damaged, which `verify` detects."""
+    """Returns the number in the format file. If that is damaged, `verify` detects it."""
     try:
         return int(strict_json.read(path / _FORMAT_FILE)["format"])
     except (FileNotFoundError, ValueError, TypeError, KeyError, OverflowError):
-        return 1
+        return earlier.UNDECLARED
 
 
 def _checksums_file(path: Path, number: int) -> Path:
     """Returns the one that exists, since the format may be damaged, or else that of the format."""
-    files = [path / _CHECKSUMS_FILE, path / _EARLIER_CHECKSUMS_FILE]
-    return next(filter(os.path.lexists, files), files[number <= _LAST_SHA256_FORMAT])
+    files = [path / _CHECKSUMS_FILE, path / earlier.SHA256_FILE]
+    return next(filter(os.path.lexists, files), files[number in earlier.WITH_SHA256])
 
 
 def _written_checksums(listing: Path) -> dict[str, str]:

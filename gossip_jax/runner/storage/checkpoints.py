@@ -23,8 +23,8 @@ from typing import Any
 import numpy as np
 
 from gossip_jax.runner.storage import checkpoint_files, leaves
-from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT
-from gossip_jax.runner.storage.migrations.states import from_format_1, from_format_4
+from gossip_jax.runner.storage.checkpoint_files import CONFIRMED, FORMAT, MetricBlocks
+from gossip_jax.runner.storage.migrations.checkpoints import upgrade_leaves, upgrade_notes
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.files import brief, copy_contents, past_stale_handles, reason, sync
 from gossip_jax.runner.util.messages import progress
@@ -75,7 +75,7 @@ class Checkpoint:
             return checkpoint_files.read_leaves(self.path, prefixes)
 
     def state(self, like: Any) -> Any:
-        """Returns the state to resume from as NumPy arrays, migrated if it has an earlier format.
+        """Returns the state to resume from as NumPy arrays.
 
         Args:
           like: a state of the same structure, or its shapes and dtypes.
@@ -86,10 +86,7 @@ class Checkpoint:
         """
         stored = self.arrays("")
         with _reading(self.path):
-            if self.format == 1:
-                return from_format_1(stored, self.notes.get("settings", {}), like)
-            if self.format == 4:
-                stored = from_format_4(stored, self.notes.get("settings", {}))
+            stored = upgrade_leaves(stored, self.format, self.notes.get("settings", {}), like)
             for name in [name for name in stored if name.startswith(BEFORE_END)]:
                 stored[name.removeprefix(BEFORE_END)] = stored.pop(name)
             return leaves.to_tree(stored, like)
@@ -110,6 +107,7 @@ class Checkpoints:
         self.path, self.is_owner = path.absolute(), is_owner
         self.seconds = 0.0
         self._damaged: dict[str, int] = {}  # the inodes of folders that failed verification, by name
+        self._blocks = MetricBlocks(self.path)
         self._thread = ThreadPoolExecutor(1)
         self._writing: Future[None] | None = None
         self._has_read = threading.Event()  # the arrays of that save
@@ -199,6 +197,7 @@ class Checkpoints:
         """
         self.finish()
         position = _position(position)
+        notes, write_blocks = self._blocks.without_earlier(notes)
         text, is_whole = strict_json.dumps(notes).encode(), WHOLE in parts
         left = {folder_name(position, part): arrays for part, arrays in parts.items()}
         has_read = self._has_read = threading.Event()
@@ -208,6 +207,7 @@ class Checkpoints:
             prunes = self.is_owner and spared is not None
             if prunes:  # other processes may be writing their parts of this position
                 self._remove_unfinished(but=None if is_whole else f"{folder_name(position)}.")
+            write_blocks()
             self._write(left, text)
             self._set_damaged_aside()
             if prunes:
@@ -248,7 +248,8 @@ class Checkpoints:
                 f"{FORMAT}: upgrade gossip_jax. Nothing was changed"
             )
         with _reading(path):
-            return Checkpoint(path, position, number, dict(checkpoint_files.read_notes(path)))
+            notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number)
+            return Checkpoint(path, position, number, self._blocks.with_earlier(notes))
 
     def confirm(self, position: Position) -> None:
         """Marks a checkpoint's parts: all processes have saved theirs."""
@@ -264,6 +265,7 @@ class Checkpoints:
         """Moves a folder into a directory, on any disk. It stays here if that raises OSError."""
         source, unfinished = self._locate(name), directory / f"{name}.unfinished"
         self._delete_replaced(name)
+        self._blocks.copy_to(directory)
         try:
             source.rename(directory / name)
         except OSError as error:
@@ -287,6 +289,7 @@ class Checkpoints:
             with contextlib.suppress(OSError):  # another process deletes them too
                 self._delete(self.path / name)
         self._remove_unfinished()
+        self._blocks.delete()
         with contextlib.suppress(OSError):  # it holds other files
             self.path.rmdir()
 

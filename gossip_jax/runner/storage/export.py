@@ -27,7 +27,7 @@ from gossip_jax.runner.util.spelling import flag
 
 SUFFIX = ".safetensors"
 _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier export is recognised
-_CHECKSUM = "gossip_jax_xxh128"  # the key by which it is known to be unedited, since release 0.8.0
+_CHECKSUM = "gossip_jax_xxh128"  # the key by which it is known to be unedited
 _BLANK = "?" * 32  # stands for the checksum until the file has been written
 _LENGTH_BYTES = 8  # a file begins with the length of its JSON header
 

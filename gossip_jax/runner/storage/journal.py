@@ -11,13 +11,14 @@ import numpy as np
 from gossip_jax.runner.config import names_that_may_change, portable
 from gossip_jax.runner.storage import changes, leaves, parts, records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations.checkpoints import with_cursor
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.loading import digest_of
-from gossip_jax.runner.trainer import arguments, plan
-from gossip_jax.runner.trainer.exchange_state import ExchangeState, InFlight, Scheduled
+from gossip_jax.runner.trainer import arguments
+from gossip_jax.runner.trainer.exchange_state import ExchangeState
 from gossip_jax.runner.trainer.results import EpochMetrics, Result
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
@@ -49,6 +50,7 @@ class Journal:
     def __init__(self, setup: Setup, checkpoints: Checkpoints, has_directory: bool = False):
         self.setup, self.checkpoints = setup, checkpoints
         self.metrics: list[EpochMetrics] = []
+        self._flat: list[dict[str, Any]] = []  # the same, as they are stored
         self.provenance: list[dict[str, Any]] = []
         self.faults: list[dict[str, Any]] = []
         self.confirmed, self.is_unsaved = Position(), False
@@ -122,8 +124,9 @@ class Journal:
         """Records a pause. An epoch that is validated again keeps only the new metrics."""
         if metrics is not None:
             if self.metrics and self.metrics[-1].epoch == metrics.epoch:
-                self.metrics.pop()
+                del self.metrics[-1], self._flat[-1]
             self.metrics.append(metrics)
+            self._flat.append(metrics.flat())
         if progress.shares is not None:
             self.provenance[-1]["shares"] = [[step, [*own]] for step, own in progress.shares.history]
 
@@ -144,7 +147,7 @@ class Journal:
             "isolated": self._inactive(progress, are_present=True),
             "lost": self._inactive(progress, are_present=False),
             "faults": self.faults,
-            "metrics": [metrics.flat() for metrics in self.metrics],
+            "metrics": [*self._flat],
             "provenance": self.provenance,
         }
 
@@ -168,7 +171,7 @@ class Journal:
         A run that begins again keeps its `name`.
         """
         progress = initial_progress(self.setup)
-        self.metrics, self.provenance, self.faults = [], [], []
+        self.metrics, self._flat, self.provenance, self.faults = [], [], [], []
         self._add_provenance(progress)
         if name is not None:
             self.provenance[0][parts.RUN_ID] = name
@@ -177,6 +180,7 @@ class Journal:
     def resume(self, position: Position, notes: dict[str, Any], accepted: str = "") -> Progress:
         """Continues the history in `notes`, after any `accepted` changes. All must call it."""
         self.metrics = [records.metrics_from(metrics) for metrics in notes["metrics"]]
+        self._flat = [metrics.flat() for metrics in self.metrics]
         self.provenance, self.faults = notes["provenance"], notes["faults"]
         self.confirmed = position
         self.setup.control.restore(notes.get("decisions", []))
@@ -202,17 +206,16 @@ class Journal:
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
         if "loss" not in notes:
-            return _with_cursor(setup, progress, notes.get("cursor", {}))
+            return with_cursor(setup, progress, notes.get("cursor", {}))
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
         return progress._replace(**typed)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
-        """Returns the notes of the checkpoint at `path`, with those that earlier releases lack.
+        """Returns the notes of the checkpoint at `path`, after checking them.
 
         Raises:
           ValueError: it has other settings, or its notes are incomplete.
         """
-        notes = {"faults": [], "isolated": {}, "lost": {}} | notes
         try:
             numerics.require_same(notes["settings"], f"the checkpoint {path}")
             expected = self._settings()
@@ -266,7 +269,9 @@ class Journal:
         if setup.program.frozen is not None:
             entry["frozen"] = True
         if setup.label_counts is not None:
-            entry["label_counts"] = setup.label_counts.tolist()
+            recorded = [start["label_counts"] for start in self.provenance if "label_counts" in start]
+            if [counts := setup.label_counts.tolist()] != recorded[-1:]:
+                entry["label_counts"] = counts
         self.provenance.append(entry)
 
     def _identities(self) -> list[dict[str, Any]]:
@@ -276,23 +281,3 @@ class Journal:
         if setup.are_all_there and all(one == own for one, _ in every):
             return [own]
         return [one | {"workers": workers} for one, workers in every]
-
-
-def _with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Progress:
-    """Adds the loop's state from the note `cursor` of format 4. Earlier formats have none."""
-    progress = progress._replace(loss=EpochLoss((*cursor.get("losses", ()),), cursor.get("counted", 0)))
-    if "shares" in cursor:
-        history = tuple((step, (*shares,)) for step, shares in cursor["shares"])
-        progress = progress._replace(shares=Shares(history, weigh_mean=False))
-    step, delay = setup.steps_done(progress), setup.config.communication.overlap
-    if delay and cursor["is_pending"]:
-        return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
-    if delay and step > cursor["exchanged"]:
-        (planned,) = plan.of_next_epoch([setup], [progress])
-        if planned.communicates_at(step):  # it was counted before it had started
-            total, early = progress.traffic, plan.sent(setup, planned, [step])
-            sent = Traffic(
-                total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
-            )
-            return progress._replace(exchange=Scheduled(step), traffic=sent)
-    return progress

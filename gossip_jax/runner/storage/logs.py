@@ -124,6 +124,7 @@ def make_log(
     journal: Journal,
     progress: Progress,
     directory: Path,
+    title: str | None = None,
 ) -> Log:
     """Returns the log of a run. Without a name, and in all but the first process, it does nothing.
 
@@ -132,6 +133,7 @@ def make_log(
       journal: the run.
       progress: the point at which the run starts or resumes.
       directory: the run's directory; the logger writes into a subfolder with its name.
+      title: the name in wandb of a run that is one of several. Default: that of the directory.
     """
     step = journal.setup.steps_after(progress.epoch) + progress.offset
     if name is None or not journal.setup.group.is_first:
@@ -139,7 +141,7 @@ def make_log(
     elif name == "tensorboard":
         writer = _tensorboard(directory / name, step)
     else:
-        writer = _wandb(directory, journal.setup.config.settings(), journal.provenance[0])
+        writer = _wandb(directory, journal.setup.config.settings(), journal.provenance[0], title)
     return Log(writer, step, progress.seconds)
 
 
@@ -166,26 +168,32 @@ def _tensorboard(directory: Path, first_step: int) -> Iterator[Write]:
 
 
 @contextlib.contextmanager
-def _wandb(directory: Path, settings: dict[str, Any], start: dict[str, Any]) -> Iterator[Write]:
+def _wandb(
+    directory: Path, settings: dict[str, Any], start: dict[str, Any], title: str | None = None
+) -> Iterator[Write]:
     """Logs to Weights & Biases; by default offline, into `directory`/wandb, for `wandb sync`."""
     import wandb
 
     # A resumed run keeps its ID, even with more epochs or another --on-nan.
     fixed = {name: settings[name] for name in settings.keys() - names_that_may_change()}
     identity = hashlib.sha256(json.dumps([fixed, start], sort_keys=True).encode())
+    own = {
+        "name": title or os.fsencode(directory.name).decode(errors="replace"),
+        "id": identity.hexdigest()[:16],
+    }
     with utf8_path(directory) as here:
-        defaults = {
-            "project": ("WANDB_PROJECT", "gossip_jax"),
-            "name": ("WANDB_NAME", os.fsencode(directory.name).decode(errors="replace")),
-            "id": ("WANDB_RUN_ID", identity.hexdigest()[:16]),
-            "resume": ("WANDB_RESUME", "allow"),
-            "dir": ("WANDB_DIR", here),
-            "mode": ("WANDB_MODE", "offline"),
+        arguments: dict[str, Any] = own | {
+            "project": "gossip_jax",
+            "resume": "allow",
+            "mode": "offline",
         }
-        # Arguments of `init` would override the user's environment.
-        arguments: dict[str, Any] = {
-            name: os.environ.get(variable) or default for name, (variable, default) in defaults.items()
-        }
+        arguments["dir"] = here
+        for name, default in arguments.items():  # which would override the user's environment
+            arguments[name] = (
+                os.environ.get(f"WANDB_{'RUN_ID' if name == 'id' else name.upper()}") or default
+            )
+        if wandb.run is not None or title:  # the environment names another run, which stays as it is
+            arguments |= own | {"resume": "allow", "reinit": "create_new"}
         quiet = wandb.Settings(silent=True, console="off")
         with wandb.init(**arguments, config=settings, settings=quiet) as run:
             run.define_metric("*", step_metric="updates")

@@ -40,7 +40,7 @@ RUN_ID = "run_id"
 
 
 def run_of(first: Mapping[str, Any]) -> str:
-    """Returns a run's name, from its first provenance entry. Earlier releases named only some runs."""
+    """Returns a run's name, from its first provenance entry. Without one, its time serves."""
     return str(first.get(RUN_ID) or first.get(START_ID) or first.get("began", ""))
 
 

@@ -6,7 +6,7 @@ import os
 import secrets
 import shlex
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
@@ -16,6 +16,7 @@ from gossip_jax.runner.config import LogName, Resolved, resolve, to_stored
 from gossip_jax.runner.storage import records, trust
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.migrations.settings import from_stored
+from gossip_jax.runner.storage.migrations.starts import upgrade_config, upgrade_result
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.group import ProcessGroup
@@ -52,7 +53,6 @@ _COPIED = (
 """The last one marks the copy as a run."""
 _COPY_SECONDS = 3600.0  # for which a process waits for another one's copy
 _TAIL_BYTES = 2**21  # of metrics.jsonl: two lines, even with dozens of metrics of 1,024 workers
-_PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 
 
 def require_free(path: Path) -> None:
@@ -160,7 +160,7 @@ class RunDirectory:
         require_local(self.path, "the run")
         path = self.path / "config.json"
         try:
-            config = from_stored(self._with_given_shares(strict_json.read(path)))
+            config = from_stored(upgrade_config(strict_json.read(path), self._saved_settings()))
             if config.data.task is not None and config.data.task_info is None:
                 raise KeyError("task_info")  # without it, checking would run the task's code
             return resolve(config)
@@ -178,7 +178,7 @@ class RunDirectory:
             raise ValueError(f"{path} is damaged: {error!s:.500}") from error
 
     def read_result(self) -> Record:
-        """Returns the record of a finished run of any release.
+        """Returns the record of a finished run.
 
         Raises:
           ValueError: the run has not finished, or a file is damaged.
@@ -189,8 +189,8 @@ class RunDirectory:
         if not self.has_result:
             raise ValueError(f"{self.path} holds no finished run: there is no {path}")
         content = records.read_json(path)
-        if isinstance(content, dict) and "format" not in content and "rank0_accuracy" in content:
-            return self._record_of_0_1_0(content)
+        if upgraded := upgrade_result(content, self.path, self.read_config):
+            content = records.with_checksum(upgraded)
         return records.from_json(path, content)
 
     def last_metrics(self) -> list[EpochMetrics | None]:
@@ -354,7 +354,7 @@ class RunDirectory:
         known, unsaved = [*journal.metrics], journal.provenance[-1]["from_epoch"]
         if self.has_result:
             try:
-                known += self.read_result().metrics
+                known += [one for one in self.read_result().metrics if one.epoch >= unsaved]
             except ValueError:
                 ownership.set_aside(self.path / "result.json", "was edited")
         texts = {strict_json.dumps(one.flat()) for one in known}
@@ -371,40 +371,14 @@ class RunDirectory:
         if not (all(map(is_ours, lines)) and last[:1] in (b"", b"{")):
             ownership.set_aside(metrics, "differs from the checkpoint's metrics")
         content = strict_json.read(config) if exists(config) else {}
-        if "sha256" in content and content != records.with_checksum(content):  # since release 0.8.0
-            ownership.set_aside(
-                config, "was edited", move=shutil.copyfile
-            )  # a run must always have one
+        if "sha256" in content and content != records.with_checksum(content):
+            ownership.set_aside(config, "was edited", move=shutil.copyfile)  # a run always has one
 
-    def _with_given_shares(self, stored: dict[str, Any]) -> dict[str, Any]:
-        """On resuming, release 0.5.0 wrote the history of the shares over the setting of that name."""
-        match stored:
-            case {"shares": [[0, [*first]], *_]}:
-                checkpoints = self.checkpoints
-                for position in checkpoints.positions():
-                    with contextlib.suppress(ValueError):
-                        notes = checkpoints.notes(position, checkpoints.parts(position)[0])
-                        return stored | {"shares": notes["settings"]["shares"]}
-                return stored | {
-                    "shares": first if len({*first}) > 1 else []
-                }  # measured ones start equal
-        return stored
-
-    def _record_of_0_1_0(self, result: dict[str, Any]) -> Record:
-        """Release 0.1.0 wrote the bare result; the other two files hold the rest of the record."""
-        settings = self.read_config().settings()
-        stored = strict_json.read(self.path / "config.json")
-        try:
-            lines = strict_json.read_lines(self.path / "metrics.jsonl")
-            started = {name: stored[name] for name in _PROVENANCE_OF_0_1_0}
-            return Record(
-                settings,
-                records.result_from(result),
-                tuple(map(records.metrics_from, lines)),
-                [started, *stored["resumed"]],
-            )
-        except (KeyError, TypeError, AttributeError, ValueError) as error:
-            raise ValueError(f"the run of release 0.1.0 in {self.path} is damaged: {error}") from error
+    def _saved_settings(self) -> Iterator[dict[str, Any]]:
+        checkpoints = self.checkpoints
+        for position in checkpoints.positions():
+            with contextlib.suppress(ValueError):
+                yield checkpoints.notes(position, checkpoints.parts(position)[0])["settings"]
 
 
 def _parse_metrics(line: bytes) -> EpochMetrics | None:

@@ -203,6 +203,7 @@ class TrainedModel:
                 "the run's data had no validation set, and its test set must not choose the best "
                 "model: train with one, as in Dataset(validation=...)"
             )
+        self.warnings += notes.get("gaps", ())
         ranking = Ranking(_metrics(notes), notes["provenance"], self.config.task.metric)
         if (best := ranking.best(saved)) is None:
             raise ValueError(f"no checkpoint of {self._directory.path} has a validation score")

@@ -39,7 +39,7 @@ def write(path: Path, content: bytes) -> None:
         raise OSError(f"{path} cannot be written: it exists, and is not a regular file")
     found, marked = _read(path), _marked(path, content)
     if found not in (content, marked):
-        # The marks of release 0.7.0 have no checksum, so only an equal content proves such a file ours.
+        # If its mark has no checksum, only an equal content proves a file ours.
         if not (is_ours(path) or found == content + _comment(path, _heading(path))):
             set_aside(path)
         write_atomically(path, marked)

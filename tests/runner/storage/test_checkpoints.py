@@ -280,7 +280,7 @@ def test_a_newer_format_is_refused_and_not_taken_for_damage(has_checksums, check
 
 def test_a_changed_format_number_is_damage(checkpoints):
     checkpoints.save(1, other(), NOTES)
-    (checkpoints.path / "1/format.json").write_text('{"format": 6}')
+    (checkpoints.path / "1/format.json").write_text('{"format": 99}')
     with pytest.raises(DamagedCheckpointError, match=r"format\.json is damaged"):
         checkpoints.open(1)
 

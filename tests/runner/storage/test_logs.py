@@ -161,11 +161,22 @@ def test_a_resumed_run_keeps_its_wandb_id(train_cli, monkeypatch):
 def test_wandb_environment_variables_override_the_defaults(
     variable, argument, default, value, monkeypatch
 ):
-    monkeypatch.setitem(sys.modules, "wandb", wandb := mock.MagicMock())
+    monkeypatch.setitem(sys.modules, "wandb", wandb := mock.MagicMock(run=None))
     for setting, expected in (("", default), (value, value)):
         monkeypatch.setenv(variable, setting)
         with logs._wandb(Path("run"), {}, {}):
             assert wandb.init.call_args.kwargs[argument] == expected
+
+
+@pytest.mark.slow
+def test_the_callers_own_wandb_run_stays_open_and_gets_no_metrics(train_cli, monkeypatch):
+    wandb = pytest.importorskip("wandb", reason="needs the extra wandb")
+    monkeypatch.setenv("WANDB_RUN_ID", "own")
+    with wandb.init(mode="offline", settings=wandb.Settings(silent=True, console="off")) as own:
+        assert train_cli(*RUN, "--out", "run", "--log", "wandb")[0] == 0
+        own.log({"after": 1})
+        assert (wandb.run, own.step) == (own, 1)
+    assert len(shown_by_wandb()) == len(measured()) + 1
 
 
 @pytest.mark.slow

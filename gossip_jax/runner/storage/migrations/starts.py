@@ -1,8 +1,13 @@
-"""Compares the provenance entries of releases up to 0.8.0, which hold samples and no identity."""
+"""Reads what earlier releases stored of a run: its config, result, claims and provenance.
+
+Up to 0.8.0, a provenance entry holds samples and digests of source code, and no identity.
+"""
 
 import hashlib
+import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -16,7 +21,9 @@ from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.storage.migrations import computation, fingerprint
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks import loading, registry
+from gossip_jax.runner.util import strict_json
 
+_PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
 _CORNER = 32  # the values along each axis of a frozen array that were summed
 _TOLERANCE = 1e-5
 _ONLY_SOURCE = "its digest differs, and a release before 0.9.0 did not record what it computes"
@@ -44,6 +51,40 @@ _DIGESTS_OF_REVISION_1 = {
     "exact_diffusion": "ef225dafc423416c",
     "choco": "92d0c3915f5467d8",
 }
+
+
+def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
+    """Returns the content of a `config.json`. `saved` yields the settings in the run's checkpoints.
+
+    On resuming, release 0.5.0 wrote the history of the shares over the setting of that name.
+    """
+    match stored:
+        case {"shares": [[0, [*first]], *_]}:
+            given = first if len({*first}) > 1 else []  # measured ones start equal
+            return stored | {"shares": next((one["shares"] for one in saved), given)}
+    return stored
+
+
+def upgrade_result(content: Any, run: Path, config: Callable[[], Resolved]) -> dict[str, Any] | None:
+    """Returns the record of a run of 0.1.0, whose `result.json` has the bare result; otherwise None."""
+    if not isinstance(content, dict) or "format" in content or "rank0_accuracy" not in content:
+        return None
+    record = {"format": 1, "settings": config().settings(), "result": content}
+    try:
+        stored, lines = strict_json.read(run / "config.json"), (run / "metrics.jsonl").read_bytes()
+        starts = [{name: stored[name] for name in _PROVENANCE_OF_0_1_0}, *stored["resumed"]]
+        return record | {"metrics": [*map(strict_json.loads, lines.splitlines())], "provenance": starts}
+    except (KeyError, TypeError, ValueError) as error:
+        raise ValueError(f"the run of release 0.1.0 in {run} is damaged: {error}") from error
+
+
+def upgrade_claim(content: bytes) -> bytes:
+    """Returns a claim as JSON, or raises ValueError. 0.7.0 wrote three words, and one to end it."""
+    if content.startswith(b"{"):
+        return content
+    machine, pid, command, *ended = content.decode().split()
+    holder = {"machine": machine, "pid": int(pid), "command": command}
+    return json.dumps(holder | {"state": "released" if ended else "held"}).encode()
 
 
 def changes(

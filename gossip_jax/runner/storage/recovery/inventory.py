@@ -44,7 +44,7 @@ def on_disk(
             if not (checkpoints.is_owner or {*workers} & {*own}):
                 continue
             try:
-                # Up to 0.4.0 there were no marks, but each save waited for the one before it.
+                # Without that note, each save has waited for the one before it.
                 notes = {"confirmed": previous} | checkpoints.notes(position, name)
                 if checkpoints.is_confirmed(position, name):
                     notes["confirmed"] = position

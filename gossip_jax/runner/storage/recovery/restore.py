@@ -149,6 +149,8 @@ class _Survey:
             return progress
         self._require_same_model(None)
         notes = self.notes(chosen)
+        for gap in notes.get("gaps", ()):
+            log.warning(gap)
         progress = journal.resume(chosen.position, notes, self._accepted_changes(chosen, notes))
         sources = self._sources(chosen).values()
         on_disk = sum(part.name is not None for part in sources)

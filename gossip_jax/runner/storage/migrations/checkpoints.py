@@ -1,0 +1,119 @@
+"""Reads the files, states and notes of earlier checkpoints. docs/architecture.md lists the formats."""
+
+import contextlib
+import logging
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+
+from gossip_jax._training.migration import upgrade_state
+from gossip_jax.runner.storage import leaves
+from gossip_jax.runner.trainer import plan
+from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
+from gossip_jax.runner.trainer.setup import Setup
+from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
+from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.schedules.traffic import Traffic
+
+UNDECLARED = 1
+"""The format that has no `format.json`."""
+IN_ORBAX, WITH_SHA256 = range(4), range(5)
+"""The formats that orbax wrote, and those whose checksums are in `SHA256_FILE`."""
+SHA256_FILE = "sha256.json"
+
+# The local optimizer is the first or the second transformation of the chain with its protocol.
+_SGD_MOMENTUM = re.compile(r"\.opt_state\[[01]\]\[0\]\.trace\b")
+
+
+def upgrade_leaves(
+    stored: leaves.Arrays, number: int, settings: Mapping[str, Any], like: Any
+) -> leaves.Arrays:
+    """Returns a checkpoint's leaves under today's names, or raises ValueError if they do not fit.
+
+    Args:
+      stored: the leaves.
+      number: the format.
+      settings: the settings in the checkpoint's notes.
+      like: the current state of that run, or its shapes and dtypes.
+    """
+    if number == 1 and settings.get("momentum") == 0 and "optimizer" not in settings:
+        # Release 0.1.0, which had only SGD, kept a momentum buffer that it multiplied by 0.
+        return {name: leaf for name, leaf in stored.items() if not _SGD_MOMENTUM.match(name)}
+    if number == 1 and settings.get("protocol") == "streaming_diloco":
+        return leaves.by_name(upgrade_state(stored, like))  # it had an outer state for each fragment
+    if number == 4 and settings.get("balance") and not settings["overlap"]:
+        gained = ".opt_state[1].correction"  # by mistake, when a worker returned
+        return {name: leaf for name, leaf in stored.items() if not name.startswith(gained)}
+    return stored
+
+
+def upgrade_notes(notes: dict[str, Any], number: int) -> dict[str, Any]:
+    """Adds the notes that a format lacks, except those of `with_cursor`."""
+    return {"faults": [], "isolated": {}, "lost": {}} | notes if number < 5 else notes
+
+
+def with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Progress:
+    """Adds the loop's state from the note `cursor` of format 4. Earlier formats have none."""
+    progress = progress._replace(loss=EpochLoss((*cursor.get("losses", ()),), cursor.get("counted", 0)))
+    if "shares" in cursor:
+        history = tuple((step, (*shares,)) for step, shares in cursor["shares"])
+        progress = progress._replace(shares=Shares(history, weigh_mean=False))
+    step, delay = setup.steps_done(progress), setup.config.communication.overlap
+    if delay and cursor["is_pending"]:
+        return progress._replace(exchange=InFlight(cursor["exchanged"] + delay))
+    if delay and step > cursor["exchanged"]:
+        (planned,) = plan.of_next_epoch([setup], [progress])
+        if planned.communicates_at(step):  # it was counted before it had started
+            total, early = progress.traffic, plan.sent(setup, planned, [step])
+            sent = Traffic(
+                total.exchanges - early.exchanges, total.bytes_sent - early.bytes_sent, np.nan
+            )
+            return progress._replace(exchange=Scheduled(step), traffic=sent)
+    return progress
+
+
+def orbax_notes(path: Path) -> bytes:
+    """Returns the notes as JSON text."""
+    return _restore(path, {"notes": 0})["notes"].tobytes()
+
+
+def orbax_leaves(path: Path, prefixes: tuple[str, ...]) -> dict[str, np.ndarray]:
+    """Returns the arrays whose names start with one of the prefixes."""
+    with _checkpointer(path) as (checkpointer, source):
+        stored: Any = checkpointer.metadata(source).item_metadata
+    names = [name for name in stored.tree["leaves"] if name.startswith(prefixes)]
+    return _restore(path, {"leaves": dict.fromkeys(names, 0)})["leaves"] if names else {}
+
+
+def _restore(path: Path, selection: dict[str, Any]) -> dict[str, Any]:
+    import orbax.checkpoint as ocp  # which takes seconds
+
+    as_numpy = jax.tree.map(lambda _: ocp.RestoreArgs(restore_type=np.ndarray), selection)
+    arguments = ocp.args.PyTreeRestore(item=selection, restore_args=as_numpy, partial_restore=True)
+    with _checkpointer(path) as (checkpointer, source):
+        return checkpointer.restore(source, args=arguments)
+
+
+@contextlib.contextmanager
+def _checkpointer(path: Path) -> Iterator[tuple[Any, Path]]:
+    """Yields a checkpointer that waits for no other process, and `path` in a form that it accepts."""
+    import orbax.checkpoint as ocp
+
+    alone = ocp.options.MultiprocessingOptions(primary_host=0, active_processes={0})
+    with contextlib.ExitStack() as stack:
+        for logger in map(logging.getLogger, ("absl", "asyncio")):
+            stack.callback(logger.setLevel, logger.level)
+            logger.setLevel(logging.CRITICAL)  # they log tracebacks of errors that are also raised
+        if jax.process_index():  # each process reads as if it were the only one
+            module: Any = sys.modules[ocp.multihost.process_index.__module__]
+            stack.callback(setattr, module, "process_index", module.process_index)
+            module.process_index = lambda: 0
+        parent = stack.enter_context(utf8_path(path.parent))
+        handler = ocp.PyTreeCheckpointHandler(multiprocessing_options=alone)
+        with ocp.Checkpointer(handler, multiprocessing_options=alone) as checkpointer:
+            yield checkpointer, parent / path.name
