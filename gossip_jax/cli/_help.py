@@ -7,6 +7,7 @@ default, and puts groups side by side on a wide terminal. It has no public way t
 import argparse
 import ast
 import dataclasses
+import functools
 import inspect
 import itertools
 import re
@@ -108,7 +109,7 @@ def _brief(flag: Flag) -> Flag:
 
 def groups_of(options: type, title: str = "options") -> Iterator[Group]:
     """Yields the flags of a dataclass, and then those of each dataclass within it."""
-    hints, docstrings = get_type_hints(options, include_extras=True), _docstrings(options)
+    hints = get_type_hints(options, include_extras=True)
     flags, inner = list[Flag](), list[Group]()
     for field in dataclasses.fields(options):
         hint = hints[field.name]
@@ -118,16 +119,16 @@ def groups_of(options: type, title: str = "options") -> Iterator[Group]:
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             inner += groups_of(kind, _marked(marks, "name") or field.name)
         else:
-            flags.append(_flag(field, kind, marks, docstrings.get(field.name, "")))
+            text = _marked(marks, "help") or _docstrings(options).get(field.name, "")
+            flags.append(_flag(field, kind, marks, " ".join(text.split())))
     flags.sort(key=lambda one: bool(one.spelling))  # positional arguments first
     yield Group(title, inspect.getdoc(options) or "", flags)
     yield from (group for group in inner if group.flags)
 
 
-def _flag(field: dataclasses.Field[object], kind: object, marks: list[object], docstring: str) -> Flag:
+def _flag(field: dataclasses.Field[object], kind: object, marks: list[object], text: str) -> Flag:
     if tyro.conf.DisallowNone in marks:
         (kind,) = (one for one in get_args(kind) if one is not NoneType)
-    text = " ".join((_marked(marks, "help") or docstring).split())
     if (default := _shown(field.default)) and not _STATES_DEFAULT.search(text):
         text += f" Default: {default}."
     name = _marked(marks, "name") or field.name
@@ -165,6 +166,7 @@ def _shown(default: object) -> str:
     return "on" if default is True else str(default).removesuffix(".0")
 
 
+@functools.cache
 def _docstrings(options: type) -> dict[str, str]:
     """Returns the string below each field of a class and its bases."""
     found = dict[str, str]()

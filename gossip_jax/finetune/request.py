@@ -16,9 +16,9 @@ from gossip_jax.runner.config.groups import (
     FaultConfig,
     OptimizerConfig,
     OutputConfig,
+    ProtocolOptions,
     TrainingConfig,
 )
-from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.util.cli import IntOrAuto
 
 _SEQUENCES_PER_WORKER = 4

@@ -12,9 +12,9 @@ from gossip_jax.runner.config.groups import (
     OptimizerConfig,
     OutputConfig,
     ProtocolName,
+    ProtocolOptions,
     TrainingConfig,
 )
-from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.resolution import resolve
 from gossip_jax.runner.config.resolved import Resolved
 from gossip_jax.runner.config.stored import KINDS, moved_task_args, portable, public, to_stored, typed

@@ -18,10 +18,10 @@ from gossip_jax.runner.config.groups import (
     ModelConfig,
     OptimizerConfig,
     OutputConfig,
+    ProtocolOptions,
     TrainingConfig,
 )
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
-from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.tasks import custom
 
 
@@ -98,10 +98,8 @@ class Config:
         A parser fills in the others, and `--no-nesterov` would look like no flag at all.
         """
         flags = (one.partition("=")[0].replace("-", "_") for one in arguments if one.startswith("--"))
-        copy = self.replace()
-        vars(copy)["_named"] = frozenset(one[2:].removeprefix("no_") for one in flags).intersection(
-            FIELDS
-        )
+        names, copy = frozenset(one[2:].removeprefix("no_") for one in flags), self.replace()
+        vars(copy)["_named"] = names.intersection(FIELDS)
         return copy
 
     def select(self, names: Iterable[str]) -> dict[str, Any]:

@@ -1,23 +1,21 @@
-"""The groups of settings. A field's name is its flag and its key in tables and stored files."""
+"""The groups of settings. A field's name is its flag and its key in tables and stored files.
+
+Its metadata gives its role. A setting affects the `result` of a run, or only its `place` (devices and
+files). It may also be compiled into the `program`, or be an option of a `protocol`. Records store the
+settings that affect the result.
+"""
 
 import dataclasses
 from dataclasses import field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import tyro
 
 from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
+from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config.own_protocol import ProtocolInfo
-from gossip_jax.runner.config.roles import (
-    COMPILED,
-    MAY_CHANGE,
-    NOT_STORED,
-    PLACE,
-    PLACE_COMPILED,
-    RESULT,
-)
 from gossip_jax.runner.config.schedules import GraphName, PeersName, RoutesName
 from gossip_jax.runner.tasks.custom import TaskInfo
 from gossip_jax.runner.tasks.registry import TASKS
@@ -25,6 +23,18 @@ from gossip_jax.runner.tasks.shards import Shards
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import IntOrAuto, or_own
+
+RESULT = {"of": ("result",)}
+COMPILED = {"of": ("result", "program")}
+OPTION = {"of": ("result", "protocol")}  # the protocol's Spec says whether it is compiled
+PLACE = {"of": ("place",)}
+PLACE_COMPILED = {"of": ("place", "program")}
+
+MAY_CHANGE = {"may_change": True}
+"""`--resume` may give it another value."""
+
+NOT_STORED = {"not_stored": True}
+"""It is left out of `config.json`."""
 
 LogName = Literal["tensorboard", "wandb"]
 OnNan = Literal["stop", "isolate", "restart", "continue"]
@@ -345,6 +355,43 @@ class CommunicationConfig:
 
     protocol_info: tyro.conf.Suppress[ProtocolInfo | None] = field(default=None, metadata=COMPILED)
     """Describes a user's protocol, as `task_info` does a task."""
+
+
+_WIDER = {  # than in the Specs, since they also take a schedule or a user's code
+    "alpha": Annotated[float | str | None, tyro.conf.arg(metavar="ALPHA|SCHEDULE")],
+    "compressor": Annotated[
+        str | None, tyro.conf.arg(metavar=or_own(["None", *get_args(CompressorName)]))
+    ],
+}
+
+
+def _option(name: str) -> tuple[str, Any, Any]:
+    """Returns the field of an option, whose help names its protocols and their defaults."""
+    options = {spec.name: one for spec in SPECS.values() for one in spec.options if one.name == name}
+    first, by_default = next(iter(options.values())), dict[str, list[str]]()
+    for protocol, option in options.items():
+        is_shown = (option.default is not None or option.shown) and option.kind is not bool
+        default = f" (default: {option.shown or option.default})" if is_shown else ""
+        by_default.setdefault(default, []).append(protocol)
+    users = [", ".join(protocols) + default for default, protocols in by_default.items()]
+    if name == "period":
+        users.append("every protocol that selects peers (default: 1)")
+    text = tyro.conf.arg(help=f"{first.help} For {'; '.join(users)}.", help_behavior_hint="")
+    if first.kind is bool or name == "variant":  # the records of all protocols hold a variant
+        return name, Annotated[first.kind, text], field(default=first.default, metadata=OPTION)
+    kind = _WIDER.get(name, first.kind | None)
+    return name, Annotated[kind, text], field(default=None, metadata=OPTION)
+
+
+_NAMES = dict.fromkeys(
+    ["alpha", "period", *(one.name for spec in SPECS.values() for one in spec.options)]
+)
+_Options = dataclasses.make_dataclass("_Options", map(_option, _NAMES), frozen=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class ProtocolOptions(_Options):
+    """Hyperparameters of individual protocols. Each protocol has its own defaults."""
 
 
 @dataclasses.dataclass(frozen=True)

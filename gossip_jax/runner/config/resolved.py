@@ -11,9 +11,9 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
+from gossip_jax.runner.config.groups import ProtocolOptions
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
-from gossip_jax.runner.config.protocol_options import ProtocolOptions
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
 from gossip_jax.runner.tasks import custom, paths, registry
 from gossip_jax.runner.tasks.data import Dataset
@@ -244,12 +244,7 @@ class Resolved(Config):
             name for other in registry.TASKS.values() for name in (*other.options, *other.reads)
         }
         of_tasks.add("image_size")  # only a user's images read it
-        names |= of_tasks - {
-            *task.options,
-            *task.reads,
-            "model",
-            "train_examples",
-        }  # all tasks have those
+        names |= of_tasks - {*task.options, *task.reads, "model", "train_examples"}  # all have those
         names |= {name for name, (other, needed) in DEPENDS_ON.items() if self[other] not in needed}
         if self.communication.routes in OF_PEERS and not self.has_own_peers:
             names ^= {"routes"}

@@ -1,9 +1,8 @@
 """Checks of settings. Each error names the flag, the allowed values and the value given."""
 
-import dataclasses
 import functools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from gossip_jax._base import checks
@@ -11,7 +10,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config import optimizers, own, values
 from gossip_jax.runner.config.config import GROUPS, Config
-from gossip_jax.runner.config.groups import AsynchronousConfig, OptimizerConfig, OutputConfig
+from gossip_jax.runner.config.groups import AsynchronousConfig
 from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import GraphName, PeersName, parse
 from gossip_jax.runner.tasks.custom import OWN
@@ -52,7 +51,32 @@ _COUNTS = (
     "validation_examples",
     "train_examples",
 )
+_POSITIVE = (lambda value: 0 < value < math.inf), "positive and finite"
+_BELOW_ONE = (lambda value: 0 <= value < 1), "in [0, 1)"
+_STEPS = (lambda value: 0 <= value < 2**31), "0 or more, and below 2^31"
+_RANGES: list[tuple[str, Callable[[Any], bool], str]] = [
+    ("features", lambda value: value % 32 == 0, "a multiple of 32"),
+    ("dropout", lambda value: 0 <= value < 1, "at least 0 and below 1"),
+    ("seed", lambda value: 0 <= value < 2**32, "in [0, 2^32)"),
+    ("target_distance", *_POSITIVE),
+    ("byte_budget", *_POSITIVE),
+    ("controller", own.is_own, "FILE.py:NAME"),
+    ("drop_rate", *_BELOW_ONE),
+    ("dirichlet_alpha", *_POSITIVE),
+    ("learning_rate", lambda value: value > 0, "positive"),
+    ("learning_rate", math.isfinite, "finite"),
+    ("momentum", *_BELOW_ONE),
+    ("clip", lambda value: 0 <= value < math.inf, "0 or more, and finite"),
+    ("warmup", *_STEPS),
+    ("overlap", *_STEPS),
+    ("participation", lambda value: 0 < value <= 1, "in (0, 1]"),
+    ("straggler", lambda value: 1 <= value <= 1000, "from 1 to 1000"),
+    ("exchange_timeout", lambda value: 0 < value <= 1e6, "positive, and at most 1e6"),
+    ("checkpoint_every", lambda value: value >= 0, "0 or more"),
+    ("checkpoint_seconds", lambda value: 0 <= value < math.inf, "0 or more"),
+]
 _MAX_STEPS_PER_LAUNCH = 2**20
+_KEEP_ALL = ("stop", "continue")  # the values of `on_nan` that leave no worker out
 _MILESTONES = ("halve_after", "tenth_after")
 _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "protocol": ("elastic_gossip",),
@@ -64,7 +88,7 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
     "delayed": (None, False),
     "drop_rate": (0,),
     "pace": ((),),
-    "on_nan": ("stop", "continue"),
+    "on_nan": _KEEP_ALL,
     "profile": (None,),
     "devices_per_worker": (1,),
     "steps_per_launch": ("auto", 1),
@@ -73,43 +97,30 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
 
 def check_ranges(config: Config) -> None:
     """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
-    for group in dataclasses.fields(config):
-        values.require_types(getattr(config, group.name))
+    for group in GROUPS:
+        values.require_types(getattr(config, group))
     for name in (*LIMITS, *_COUNTS):
         if (value := config[name]) is not None:
             checks.at_least_one("train", flag(name), value)
-            _require(value <= LIMITS.get(name, math.inf), name, f"at most {LIMITS.get(name)}", value)
+            _require(config, name, f"at most {LIMITS.get(name)}", value <= LIMITS.get(name, math.inf))
     check_steps_per_launch("train", config.training.steps_per_launch)
     for name in (*_MILESTONES, "pace"):
         for number in config[name]:
             checks.at_least_one("train", flag(name), number)
-    features, seed = config.architecture.features, config.training.seed
-    _require(features % 32 == 0, "features", "a multiple of 32", features)
-    _require(0 <= config["dropout"] < 1, "dropout", "at least 0 and below 1", config["dropout"])
-    _require(0 <= seed < 2**32, "seed", "in [0, 2^32)", seed)
+    for name, holds, allowed in _RANGES:
+        _require(config, name, allowed, config[name] is None or holds(config[name]))
     for name, choices in BUILT_IN.items():
-        is_known = config[name] in choices or own.is_own(config[name])
         allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
-        _require(is_known, name, allowed, config[name])
-    for name, choices in _choices().items():
-        if config[name] not in choices:  # the command line has checked these, but Python has not
-            _require(False, name, f"one of {', '.join(filter(None, choices))}", config[name])
+        _require(config, name, allowed, config[name] in choices or own.is_own(config[name]))
+    for name, choices in _choices().items():  # the command line has checked these, but Python has not
+        _require(config, name, f"one of {', '.join(filter(None, choices))}", config[name] in choices)
     for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
         if not isinstance(value := config[name], str | None):
             checks.in_range("train", flag(name), value, allowed)
         elif value is not None and not own.is_own(value):
             for _, one in parse(name, value, num_steps=None):
                 checks.in_range("train", f"each value of {flag(name)}", one, "[0, 1]")
-    for name in ("target_distance", "byte_budget"):
-        if (value := config[name]) is not None:
-            _require(0 < value < math.inf, name, "positive and finite", value)
-    value = config["controller"]
-    _require(value is None or own.is_own(value), "controller", "FILE.py:NAME", value)
-    drop_rate, alpha = config.faults.drop_rate, config.data.dirichlet_alpha
-    _require(0 <= drop_rate < 1, "drop_rate", "in [0, 1)", drop_rate)
-    _require(0 < alpha < math.inf, "dirichlet_alpha", "positive and finite", alpha)
-    _check_optimizer_ranges(config.optimization)
-    _check_output(config.output)
+    _check_output(config)
 
 
 def check_steps_per_launch(command: str, value: object) -> None:
@@ -127,16 +138,11 @@ def check_compatible(config: Resolved) -> None:
     _check_asynchronous(config)
     _check_exchanges_apart(config)
     _check_control(config)
-    training, faults, spec = config.training, config.faults, config.spec
+    training, spec, peers = config.training, config.spec, config["peers"]
     one_each = f"a number for each of the {training.workers} workers"
-    _require(len(faults.pace) in (0, training.workers), "pace", one_each, _listed(faults.pace))
-    peers = config.communication.peers
-    _require(
-        spec.rounds != "fixed graph" or peers == "graph" or own.is_own(peers),
-        "peers",
-        f"graph with {spec.name}",
-        peers,
-    )
+    _require(config, "pace", one_each, len(config["pace"]) in (0, training.workers))
+    if spec.rounds == "fixed graph":
+        _require(config, "peers", f"graph with {spec.name}", peers == "graph" or own.is_own(peers))
     if training.batch_size % training.workers:
         raise ValueError(
             f"train: {flag('batch_size')} counts the examples of all workers, so it must be a multiple "
@@ -144,62 +150,41 @@ def check_compatible(config: Resolved) -> None:
         )
     local_batch = training.batch_size // training.workers
     divisor = f"a divisor of a worker's batch size, {local_batch}"
-    _require(local_batch % training.accumulate == 0, "accumulate", divisor, training.accumulate)
+    _require(config, "accumulate", divisor, local_batch % training.accumulate == 0)
     micro_batch, devices = local_batch // training.accumulate, training.devices_per_worker
     divisor = f"a divisor of the examples that a worker computes at once, {micro_batch}"
-    _require(micro_batch % devices == 0, "devices_per_worker", divisor, devices)
-    is_allowed = devices == 1 or training.backend in ("auto", "shard_map")
-    _require(
-        is_allowed,
-        "backend",
-        (f"auto or shard_map with {flag('devices_per_worker')}"),
-        training.backend,
-    )
+    _require(config, "devices_per_worker", divisor, micro_batch % devices == 0)
+    allowed = f"auto or shard_map with {flag('devices_per_worker')}"
+    _require(config, "backend", allowed, devices == 1 or training.backend in ("auto", "shard_map"))
     if training.steps is None:
-        _require(
-            not training.eval_every,
-            "eval_every",
-            (f"left out without {flag('steps')}"),
-            training.eval_every,
-        )
+        _require_unset(config, f"without {flag('steps')}", "eval_every")
     if not spec.tolerates_dropout:
-        _require(not faults.drop_rate, "drop_rate", f"0 with {spec.name}", faults.drop_rate)
-        _require(not faults.pace, "pace", f"left out with {spec.name}", _listed(faults.pace))
-        is_allowed = faults.on_nan in ("stop", "continue")
-        _require(is_allowed, "on_nan", f"stop or continue with {spec.name}", faults.on_nan)
-    _check_optimizer(config.optimization)
+        _require(config, "drop_rate", f"0 with {spec.name}", not config["drop_rate"])
+        _require_unset(config, f"with {spec.name}", "pace")
+        _require(config, "on_nan", f"stop or continue with {spec.name}", config["on_nan"] in _KEEP_ALL)
+    _check_optimizer(config)
 
 
 def require_effect(config: Resolved) -> None:
     """Raises ValueError if a setting was given without the one that it depends on."""
-    without_effect = config.without_effect(config)
-    bits, spec = config.options.wire_bits, config.spec
+    without_effect, spec = config.without_effect(config), config.spec
     # Not a warning: the run would send several times the bytes that the user expects.
-    _require(bits is None or spec.has("wire_bits"), "wire_bits", f"left out with {spec.name}", bits)
-    _require(
-        bits is None or not config["delayed"],
-        "wire_bits",
-        (f"left out with {flag('delayed', True)}"),
-        bits,
-    )
+    if config["wire_bits"] is not None:
+        _require(config, "wire_bits", f"left out with {spec.name}", spec.has("wire_bits"))
+        _require(config, "wire_bits", f"left out with {flag('delayed', True)}", not config["delayed"])
     if own.is_own(protocol := config.communication.protocol):
         for name in sorted({*without_effect} & vars(config.options).keys() & config.unused):
             allowed = f"left out with {protocol}, which has no argument {name}"
             if any(one.startswith(f"{name}=") for one in config.communication.protocol_args):
                 allowed = f"left out with {flag('protocol_args', name)}=VALUE"
-            _require(config[name] == FALLBACKS.get(name), name, allowed, config[name])
-    elif arguments := config.communication.protocol_args:
-        _require(
-            False,
-            "protocol_args",
-            f"left out with {protocol}, which has settings of its own",
-            _listed(arguments),
-        )
+            _require(config, name, allowed, config[name] == FALLBACKS.get(name))
+    else:
+        _require_unset(config, f"with {protocol}, which has settings of its own", "protocol_args")
     for name in filter(DEPENDS_ON.get, without_effect):
         other, needed = DEPENDS_ON[name]
         why = f"without {flag(other, needed[0])}"
-        if other == "peers" and not config.spec.needs_schedule:
-            why = f"with {config.spec.name}"
+        if other == "peers" and not spec.needs_schedule:
+            why = f"with {spec.name}"
         elif config[other] in needed:
             why = f"with {flag(other, config[other])}"
         raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
@@ -220,159 +205,105 @@ def _choices() -> dict[str, tuple[Any, ...]]:
 
 
 def _check_task(config: Resolved) -> None:
-    data, task, model = config.data, config.task, config.architecture.model
-    named = (
-        (f"with {flag('dataset', data.dataset)}")
-        if data.task is None
-        else f"with {flag('task', data.task)}"
-    )
+    data, task = config.data, config.task
+    named = f"with {flag('dataset', data.dataset) if data.task is None else flag('task', data.task)}"
     if data.task is None:
-        _require(
-            not data.task_args,
-            "task_args",
-            (f"left out without {flag('task')}"),
-            _listed(data.task_args),
-        )
+        _require_unset(config, f"without {flag('task')}", "task_args")
     if data.task_object is not None:
-        _require(
-            not data.task_args, "task_args", "left out with a Task object", _listed(data.task_args)
-        )
+        _require_unset(config, "with a Task object", "task_args")
     if "text_file" not in task.reads:
-        _require(data.text_file is None, "text_file", f"left out {named}", data.text_file)
+        _require_unset(config, named, "text_file")
     if task.labels is None:
-        _require(data.shards == "iid", "shards", f"iid {named}", data.shards)
+        _require(config, "shards", f"iid {named}", data.shards == "iid")
     for name in ("optimizer", "schedule"):
         if task.defaults.get(name) == OWN:
-            _require(config[name] == OWN, name, f"left out {named}, which has its own", config[name])
+            _require(config, name, f"left out {named}, which has its own", config[name] == OWN)
         else:
-            _require(config[name] != OWN, name, f"another {named}, which has none of its own", OWN)
+            _require(config, name, f"another {named}, which has none of its own", config[name] != OWN)
     allowed = " or ".join(task.models) or "left out"
-    _require(model in (None, *task.models), "model", f"{allowed} {named}", model)
+    _require(config, "model", f"{allowed} {named}", config["model"] in (None, *task.models))
 
 
 def _check_asynchronous(config: Resolved) -> None:
-    settings = config.asynchrony
-    slowdown, timeout = settings.straggler, settings.exchange_timeout
-    _require(1 <= slowdown <= 1000, "straggler", "from 1 to 1000", slowdown)
-    _require(0 < timeout <= 1e6, "exchange_timeout", "positive, and at most 1e6", timeout)
-    if settings.ray is None:
-        resources = settings.worker_resources
-        _require(
-            not resources, "worker_resources", (f"left out without {flag('ray')}"), _listed(resources)
-        )
-    if not settings.asynchronous:
-        for name, default in dataclasses.asdict(AsynchronousConfig()).items():
-            _require(
-                config[name] == default,
-                name,
-                (f"left out without {flag('asynchronous', True)}"),
-                config[name],
-            )
-        return
-    for name, allowed in _WITH_ASYNCHRONOUS.items():
-        named = " or ".join(map(str, allowed)) if all(allowed) else "left out"
-        _require(
-            config[name] in allowed, name, (f"{named} with {flag('asynchronous', True)}"), config[name]
-        )
+    switch = flag("asynchronous", True)
+    if config["ray"] is None:
+        _require_unset(config, f"without {flag('ray')}", "worker_resources")
+    if config["asynchronous"]:
+        for name, allowed in _WITH_ASYNCHRONOUS.items():
+            named = " or ".join(map(str, allowed)) if all(allowed) else "left out"
+            _require(config, name, f"{named} with {switch}", config[name] in allowed)
+    else:
+        for name, default in vars(AsynchronousConfig()).items():
+            _require(config, name, f"left out without {switch}", config[name] == default)
 
 
 def _check_exchanges_apart(config: Resolved) -> None:
     settings, workers = config.communication, config.training.workers
-    _require(0 <= settings.overlap < 2**31, "overlap", "0 or more, and below 2^31", settings.overlap)
     is_valid = len(settings.shares) in (0, workers) and all(0 < one < 2**31 for one in settings.shares)
-    _require(
-        is_valid,
-        "shares",
-        f"a positive number for each of the {workers} workers",
-        _listed(settings.shares),
-    )
-    _require(0 < settings.participation <= 1, "participation", "in (0, 1]", settings.participation)
+    _require(config, "shares", f"a positive number for each of the {workers} workers", is_valid)
     if not config.exchanges_apart:
         return
     flags = (flag(name) for name in ("overlap", "shares", "balance") if config[name])
     given = next(flags, flag("worker_weights", "examples"))
     if settings.participation < 1:
-        given, on_nan = flag("participation"), config.faults.on_nan
-        _require(on_nan in ("stop", "continue"), "on_nan", f"stop or continue with {given}", on_nan)
-        _require(not config["wire_bits"], "wire_bits", f"left out with {given}", config["wire_bits"])
+        given = flag("participation")
+        _require(config, "on_nan", f"stop or continue with {given}", config["on_nan"] in _KEEP_ALL)
+        _require_unset(config, f"with {given}", "wire_bits")
         allowed = f"local_sgd, diloco, or a function that returns one of them, with {given}"
-        _require(config.spec.can_sample, "protocol", allowed, settings.protocol)
+        _require(config, "protocol", allowed, config.spec.can_sample)
         is_measured = settings.balance and not settings.shares  # speeds would follow the sample
-        _require(
-            not is_measured, "balance", (f"replaced by {flag('shares')} with {given}"), settings.balance
-        )
+        _require(config, "balance", f"replaced by {flag('shares')} with {given}", not is_measured)
     protocols = ", ".join(name for name, spec in SPECS.items() if spec.can_overlap)
-    _require(config.spec.can_overlap, "protocol", f"one of {protocols} with {given}", settings.protocol)
-    for name in ("asynchronous", "delayed", "drop_rate", "pace", "profile"):
-        _require(not config[name], name, f"left out with {given}", config[name])
+    _require(config, "protocol", f"one of {protocols} with {given}", config.spec.can_overlap)
+    _require_unset(config, f"with {given}", "asynchronous", "delayed", "drop_rate", "pace", "profile")
 
 
 def _check_control(config: Resolved) -> None:
-    controller, target, budget = config.select(
-        ("controller", "target_distance", "byte_budget")
-    ).values()
+    controller, target = config["controller"], config["target_distance"]
     given = flag("target_distance" if controller is None else "controller")
-    _require(None in (controller, target), "target_distance", f"left out with {given}", target)
-    _require(target or not budget, "byte_budget", f"left out without {flag('target_distance')}", budget)
+    if controller is not None:
+        _require_unset(config, f"with {given}", "target_distance")
+    if target is None:
+        _require_unset(config, f"without {flag('target_distance')}", "byte_budget")
     if config.is_controlled and not any(map(config.varies, ("p",) if target else own.RATES)):
         raise ValueError(f"train: {given} has nothing to set, since this run does not use {flag('p')}")
     if config["routes"] == "matcha" and config.varies("p"):
         raise ValueError(f"train: {flag('routes', 'matcha')} needs a constant {flag('p')}")
     for name in own.RATES:
-        if isinstance(value := config[name], str):
+        if isinstance(config[name], str):
             is_set = controller is not None or (name == "p" and target is not None)
-            _require(not is_set, name, f"a number with {given}, which starts from it", value)
-            is_alone = config["asynchronous"]
-            _require(not is_alone, name, f"a number with {flag('asynchronous', True)}", value)
+            _require(config, name, f"a number with {given}, which starts from it", not is_set)
+            allowed = f"a number with {flag('asynchronous', True)}"
+            _require(config, name, allowed, not config["asynchronous"])
     if config.has_own_peers and not config.spec.has("period"):
         allowed = f"left out with your own {flag('peers')}, which says when workers communicate"
-        _require(config["period"] == 1, "period", allowed, config["period"])
+        _require(config, "period", allowed, config["period"] == 1)
 
 
-def _check_optimizer_ranges(settings: OptimizerConfig) -> None:
-    if (rate := settings.learning_rate) is not None:
-        _require(rate > 0, "learning_rate", "positive", rate)
-        _require(math.isfinite(rate), "learning_rate", "finite", rate)
-    if settings.momentum is not None:
-        _require(0 <= settings.momentum < 1, "momentum", "in [0, 1)", settings.momentum)
-    if settings.clip is not None:
-        _require(0 <= settings.clip < math.inf, "clip", "0 or more, and finite", settings.clip)
-    if settings.warmup is not None:
-        _require(0 <= settings.warmup < 2**31, "warmup", "0 or more, and below 2^31", settings.warmup)
-
-
-def _check_optimizer(settings: OptimizerConfig) -> None:
-    assert settings.optimizer is not None
-    if settings.optimizer != OWN:
-        optimizers.check(settings.optimizer, settings.optimizer_args)
-    milestones = [name for name in _MILESTONES if getattr(settings, name)]
-    if settings.schedule == "cosine" and milestones:
+def _check_optimizer(config: Resolved) -> None:
+    name, schedule = config["optimizer"], config["schedule"]
+    if name != OWN:
+        optimizers.check(name, config["optimizer_args"])
+    milestones = [one for one in _MILESTONES if config[one]]
+    if schedule == "cosine" and milestones:
         raise ValueError(
             f"train: {flag(milestones[0])} needs {flag('schedule', 'constant')}, and it is cosine; got "
-            f"{_listed(getattr(settings, milestones[0]))}"
+            f"{_shown(config[milestones[0]])}"
         )
-    if settings.optimizer == "rprop" and (
-        milestones or settings.warmup or settings.schedule != "constant"
-    ):
+    if name == "rprop" and (milestones or config["warmup"] or schedule != "constant"):
         raise ValueError(
             f"train: rprop ignores a learning rate that changes: give {flag('schedule', 'constant')} "
             f"{flag('warmup', 0)}, and leave out {flag('halve_after')} and {flag('tenth_after')}"
         )
 
 
-def _check_output(output: OutputConfig) -> None:
-    for name, path in (("out", output.out), ("profile", output.profile), ("export", output.export)):
-        if path is not None:
-            require_local(path, flag(name))
-    every, seconds = output.checkpoint_every, output.checkpoint_seconds
-    _require(every is None or every >= 0, "checkpoint_every", "0 or more", every)
-    _require(
-        every != 0 or output.export is None,
-        "checkpoint_every",
-        (f"above 0 with {flag('export')}"),
-        every,
-    )
-    _require(seconds is None or 0 <= seconds < math.inf, "checkpoint_seconds", "0 or more", seconds)
+def _check_output(config: Config) -> None:
+    for name in ("out", "profile", "export"):
+        if config[name] is not None:
+            require_local(config[name], flag(name))
+    every, seconds = config["checkpoint_every"], config["checkpoint_seconds"]
+    if config["export"] is not None:
+        _require(config, "checkpoint_every", f"above 0 with {flag('export')}", every != 0)
     if every is not None and seconds is not None:
         raise ValueError(
             "train: give a checkpoint interval in epochs or seconds, not both; got "
@@ -380,10 +311,15 @@ def _check_output(output: OutputConfig) -> None:
         )
 
 
-def _listed(values: Iterable[object]) -> str:
-    return " ".join(map(str, values))
+def _shown(value: object) -> object:
+    return " ".join(map(str, value)) if isinstance(value, tuple) else value
 
 
-def _require(holds: bool, name: str, allowed: str, value: object) -> None:
+def _require(config: Config, name: str, allowed: str, holds: bool) -> None:
     if not holds:
-        raise ValueError(f"train: {flag(name)} must be {allowed}; got {value}")
+        raise ValueError(f"train: {flag(name)} must be {allowed}; got {_shown(config[name])}")
+
+
+def _require_unset(config: Config, why: str, *names: str) -> None:
+    for name in names:
+        _require(config, name, f"left out {why}", not config[name])

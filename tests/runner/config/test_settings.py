@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import pickle
 import subprocess
 import sys
 import typing
@@ -26,6 +27,7 @@ from gossip_jax.runner.config import (
     resolve,
     typed,
 )
+from gossip_jax.runner.config.config import GROUPS
 from gossip_jax.runner.config.validation import require_effect
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.tasks.images import datasets
@@ -118,6 +120,17 @@ def test_every_option_of_a_protocol_is_a_setting_of_the_same_type_and_default(sp
         assert config[option.name] == option.default_for(config.training.workers)
         for value in typing.get_args(option.kind) or [option.kind(1)]:
             assert typed(option.name, value) == value
+
+
+def test_no_two_groups_have_a_setting_of_one_name():
+    """A protocol's option becomes a setting by itself, and could hide another."""
+    names = [name for group in GROUPS.values() for name in vars(group())]
+    assert len(names) == len({*names})
+
+
+def test_settings_can_be_sent_to_another_process():
+    config = resolve(Config(protocol="diloco", period=7))
+    assert pickle.loads(pickle.dumps(config)) == config
 
 
 def test_settings_are_given_flat_or_in_groups():
