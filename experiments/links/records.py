@@ -6,8 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
-from gossip_jax.runner.storage.migrations.settings import upgrade
+from gossip_jax.runner.storage.migrations.settings import BEFORE_0_9_0, upgrade
 from gossip_jax.runner.storage.records import require_equal
 from gossip_jax.runner.util import numerics, strict_json
 from gossip_jax.runner.util.files import write_atomically

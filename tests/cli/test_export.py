@@ -15,7 +15,7 @@ from gossip_jax import runner
 from gossip_jax._training.training import WorkerState
 from gossip_jax.cli import export
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.storage import trust
+from gossip_jax.runner.storage import run_directory
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.loading import Source
 
@@ -158,7 +158,7 @@ def test_load_model_restores_the_tasks_own_types(finished, tasks):
 
 def test_without_frozen_parameters_the_task_is_not_needed(run, tasks, exported, called):
     edit_config(run, task="mine.py:task", task_dir="/moved")
-    edit_config(run, signature=trust.sign(RunDirectory(run).read_config()))
+    edit_config(run, signature=run_directory.sign(RunDirectory(run).read_config()))
     code, _, message = called(export.main, run, "--out", "model.safetensors")
     assert code == 2
     assert "--task-dir" in message

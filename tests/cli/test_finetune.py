@@ -22,7 +22,7 @@ from gossip_jax.runner import load_model
 from gossip_jax.runner.config import portable, resolve
 from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import resume
-from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
+from gossip_jax.runner.storage.migrations.settings import BEFORE_0_9_0
 from gossip_jax.runner.trainer import capacity
 from gossip_jax.runner.trainer.optimizer import local_optimizer
 from gossip_jax.runner.util import memory

@@ -22,8 +22,7 @@ from gossip_jax.runner.run import frontend
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.migrations.defaults import BEFORE_0_9_0
-from gossip_jax.runner.storage.migrations.settings import REQUIRED
+from gossip_jax.runner.storage.migrations.settings import BEFORE_0_9_0, REQUIRED
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images.datasets import load

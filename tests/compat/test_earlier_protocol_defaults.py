@@ -3,8 +3,11 @@
 import pytest
 
 from gossip_jax.runner.config import Config, resolve, to_stored
-from gossip_jax.runner.storage.migrations import defaults
-from gossip_jax.runner.storage.migrations.settings import from_stored, upgrade
+from gossip_jax.runner.storage.migrations.settings import (
+    from_stored,
+    kept_defaults,
+    upgrade,
+)
 
 
 @pytest.mark.parametrize(
@@ -26,4 +29,4 @@ def test_the_same_settings_continue_as_they_began(given, stored, earlier):
     del old["shuffle_intervals"]
     expected = stored | earlier
     assert resolve(from_stored(old)).select(expected) == expected
-    assert config.replace(**defaults.kept(config, upgrade(old))).select(expected) == expected
+    assert config.replace(**kept_defaults(config, upgrade(old))).select(expected) == expected

@@ -11,7 +11,7 @@ from gossip_jax.runner.report import volumes
 from gossip_jax.runner.report.intervals import contrast
 from gossip_jax.runner.report.results import Results, RowRuns, grouped
 from gossip_jax.runner.storage.changes import are_mixed
-from gossip_jax.runner.storage.migrations.starts import edited
+from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table

@@ -18,7 +18,7 @@ from gossip_jax.runner.config import (
     portable,
     resolve,
 )
-from gossip_jax.runner.storage.migrations import defaults
+from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.spelling import either, flag
 
@@ -62,7 +62,7 @@ def located(config: Resolved, given: Config) -> Resolved:
         _copy(source, out, may_exist)
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if given[name] == DEFAULTS[name])
-    kept |= defaults.kept(config.replace(**given.given()), stored.settings())
+    kept |= kept_defaults(config.replace(**given.given()), stored.settings())
     if config.training.steps is not None:  # they were derived from the steps
         kept["epochs"] = stored.training.epochs
     return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))

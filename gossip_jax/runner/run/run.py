@@ -15,8 +15,8 @@ from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery import restore, snapshots
-from gossip_jax.runner.storage.recovery.explanations import plain_hint
 from gossip_jax.runner.storage.recovery.nonfinite import NanRecovery
+from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
 from gossip_jax.runner.trainer import evaluation, loop

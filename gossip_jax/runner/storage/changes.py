@@ -9,7 +9,7 @@ import jax
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage import provenance
-from gossip_jax.runner.storage.migrations import starts as earlier
+from gossip_jax.runner.storage.migrations import runs as earlier
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.tasks.data import Dataset

@@ -4,7 +4,14 @@ import contextlib
 import json
 import os
 import secrets
+import shutil
+import signal
+import tempfile
+import threading
+import zlib
+from collections.abc import Iterator
 from pathlib import Path
+from types import FrameType
 from typing import BinaryIO
 
 import numpy as np
@@ -15,14 +22,24 @@ from rich import filesize
 
 import gossip_jax
 from gossip_jax.runner.config import Resolved, public
-from gossip_jax.runner.storage import staging
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import keywords, ownership, strict_json
-from gossip_jax.runner.util.files import brief, exists, require_renames, utf8_path
+from gossip_jax.runner.util.files import (
+    brief,
+    exists,
+    lock_directory,
+    make_directory,
+    reason,
+    require_renames,
+    sync,
+    utf8_path,
+)
+from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
 SUFFIX = ".safetensors"
@@ -30,6 +47,8 @@ _WRITER = "gossip_jax_version"  # the key in the metadata by which an earlier ex
 _CHECKSUM = "gossip_jax_xxh128"  # the key by which it is known to be unedited
 _BLANK = "?" * 32  # stands for the checksum until the file has been written
 _LENGTH_BYTES = 8  # a file begins with the length of its JSON header
+
+_PREFIX, _PARTIAL = ".export-", ".partial"  # of the hidden folder
 
 
 def is_file(task: Task | None, path: Path | None) -> bool:
@@ -98,7 +117,7 @@ def write(
     model.require_same_model()
     if path.suffix == SUFFIX or is_file(model.task, path):  # a file may not need the task
         if merge or dtype or merge_into:
-            given = flag("merge") if merge else flag("dtype") if dtype else "--merge-into"
+            given = flag("merge") if merge else flag("dtype") if dtype else flag("merge_into")
             raise ValueError(
                 f"{given} needs a task that exports a folder, and a folder as {flag('out')}"
             )
@@ -121,7 +140,7 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
       ValueError: `path` exists and is not an earlier export, or a leaf cannot be stored.
       OSError: a file cannot be read or written.
     """
-    _require_free(path, is_file=True)
+    _require_free(path, True, flag("out"))
     tensors: dict[str, np.ndarray] = {}
     for keys, leaf in model.arrays(frozen):
         name = ".".join(map(str, keys))
@@ -133,7 +152,7 @@ def write_file(model: TrainedModel, path: Path, frozen: bool = True) -> dict[str
         described["frozen"] = (
             "included" if any(one.partition(".")[0] == "frozen" for one in tensors) else "omitted"
         )
-    with staging.beside(path) as staged:
+    with staged_beside(path) as staged:
         try:
             safetensors.numpy.save_file(tensors, staged, described | {_CHECKSUM: _BLANK})
         except safetensors.SafetensorError as error:
@@ -170,11 +189,11 @@ def write_folder(
             raise ValueError(
                 f"{flag(name)} has no meaning for this task: its export function takes no {name}"
             )
-    _require_free(path, is_file=False)
+    _require_free(path, False, flag("out"))
     variables = model.variables(frozen=keywords.takes(task.export, "frozen"))
     offered = {"state": variables.get("state", {})}
     offered |= {name: value for name, value in given.items() if value is not None}
-    with staging.beside(path) as staged:
+    with staged_beside(path) as staged:
         staged.mkdir()
         custom.call_of(task, variables.get("frozen"), "export", variables["params"], staged, **offered)
         for file in staged.rglob(f"*{SUFFIX}"):
@@ -210,7 +229,7 @@ def metadata(model: TrainedModel) -> dict[str, str]:
     }
 
 
-def _require_free(path: Path, is_file: bool, option: str = "--out") -> None:
+def _require_free(path: Path, is_file: bool, option: str) -> None:
     if exists(path) and is_file and not _is_replaceable(path):
         raise ValueError(f"{option} {path} exists and is not an exported model file; name a new file")
     if exists(path) and not is_file and (not path.is_dir() or any(path.iterdir())):
@@ -261,3 +280,61 @@ def _set_usual_mode(file: Path) -> None:
     if not file.is_symlink() and file.is_file() and file.stat().st_nlink <= 1:
         with contextlib.suppress(OSError):  # some mounts have no modes
             file.chmod(0o666 & ~mask)
+
+
+@contextlib.contextmanager
+def staged_beside(path: Path) -> Iterator[Path]:
+    """Yields a path in a hidden folder, and moves what was written there to `path` on success."""
+    make_directory(path.parent, flag("out"))
+    target = path.resolve()
+    prefix = f"{_PREFIX}{zlib.crc32(os.fsencode(target.name)):08x}-"  # the name itself may be too long
+    _clear_leftovers(target.parent, prefix)
+    try:
+        staging = Path(tempfile.mkdtemp(_PARTIAL, prefix, target.parent))
+        try:
+            with _deleted_on_signal(staging), lock_directory(staging), utf8_path(staging) as writable:
+                yield writable / "model"
+                sync(staging)
+                os.replace(staging / "model", target)
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+    except OSError as error:
+        raise OSError(f"{flag('out', path)} cannot be written: {reason(error)}") from error
+
+
+def _clear_leftovers(directory: Path, prefix: str) -> None:
+    """Deletes what killed exports to the same path have left, and names what others have left.
+
+    Those stay, because a lock does not reach other machines on every file system.
+    """
+    for folder in directory.glob(f"{_PREFIX}*{_PARTIAL}"):
+        with contextlib.suppress(OSError):  # it is another user's, or has just been completed
+            if folder.is_symlink() or not (folder / "model").exists():
+                continue
+            with lock_directory(folder, patience=0) as is_unused:
+                pass
+            if is_unused and folder.name.startswith(prefix):
+                shutil.rmtree(folder)
+            elif is_unused:
+                progress.warning(
+                    f"{folder} holds an unfinished export; delete it unless that is running"
+                )
+
+
+@contextlib.contextmanager
+def _deleted_on_signal(folder: Path) -> Iterator[None]:
+    """Deletes a folder before a signal that nothing handles, such as SIGTERM, ends the process."""
+
+    def end(number: int, frame: FrameType | None) -> None:
+        shutil.rmtree(folder, ignore_errors=True)
+        os._exit(128 + number)
+
+    is_main = threading.current_thread() is threading.main_thread()  # no other may set a handler
+    numbers = [one for one in stop_signals() if is_main and signal.getsignal(one) == signal.SIG_DFL]
+    for number in numbers:
+        signal.signal(number, end)
+    try:
+        yield
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)

@@ -1,7 +1,9 @@
 """The files of a run: `config.json`, `metrics.jsonl`, `result.json`, `checkpoints/`, `shards.png`."""
 
 import contextlib
+import hmac
 import itertools
+import json
 import os
 import secrets
 import shlex
@@ -12,11 +14,11 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import numpy as np
 
-from gossip_jax.runner.config import LogName, Resolved, resolve, to_stored
-from gossip_jax.runner.storage import records, trust
+from gossip_jax.runner.config import Config, LogName, Resolved, resolve, to_stored
+from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.migrations.runs import upgrade_config, upgrade_result
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.storage.migrations.starts import upgrade_config, upgrade_result
 from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.group import ProcessGroup
@@ -38,6 +40,11 @@ from gossip_jax.runner.util.spelling import either, flag
 
 if TYPE_CHECKING:
     from gossip_jax.runner.storage.journal import Journal
+
+_SIGNATURE = "signature"
+"""The key in `config.json` that tells this user's runs from others', whose code must not run unasked.
+It signs the settings that name the task. The secret stays in the user's home."""
+
 
 SET_ASIDE = "set-aside-"
 """With a number, the name of a directory with checkpoints that its parent run does not continue."""
@@ -146,8 +153,8 @@ class RunDirectory:
 
     def is_own(self) -> bool:
         """Returns whether this user has trained the run. Raises like `read_config`."""
-        return trust.is_own(
-            self.read_config(), strict_json.read(self.path / "config.json").get(trust.KEY)
+        return _is_signed(
+            self.read_config(), strict_json.read(self.path / "config.json").get(_SIGNATURE)
         )
 
     def read_config(self) -> Resolved:
@@ -325,7 +332,7 @@ class RunDirectory:
         started = {name: value for name, value in started.items() if name not in settings}
         content = settings | started | {"resumed": resumed}
         if journal.setup.config.data.task is not None:
-            content[trust.KEY] = trust.sign(journal.setup.config)
+            content[_SIGNATURE] = sign(journal.setup.config)
         text = strict_json.dumps(records.with_checksum(content), indent=2)
         write_atomically(self.path / "config.json", text + "\n")
         lines = [strict_json.dumps(epoch.flat()) + "\n" for epoch in journal.metrics]
@@ -388,3 +395,31 @@ def _parse_metrics(line: bytes) -> EpochMetrics | None:
         if all(value is None or isinstance(value, int | float) for value in values):
             return records.metrics_from(stored)
     return None
+
+
+def sign(config: Config) -> str | None:
+    """Returns this user's signature of a run's task; None if the home cannot hold a key."""
+    with contextlib.suppress(OSError, RuntimeError):
+        path = _key_file()
+        if not path.exists():
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+                file.write(secrets.token_bytes(32))
+    return _signature(config)
+
+
+def _is_signed(config: Config, signature: object) -> bool:
+    """Returns whether this user has trained a run with this task."""
+    return signature is not None and signature == _signature(config)
+
+
+def _signature(config: Config) -> str | None:
+    named = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
+    with contextlib.suppress(OSError, RuntimeError):  # the latter if there is no home
+        if key := _key_file().read_bytes():
+            return hmac.new(key, named.encode(), "sha256").hexdigest()
+    return None
+
+
+def _key_file() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip_jax", "key")

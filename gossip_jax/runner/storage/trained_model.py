@@ -15,9 +15,9 @@ from gossip_jax.runner.config import Resolved, moved_task_args
 from gossip_jax.runner.storage import changes, leaves, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
-from gossip_jax.runner.storage.migrations.starts import has_frozen
+from gossip_jax.runner.storage.journal import Ranking
+from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
-from gossip_jax.runner.storage.ranking import Ranking
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks import custom, hashing, registry
 from gossip_jax.runner.tasks.loading import Source

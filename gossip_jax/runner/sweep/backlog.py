@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run.console import advice
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.migrations.starts import is_outdated
+from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.sweep import claims, table_file

@@ -23,6 +23,7 @@ from typing import Literal, TypeVar
 import msgspec
 import psutil
 
+from gossip_jax.runner.storage.migrations.runs import upgrade_claim
 from gossip_jax.runner.sweep.table import digest
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.files import past_stale_handles, reason
@@ -246,11 +247,7 @@ def _read(file: Path) -> tuple[Holder | None, object]:
         content = opened.read()
         heartbeat = file.name, content, os.fstat(opened.fileno()).st_mtime_ns
     with contextlib.suppress(ValueError, msgspec.DecodeError):
-        if content.startswith(b"{"):
-            return msgspec.json.decode(content, type=Holder), heartbeat
-        # Release 0.7.0 wrote three words, set the file's time at each beat, and added a word to end.
-        machine, pid, command, *ended = content.decode().split()
-        return Holder(machine, int(pid), command, "released" if ended else "held"), heartbeat
+        return msgspec.json.decode(upgrade_claim(content), type=Holder), heartbeat
     return None, heartbeat
 
 

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
-from gossip_jax.runner.storage.migrations import defaults
-from gossip_jax.runner.storage.migrations.settings import upgrade
+from gossip_jax.runner.storage.migrations.settings import kept_defaults, upgrade
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.util import numerics
@@ -28,7 +27,7 @@ class PlannedRun(NamedTuple):
     name: str  # the folder of its record, shared by all seeds
     config: Resolved
     choice: str = ""  # the values from the grid, for progress messages
-    old_names: tuple[str, ...] = ()  # folders in which an earlier release kept its record
+    old_names: tuple[str, ...] = ()  # other folders that may hold its record
 
     @property
     def seed(self) -> int:
@@ -98,11 +97,11 @@ def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:
     """Returns the settings that a record must have to count as a run of `config`.
 
     It may differ in `on_nan`, which the report marks, in settings that the run does not read, and in
-    those that only a user's code can compare. A run from an earlier release may have its defaults.
+    those that only a user's code can compare. A stored run may have its `kept_defaults`.
     """
     free = ("on_nan", *config.left_to_factories)
     expected = config.settings() | {name: record.settings[name] for name in free}
-    expected |= defaults.kept(config, record.settings)
+    expected |= kept_defaults(config, record.settings)
     different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
     unread = different and different & config.unused
     return expected | {name: record.settings[name] for name in unread}

@@ -24,6 +24,7 @@ from gossip_jax.runner.config import (
 from gossip_jax.runner.config.own import Given, is_own
 from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
 from gossip_jax.runner.config.validation import require_effect
+from gossip_jax.runner.storage.migrations.settings import with_moved_task
 from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, entries_of, value_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer import arguments
@@ -134,7 +135,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         raise ValueError("published scores are those of one row, and this one is expanded")
     if "dataset" in (mine := own | dict(expanded)) and "task" not in mine:
         shared = {key: value for key, value in shared.items() if key not in ("task", "task_args")}
-    merged = {**shared, **own}
+    merged = with_moved_task({**shared, **own})
     merged |= _protocol_args(mine.get("protocol", shared.get("protocol")), shared, own, place)
     merged = {key: value for key, value in merged.items() if key not in dict(expanded)}
     grid = {name: values for name, values in grid_of(merged).items() if name not in dict(expanded)}
@@ -146,7 +147,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         given |= {"task": str(task), "task_object": task.value}
     text_file, directory = given.get("text_file"), place["task_dir"]
     if text_file and directory and text_file.exists() and not (directory / text_file).exists():
-        given["task_dir"] = Path.cwd()  # where release 0.2.0 looked for it
+        given["task_dir"] = Path.cwd()  # the text is there, and not beside the table
 
     offered = [resolve(Config(**_with(given, values))) for values in _kinds(grid)]
     spared = set.intersection(*(one.unused for one in offered))
@@ -312,7 +313,7 @@ def _protocol_args(protocol: Any, shared: Settings, own: Settings, place: Settin
         return {}
     info = place.get("protocol_info")
     names = info.arguments if info else Source(protocol, (), place["task_dir"]).argument_names()
-    if names is None:  # a copy of release 0.6.0, in which a row's arguments replaced the shared ones
+    if names is None:  # the copy does not name them, so a row's arguments replace the shared ones
         return {}
     for settings in (shared, own):
         _typed("protocol_args", settings.get("protocol_args", []))

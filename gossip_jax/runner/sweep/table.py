@@ -80,7 +80,7 @@ class Row:
     eval_every: int | None = None
     """As the table gives it. The default in `config` holds only for the full length."""
     unused_period: int | None = None
-    """The table's period, if this row's protocol has none. Release 0.1.0 put it in the folder name."""
+    """The table's period, if this row's protocol has none. A stored folder's name may hold it."""
     suffix: str = ""
     """Added to the folder name if an earlier row with other settings has the same name."""
     version: str = ""
@@ -187,7 +187,7 @@ class Row:
         return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
 
     def names(self, config: Resolved) -> tuple[str, ...]:
-        """Returns `name(config)`, followed by the name that release 0.1.0 used if it differs."""
+        """Returns `name(config)`, followed by that with the `unused_period` if there is one."""
         if self.unused_period in (None, 1):
             return (self.name(config),)
         return self.name(config), self.name(config.replace(period=self.unused_period))
@@ -265,7 +265,7 @@ def digest(text: str) -> str:
 
 
 def _in_name(setting: str, value: Any) -> str:
-    """Returns a value as part of a folder name. Names that earlier releases could write are kept."""
+    """Returns a value as part of a folder name. Stored folders depend on this form."""
     text = value.name if isinstance(value, Path) else str(value)
     is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
     is_free_text |= setting in ("p", "alpha") and isinstance(value, str)  # a schedule

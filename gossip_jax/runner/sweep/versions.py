@@ -18,7 +18,7 @@ from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints
-from gossip_jax.runner.storage.migrations import defaults
+from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -76,7 +76,7 @@ class Matcher:
             runs = [run for run in stored.get(version, ()) if Length.of(run.settings) == length]
             kept = {name: value for run in runs for name, value in run.kept.items()}
             rows.append(dataclasses.replace(row, version=version, kept=(*kept.items(),)))
-            for text in filter(None, (note, defaults.described(kept, config))):
+            for text in filter(None, (note, describe_kept(kept, config))):
                 notes.setdefault(text, []).append(row.label)
         for text, named in notes.items():
             self.warnings.append(
@@ -178,7 +178,7 @@ class Matcher:
             for stem in {LENGTH_IN_NAME.sub("", name) for name in chosen.names(config)}:
                 for version, folder in folders.get(stem, ()):
                     for settings, starts, path in _runs_in(self._options.out, table.group, folder):
-                        kept = defaults.kept(config, settings)
+                        kept = kept_defaults(config, settings)
                         run = _Stored(config.replace(**kept), kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found

@@ -41,7 +41,7 @@ def private_root() -> Path:
     status = root.stat()
     if status.st_uid != os.geteuid():
         raise PermissionError(errno.EPERM, f"{root} belongs to another user")
-    if status.st_mode & 0o077:  # as earlier releases made it
+    if status.st_mode & 0o077:  # others can open it
         root.chmod(0o700)
     return root
 

@@ -15,7 +15,7 @@ STANDARD: dict[str, Any] = {
     "jax_threefry_partitionable": True,
     "jax_default_matmul_precision": None,
 }
-"""Their defaults, which older runs are assumed to have had."""
+"""Their defaults, which a stored run has unless it names others."""
 
 
 def here() -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""JSON that every parser accepts (no NaN, no infinity), and reading JSON within fixed limits."""
+"""JSON that every parser accepts (no NaN, no infinity), and reading JSON within limits."""
 
 import json
 import os
@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-# The record of a run with 100,000 validated epochs has 40 MB and 1.3 million values, at a depth of 5.
-MAX_BYTES = 128_000_000
-MAX_VALUES = 10_000_000
+# A run has held what it wrote, as text and as values. Only a file that memory cannot hold is refused.
+_MEMORY = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+MAX_BYTES = _MEMORY // 4
+MAX_VALUES = _MEMORY // 100  # a parsed value takes up to 100 bytes
 MAX_DEPTH = 32
 
 
@@ -19,15 +20,11 @@ def dumps(content: Any, indent: int | None = None) -> str:
 
 
 def read(path: Path) -> Any:
-    """Parses a JSON file. Raises OSError, or ValueError as `loads` does."""
+    """Parses a JSON file. Raises OSError, or ValueError if it is too large, or as `loads` does."""
     with path.open("rb") as file:
-        return loads(file.read(MAX_BYTES + 1))
-
-
-def read_lines(path: Path) -> list[Any]:
-    """Parses a JSON Lines file, within the limits of one JSON file. Raises like `read`."""
-    with path.open("rb") as file:
-        return loads(b"[" + file.read(MAX_BYTES).strip().replace(b"\n", b",") + b"]")
+        if (size := os.fstat(file.fileno()).st_size) > MAX_BYTES:
+            raise ValueError("it is larger than the limit, a quarter of this machine's memory")
+        return loads(file.read(size))
 
 
 def loads(text: bytes) -> Any:
@@ -36,10 +33,10 @@ def loads(text: bytes) -> Any:
     Raises:
       ValueError: the text is not JSON, or exceeds a limit of size or nesting.
     """
-    if len(text) > MAX_BYTES:
-        raise ValueError(f"it is larger than the limit of {MAX_BYTES // 10**6} MB")
-    if sum(map(text.count, (b",", b"[", b"{"))) > MAX_VALUES:  # a parsed value takes up to 100 bytes
-        raise ValueError(f"it has more values than the limit of {MAX_VALUES:,}")
+    if sum(map(text.count, (b",", b"[", b"{"))) > MAX_VALUES:
+        raise ValueError(
+            f"it has more values than the limit of {MAX_VALUES:,} for this machine's memory"
+        )
     too_deep = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
     try:
         content = json.loads(text)

@@ -18,8 +18,8 @@ from gossip_jax import cli, runner
 from gossip_jax.runner import Config
 from gossip_jax.runner.config import resolve, to_stored
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.migrations.settings import from_stored
-from gossip_jax.runner.storage.migrations.starts import edited
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks import hashing

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from gossip_jax.runner.storage import parts
-from gossip_jax.runner.storage.recovery import history, inventory, snapshots
+from gossip_jax.runner.storage.recovery import history, snapshots
 from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Undecided
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.util.position import Position
@@ -36,8 +36,8 @@ class Machine:
         self.confirmed, self.confirmed_in_backup = set(), set()  # the work that it must not lose
 
     def held(self):
-        on_disk = inventory.on_disk(self.checkpoints, self.number, len(ALL), [self.number], pytest.fail)
-        return on_disk + inventory.in_memory(self.memory, self.number, len(ALL))
+        on_disk = history.on_disk(self.checkpoints, self.number, len(ALL), [self.number], pytest.fail)
+        return on_disk + history.in_memory(self.memory, self.number, len(ALL))
 
     def exportable(self, pattern="**/checkpoints"):
         """Yields the work in each checkpoint, as `export` reads it."""
@@ -143,7 +143,7 @@ class World:
         for one in machines:
             confirmed = one.confirmed & {*one.exportable("checkpoints")}
             assert was_asked or all(contains(work, old) for old in confirmed), "it went back silently"
-            if folders := inventory.left_behind(one.checkpoints, one.held(), chosen.history):
+            if folders := history.left_behind(one.checkpoints, one.held(), chosen.history):
                 one.directory.set_aside(folders)
             assert all(contains(work, old) for old in one.exportable("checkpoints"))
             one.memory.clear()

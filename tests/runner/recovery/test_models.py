@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.runner.storage.recovery import agreement, models
+from gossip_jax.runner.storage.recovery import agreement
 from gossip_jax.runner.trainer.group import ProcessGroup
 from tests.support.commands import PATIENCE
 
@@ -29,7 +29,7 @@ def errors(*trees):
         group = ProcessGroup()
         vars(group).update(size=len(trees), rank=rank, processes=range(len(trees)), barrier=barrier)
         try:
-            return models.require_same(group, {"params": trees[rank]})
+            return agreement.require_same_arrays(group, {"params": trees[rank]})
         except ValueError as error:
             return str(error)
 

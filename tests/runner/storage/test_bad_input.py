@@ -60,7 +60,7 @@ def test_a_deeply_nested_config_is_refused(flags, depth, command):
 @pytest.mark.slow
 def test_a_huge_file_is_refused_without_reading_all_of_it(command):
     with Path("config.json").open("wb") as file:
-        file.truncate(10**11)  # sparse
+        file.truncate(strict_json.MAX_BYTES + 1)  # sparse
     code, _, message = command("export", ".")
     assert code == 2
     assert "larger than the limit" in message
@@ -73,7 +73,8 @@ def test_an_error_does_not_quote_a_large_value(command):
     assert len(message) < 1000
 
 
-def test_too_many_values_are_refused():
+def test_too_many_values_are_refused(monkeypatch):
+    monkeypatch.setattr(strict_json, "MAX_VALUES", 1000)
     with pytest.raises(ValueError, match="more values than the limit"):
         strict_json.loads(b"[" + b"[]," * (strict_json.MAX_VALUES // 2) + b"0]")
 

@@ -10,7 +10,7 @@ from gossip_jax import place
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.storage import provenance, records
-from gossip_jax.runner.storage.migrations.starts import is_outdated
+from gossip_jax.runner.storage.migrations.runs import is_outdated
 
 RESULTS = Path(__file__).parents[3] / "results"
 

@@ -1,7 +1,7 @@
 """`--best` compares like with like."""
 
 from gossip_jax.runner import EpochMetrics, Metric
-from gossip_jax.runner.storage.ranking import Ranking
+from gossip_jax.runner.storage.journal import Ranking
 
 
 def ranking(scores, starts=((0, "aa"),)):

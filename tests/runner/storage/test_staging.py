@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from gossip_jax.runner.storage import staging
+from gossip_jax.runner.storage import export
 
 
 def write(path):
-    with staging.beside(path) as staged:
+    with export.staged_beside(path) as staged:
         staged.write_text("weights")
 
 
 def write_and_get_a_signal(arguments):
     path, number = arguments
-    with staging.beside(Path(path)) as staged:
+    with export.staged_beside(Path(path)) as staged:
         staged.write_text("half")
         signal.raise_signal(int(number))
 
@@ -43,7 +43,7 @@ def test_what_a_killed_export_left_is_named_by_another_and_deleted_by_the_same(f
 
 def test_a_running_export_is_left_alone(tmp_path, capsys):
     handler = signal.getsignal(signal.SIGTERM)
-    with staging.beside(tmp_path / "model") as staged:
+    with export.staged_beside(tmp_path / "model") as staged:
         staged.write_text("slow")
         write(tmp_path / "model")
     assert (tmp_path / "model").read_text() == "slow"

@@ -5,7 +5,7 @@ state nobody has copies that of another. All processes must call these functions
 """
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,22 +16,33 @@ from gossip_jax.runner.storage import changes, leaves, states
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedCheckpointError, folder_name
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.migrations.starts import is_outdated
-from gossip_jax.runner.storage.recovery import (
-    agreement,
-    explanations,
-    history,
-    inventory,
-    models,
-    snapshots,
+from gossip_jax.runner.storage.migrations.runs import is_outdated
+from gossip_jax.runner.storage.recovery import agreement, history, snapshots
+from gossip_jax.runner.storage.recovery.history import (
+    Mark,
+    OtherRuns,
+    Part,
+    State,
+    Undecided,
+    states_of,
 )
-from gossip_jax.runner.storage.recovery.explanations import Hint
-from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
-from gossip_jax.runner.trainer.setup import initial_progress
+from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
+from gossip_jax.runner.util.spelling import either, flag
+
+Hint = Callable[[tuple[str, ...]], str]
+"""Returns how to resume the run with these values of `--abandon`."""
+
+
+def plain_hint(marks: tuple[str, ...]) -> str:
+    """The `Hint` for a process that has no run to resume yet."""
+    return either(
+        f"repeat the command with: --abandon {' '.join(marks)}",
+        f"repeat the call with: abandon={[*marks]}",
+    )
 
 
 class Restored(NamedTuple):
@@ -58,14 +69,14 @@ def one_run(journal: Journal, name: str | None, hint: Hint) -> Restored:
     survey = _Survey(journal, name)
     chosen = survey.choose(hint)
     progress = survey.resume(chosen)
-    left_behind = inventory.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
+    left_behind = history.left_behind(journal.checkpoints, survey.own(survey.parts), chosen.history)
     return Restored(progress, left_behind, any(part.name is None for part in survey.own(chosen.parts)))
 
 
 def latest(journals: Sequence[Journal]) -> list[Progress]:
     """Like `one_run`, for seeds that train together: they continue at their last common checkpoint."""
     surveys = [_Survey(journal) for journal in journals]
-    chosen = [survey.choose(explanations.plain_hint) for survey in surveys]
+    chosen = [survey.choose(plain_hint) for survey in surveys]
     while len(positions := {state.position for state in chosen}) > 1:  # stopped between their saves
         chosen = [survey.before(max(positions)) for survey in surveys]
     return [survey.resume(state) for survey, state in zip(surveys, chosen, strict=True)]
@@ -99,11 +110,11 @@ class _Survey:
         setup, group = journal.setup, journal.setup.group
         self._journal, self._setup, self._group = journal, setup, group
         self._process, total = group.processes[group.rank], setup.config.training.workers
-        own = inventory.on_disk(
+        own = history.on_disk(
             journal.checkpoints, self._process, total, setup.local_workers, self._warn
         )
         if group.snapshots:
-            own += inventory.in_memory(group.snapshots, self._process, total)
+            own += history.in_memory(group.snapshots, self._process, total)
         offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])
         offers = agreement.gather(group, offer, _Offer, "the saved states")
         self.parts = [part for offer in offers for part in offer.parts]
@@ -126,7 +137,7 @@ class _Survey:
             one for one in group.newcomers if not isinstance(self._decide({*settled, one}), State)
         ]
         path = self._journal.checkpoints.path
-        message = explanations.refusal(self._setup, path, outcome, self._abandoned, hint)
+        message = _refusal(self._setup, path, outcome, self._abandoned, hint)
         agreement.refuse(group, message, culprits or group.newcomers)
 
     def before(self, position: Position) -> State:
@@ -140,7 +151,7 @@ class _Survey:
     def resume(self, chosen: State) -> Progress:
         """Continues the journal from a state, and returns the run there."""
         journal = self._journal
-        for warning in explanations.warnings(self._setup, chosen, self.parts):
+        for warning in _warnings(self._setup, chosen, self.parts):
             log.warning(warning)
         if not chosen.parts:
             names = [*self._runs.values(), *(part.run for part in self.parts)]
@@ -283,9 +294,74 @@ class _Survey:
                 ]
             trees = {"the frozen parameter ": setup.program.local_frozen}
             trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
-            models.require_same(self._group, trees)
+            agreement.require_same_arrays(self._group, trees)
 
     def _warn(self, error: DamagedCheckpointError) -> None:
         is_alone = self._group.size == 1
         then = "trying the one before it, or starting from epoch 0" if is_alone else "it is skipped"
         log.warning(f"{brief(error)}; {then}")
+
+
+def _refusal(
+    setup: Setup, path: Path, outcome: OtherRuns | Undecided, abandoned: Collection[Mark], hint: Hint
+) -> str:
+    """Returns why a run does not continue, and the commands with which it does."""
+    if isinstance(outcome, OtherRuns):
+        if setup.group.size == 1:
+            return f"{path} holds checkpoints of different runs: separate them. Nothing was changed"
+        newcomers = {*setup.group.newcomers}
+        first, other, *_ = sorted(outcome.processes.values(), key=lambda on: ({*on} <= newcomers, on))
+        return (
+            f"the directory of {_listed('process', other)} holds another run than that of "
+            f"{_listed('process', first)}. Resume this run's directory, or join with the run's first "
+            f"command and a new {flag('out')}. Nothing was changed"
+        )
+    if outcome.incomplete is None:
+        problem = "the run was continued separately, and only one of its histories can continue"
+    else:
+        lacking = {*setup.workers} - outcome.incomplete.workers
+        problem = (
+            f"the checkpoint of {_position(setup, outcome.incomplete)} in {path} lacks "
+            f"{_listed('worker', lacking)}. Copy the run's folders from all machines together, or "
+            f"resume on those machines"
+        )
+        if setup.config.spec.survives_process_loss:
+            problem += "; name the processes that are gone with --without"
+    lines = [f"{problem}. Nothing was changed."]
+    for state, marks in outcome.options:
+        lines.append(f"To continue from {_describe(setup, state)},")
+        lines.append(f"  {hint(tuple(mark.text for mark in sorted({*abandoned, *marks})))}")
+    lines.append(
+        f"What you abandon is set aside, not deleted. One process with {flag('abandon')} is enough."
+    )
+    return "\n".join(lines)
+
+
+def _warnings(setup: Setup, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
+    """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
+    where, saved = _position(setup, chosen), states_of(one for one in parts if one.name is not None)
+    if saved and (newest := saved[0]).position > chosen.position:
+        why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
+        yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"
+    if chosen.position and (behind := chosen.missing & {*setup.workers}):
+        yield f"no process holds {_listed('worker', behind)} at {where}: copying another worker's state"
+
+
+def _describe(setup: Setup, state: State) -> str:
+    if not state.parts:
+        return "the start"
+    workers, holders = state.parts[0].members, {part.process for part in state.parts}
+    held = f", held by {_listed('process', holders)}" * (setup.group.size > 1)
+    return f"{_position(setup, state)} (trained by {_listed('worker', workers)}{held})"
+
+
+def _position(setup: Setup, state: State) -> str:
+    training, (epoch, offset) = setup.config.training, state.position
+    if training.steps is None or epoch > training.epochs:
+        return str(state.position)
+    return f"step {setup.steps_after(epoch) + offset}"
+
+
+def _listed(noun: str, numbers: Collection[int]) -> str:
+    plural = "es" if noun.endswith("s") else "s"
+    return f"{noun}{plural * (len(numbers) > 1)} {', '.join(map(str, sorted(numbers)))}"

@@ -18,7 +18,7 @@ from jaxtyping import PyTree
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.storage.migrations import computation, fingerprint
+from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.tasks import loading, registry
 from gossip_jax.runner.util import strict_json
@@ -128,7 +128,7 @@ def _code(name: str, config: Resolved, frozen: Callable[[], PyTree]) -> str:
         return f"{hash(own.graph(value, directory, config['workers'])):08x}"
     if name == "task" and config.data.task_object is not None:
         with loading.user_code("the task"):
-            return computation.digest(config, config.data.task_object, frozen())
+            return fingerprint.of_task(config, config.data.task_object, frozen())
     if isinstance(value, own.Given):
         return fingerprint.of(value.value)
     own.find(name, value, directory, object)
