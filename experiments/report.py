@@ -20,7 +20,6 @@ from gossip_jax.runner.report.build import build, default_command
 from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Table
-from gossip_jax.runner.util import ownership
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,23 +36,28 @@ def main() -> None:
 
 
 def build_report(results: Results) -> Document:
-    """Returns the general report with this project's pages, and links to the folder's other pages."""
+    """Returns the general report with this project's pages, and links to those in `studies/`."""
     document = build(results, [thesis_pages.add, race_report.add, link_report.add], _command)
     links = []
-    for path in sorted(results.directory.glob("[!.]*.md")):
-        if path.stem not in document.pages and not ownership.is_marked(path):
-            heading = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
-            links.append(f"- [{heading.removeprefix('# ') or path.stem}]({quote(path.name)})")
+    for path in sorted(results.directory.glob("studies/[!.]*.md")):
+        heading = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
+        links.append(f"- [{heading.removeprefix('# ') or path.stem}](studies/{quote(path.name)})")
     if links:
         title, (*parts, footer) = document.pages[FIRST_PAGE]
         document.pages[FIRST_PAGE] = Page(title, [*parts, "## Other studies", "\n".join(links), footer])
     return document
 
 
-def _command(table: Table) -> str:
-    if table.directory == tables.DIRECTORY:
-        return f"python -m experiments.table {table.name}"
-    return default_command(table)
+def _command(table: Table, results: Path) -> list[str]:
+    if table.directory != tables.DIRECTORY:
+        return default_command(table, results)
+    return [
+        "python",
+        "-m",
+        "experiments.table",
+        table.name,
+        *["--out", str(results)] * (results != Options.results),
+    ]
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from experiments import accelerator
 from experiments import tables as named_tables
 from experiments.thesis.hypotheses import HYPOTHESES, Hypothesis, findings, verdict
 from experiments.thesis.requirements import Evidence, Verdict
-from gossip_jax.runner.report import terminal
+from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import command
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -73,7 +73,7 @@ def main() -> None:
         workers = max(Source.read(named_tables.find(name)).max_workers for name in names)
         outlook = command.train(options, workers, _plan, console, deadline)
         shown = [with_stored_versions(table, options.out) for table in _tables(options)]
-        terminal.show(console, Results(options.out, shown))
+        comparison.show(console, Results(options.out, shown))
         _write_report(options)
         if not options.report:
             where = shlex.quote(str(options.out))

@@ -14,8 +14,18 @@ from experiments.links.namespaces import UNLIMITED, bits_per_second
 from experiments.links.records import LinkRecord
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Resolved, names_of, typed
-from gossip_jax.runner.report.charts import Axis, Chart, Figure, Panel, Series, chart, graded_colors
-from gossip_jax.runner.report.document import Document, Page
+from gossip_jax.runner.report.document import (
+    COLORS,
+    MARKERS,
+    Axis,
+    Chart,
+    Document,
+    Figure,
+    Page,
+    Panel,
+    Series,
+    chart,
+)
 from gossip_jax.runner.report.labels import frequency, partition
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping, strict_json
@@ -144,9 +154,8 @@ def time_to_accuracy(records: Sequence[LinkRecord]) -> Chart:
     by_label: dict[str, list[LinkRecord]] = {}
     for record in records:
         by_label.setdefault(label(record, records), []).append(record)
-    with_settings = [name for name in by_label if " " in name]
-    colors, series = dict(zip(with_settings, graded_colors(len(with_settings)), strict=True)), []
-    for name, own in by_label.items():
+    series = []
+    for number, (name, own) in enumerate(by_label.items()):
         points = sorted(
             (rates.index(record.settings["rate"]), *time)
             for record in own
@@ -156,13 +165,19 @@ def time_to_accuracy(records: Sequence[LinkRecord]) -> Chart:
             continue
         protocol, _, settings = name.partition(" ")
         spec, (x, y, is_measured) = SPECS[protocol], np.array(points, float).T
-        color, legend = colors.get(name, spec.color), ", ".join(filter(None, (spec.label, settings)))
-        series.append(Series(legend, x, y, color, spec.line, "o"))
+        color, marker = COLORS[number % len(COLORS)], MARKERS[number % len(MARKERS)]
+        legend = ", ".join(filter(None, (spec.label, settings)))
+        series.append(Series(legend, x, y, color, spec.line, marker))
         if (rest := is_measured == 0).any():
-            series.append(Series("", x[rest], y[rest], color, "", "o", is_hollow=True))
+            series.append(Series("", x[rest], y[rest], color, "", marker, is_hollow=True))
     ticks = tuple((x, rate if rate == UNLIMITED else f"{rate}/s") for x, rate in enumerate(rates))
     seconds = Axis(f"seconds to {_goal(records)} validation accuracy (log scale)", is_log=True)
-    return chart(Axis("rate of each link", ticks=ticks), seconds, [Panel("", series)])
+    return chart(
+        Axis("rate of each link", ticks=ticks),
+        seconds,
+        [Panel("", series)],
+        "one seed; open: extrapolated",
+    )
 
 
 def seconds_to_accuracy(records: Sequence[LinkRecord], record: LinkRecord) -> tuple[float, bool] | None:

@@ -10,8 +10,18 @@ from experiments.race import records
 from experiments.race.entrants import ENTRANTS, LINKS, Settings
 from experiments.race.records import Heat, Race
 from experiments.race.tuning import DIRICHLET_ALPHA, MARGIN, MAX_STEPS
-from gossip_jax.runner.report.charts import Axis, Chart, Figure, Panel, Series, chart, distinct_colors
-from gossip_jax.runner.report.document import Document, Page
+from gossip_jax.runner.report.document import (
+    COLORS,
+    MARKERS,
+    Axis,
+    Chart,
+    Document,
+    Figure,
+    Page,
+    Panel,
+    Series,
+    chart,
+)
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util.grids import Grid, fraction
 
@@ -123,7 +133,8 @@ def plot(race: Race) -> Chart:
     """Plots the seconds against the link, with a line for each entrant."""
     series, names = [], [name for name in ENTRANTS if any(name in of for of in race.heats.values())]
     rates = [rate for rate, link in LINKS.items() if link.slowdown == 1]
-    for name, color in zip(names, distinct_colors(len(names)), strict=True):
+    for number, name in enumerate(names):
+        color, marker = COLORS[number % len(COLORS)], MARKERS[number % len(MARKERS)]
         points = [
             (x, *time[:2], *np.percentile(time.of_seeds or time.seconds, (0, 100)))
             for x, rate in enumerate(rates)
@@ -131,7 +142,7 @@ def plot(race: Race) -> Chart:
         ]
         if points:
             x, y, is_bound, least, most = np.array(points, float).T
-            dash, marker = ("--", "s") if ENTRANTS[name].needs else ("-", "o")
+            dash = "--" if ENTRANTS[name].needs else "-"
             series.append(Series(ENTRANTS[name].label, x, y, color, dash, marker, band=(least, most)))
             if (bounds := is_bound == 1).any():
                 series.append(Series("", x[bounds], y[bounds], color, "", marker, is_hollow=True))
@@ -141,7 +152,7 @@ def plot(race: Race) -> Chart:
     seconds = Axis(
         f"seconds to a saved model with {100 * race.course.accuracy:g}% accuracy", is_log=True
     )
-    return chart(links, seconds, [Panel("", series)])
+    return chart(links, seconds, [Panel("", series)], "bands: fastest to slowest seed")
 
 
 def _task(race: Race) -> str:

@@ -7,9 +7,8 @@ import numpy as np
 from scipy import stats
 
 from experiments.thesis.hypotheses import CONFIDENCE
-from gossip_jax.runner.report.comparison import SCORES
-from gossip_jax.runner.report.intervals import contrast
-from gossip_jax.runner.report.results import RowRuns
+from gossip_jax.runner.report.comparison import contrast
+from gossip_jax.runner.report.results import SCORES, RowRuns
 
 
 def between_two_runs(rows: Collection[Sequence[float]], confidence: float) -> tuple[float, float]:

@@ -1,9 +1,9 @@
 """The report on CIFAR-10: the main rows, and a narrower model's gaps to All-reduce."""
 
 from experiments.thesis.requirements import Evidence
-from gossip_jax.runner.report import comparison
-from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report import comparison, labels
+from gossip_jax.runner.report.document import Axis, Document, Figure, Panel, Series, chart
+from gossip_jax.runner.report.results import grouped
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid, fraction
 
@@ -91,20 +91,20 @@ def _against_p(table: Table, gaps: _Scores, their_gaps: _Scores, seeds: str) -> 
     rows = [row for row in table.rows if row.config.depends_on_p]
     rows.sort(key=lambda row: row.config["p"])
     series = list[Series]()
-    for name, color in {row.config.spec.label: row.config.spec.color for row in rows}.items():
-        line = [row for row in rows if row.config.spec.label == name]
-        for source, values, dash in (("narrow model", gaps, "-"), ("thesis", their_gaps, ":")):
+    for name, line in grouped(rows, lambda row: row.config.spec.label).items():
+        color, own_dash, marker, _ = labels.styles(table)[line[0].label][1]
+        for source, values, dash in (("narrow model", gaps, own_dash), ("thesis", their_gaps, ":")):
             if known := [row for row in line if row.label in values]:
                 x = [row.config["p"] for row in known]
                 y = [table.metric.scale * values[row.label] for row in known]
                 is_hollow = values is their_gaps
-                series.append(Series(f"{name}: {source}", x, y, color, dash, "o", is_hollow))
+                series.append(Series(f"{name}: {source}", x, y, color, dash, marker, is_hollow))
     (baseline,) = (row.config.spec for row in table.select([_ALL_REDUCE]))
     series.append(Series(baseline.label, (), [0.0], baseline.color, "--"))
     ticks = tuple((p, fraction(p)) for p in sorted({row.config["p"] for row in rows}))
     p_axis = Axis("communication probability p", is_log=True, ticks=ticks)
     return Figure(
-        chart(p_axis, Axis("gap to All-reduce (points)"), [Panel("", series)]),
+        chart(p_axis, Axis("gap to All-reduce (points)"), [Panel("", series)], seeds),
         f"The gap in worker 0's test accuracy. Our runs have {seeds} and a narrower model",
         f"{table.title}; {seeds}",
     )

@@ -6,10 +6,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.report import colors, curve_plots, labels
-from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.curve_plots import validation_scores
-from gossip_jax.runner.report.document import Document
+from gossip_jax.runner.report import labels
+from gossip_jax.runner.report.document import Chart, Document, Figure, Panel
+from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid, fraction
@@ -30,7 +29,7 @@ class _Pair(NamedTuple):
     @property
     def lead(self) -> np.ndarray:
         """Elastic Gossip's lead in the workers' mean validation accuracy, in points: [seeds, T]."""
-        return validation_scores(self.elastic, "mean") - validation_scores(self.gossiping, "mean")
+        return _accuracies(self.elastic) - _accuracies(self.gossiping)
 
 
 def section(document: Document, results: Results) -> list[str]:
@@ -68,21 +67,27 @@ def _of_seeds(runs: RowRuns, seeds: set[int]) -> RowRuns:
     return dataclasses.replace(runs, records=kept)
 
 
-def _figure(pairs: Sequence[_Pair]) -> Figure:
-    def curve(runs: RowRuns) -> Series:
-        steps, mean, band = curve_plots.score_curve(runs, has_band=True)
-        spec = runs.config.spec
-        return Series(spec.label, steps / 1000, mean, colors.of(runs).method, spec.line, band=band)
+def _accuracies(runs: RowRuns) -> np.ndarray:
+    found = [[one.scores["validation_accuracy_mean"] for one in run.metrics] for run in runs.records]
+    return 100 * np.array(found)
 
-    rows = [runs for pair in pairs for runs in pair]
-    y = Axis("validation accuracy (%)", limits=curve_plots.late_range(rows, has_bands=True))
-    panels = [Panel(pair.title, [*map(curve, pair)]) for pair in pairs]
-    return Figure(
-        chart(Axis("thousand steps"), y, panels),
-        "Validation accuracy: the mean over workers, in a band from the worst to the best worker, "
-        "averaged over seeds",
-        f"{_DATASETS[rows[0].table.name]}; {rows[0].length}; n = {labels.number_of_seeds(rows)}",
-    )
+
+def _figure(pairs: Sequence[_Pair]) -> Figure:
+    """Divides the plot of all pairs into a panel for each, in which a protocol has one style."""
+    figure = plot([runs for pair in pairs for runs in pair], of="mean", band="workers", in_panels=False)
+    assert isinstance(figure.chart, Chart)
+    series, panels = iter(figure.chart.panels[0].series), []
+    for pair in pairs:
+        own = (
+            dataclasses.replace(
+                next(series),
+                name=runs.config.spec.label,
+                **labels.styles(runs.table)[runs.row.label][1]._asdict(),
+            )
+            for runs in pair
+        )
+        panels.append(Panel(pair.title, [*own]))
+    return figure._replace(chart=figure.chart._replace(panels=panels))
 
 
 def _grid(pairs: Sequence[_Pair]) -> Grid:

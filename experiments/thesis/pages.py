@@ -8,11 +8,10 @@ from experiments.thesis import agreement, cifar, during_training
 from experiments.thesis.hypotheses import CONFIDENCE, HYPOTHESES, Hypothesis, findings, verdict
 from experiments.thesis.requirements import SPEED_UP, Evidence, Finding, SlowLink, Verdict
 from gossip_jax.runner.report import comparison, labels
-from gossip_jax.runner.report.charts import Axis, Figure, Panel, chart
+from gossip_jax.runner.report.build import training_time
 from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
-from gossip_jax.runner.report.provenance import training_time
-from gossip_jax.runner.report.results import Results, RowRuns, grouped
-from gossip_jax.runner.report.score_plots import worker0_series
+from gossip_jax.runner.report.plots import plot
+from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.grids import Grid, percent
 
 _Judged = Sequence[tuple[Hypothesis, list[Finding]]]
@@ -91,7 +90,7 @@ def agreement_paragraphs(every: Sequence[RowRuns]) -> list[str]:
 
 def _explanation(results: Results) -> list[str]:
     """Returns a link to the written study of the largest differences, if the folder has it."""
-    page = "few_exchanges.md"
+    page = "studies/few_exchanges.md"
     text = f"With very few exchanges, the mean replica's score [follows how many a run draws]({page})."
     return [text] if (results.directory / page).is_file() else []
 
@@ -125,19 +124,14 @@ def _headline(document: Document, evidence: Evidence) -> list[str]:
             str(len(runs.records)),
             percent(_share(runs)),
         )
-        for name, runs in zip(labels.legend_names(rows, ["workers"]), rows, strict=True)
+        for name, runs in zip(
+            labels.legend_names([[runs] for runs in rows], ["workers"]), rows, strict=True
+        )
     )
     header = ("protocol, on MNIST", "thesis (%)", "ours (%)", "seeds", "bytes sent")
     full = evidence.results.of_length(table, gossip.length)
     plotted = [runs for runs in full if runs.config.training.workers == 4 and _share(runs) > 0]
-    by_protocol = [*grouped(plotted, lambda runs: runs.config.spec.label).items()]
-    series = worker0_series(by_protocol, lambda runs: 100 * _share(runs))
-    x = Axis("bytes sent, in % of All-reduce's (log scale)", is_log=True)
-    figure = Figure(
-        chart(x, Axis("test accuracy (%)"), [Panel("", series)]),
-        f"Test accuracy of worker 0 after {gossip.length}; mean ± standard deviation over seeds",
-        f"MNIST, 4 workers; {gossip.length}; n = {labels.number_of_seeds(plotted)}",
-    )
+    figure = plot(plotted, "share")._replace(source=f"MNIST, 4 workers; {gossip.length}")
     grid = Grid("", header, lines, _ONE_WAY)
     opening = "\n\n".join(filter(None, (sentence, on_cifar)))
     return [opening, grid.markdown(), document.add_figure("headline", figure)]

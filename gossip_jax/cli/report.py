@@ -6,7 +6,7 @@ from pathlib import Path
 
 import tyro
 
-from gossip_jax.runner.report import output, single_runs
+from gossip_jax.runner.report import output
 from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
@@ -31,10 +31,10 @@ class Options:
     """The HTML file to write."""
 
     runs: tuple[Path, ...] | None = None
-    """With --html: compare these finished runs of gossip-jax train, instead of reporting --results."""
+    """With --html: compare the finished runs in these directories, instead of reporting --results."""
 
     export: Path | None = None
-    """A directory for all plots as PDF, and for all results and training curves as CSV."""
+    """A directory for all plots as PDF, and for all results, curves, trials and differences as CSV."""
 
     tables: tuple[Path, ...] = ()
     """Table files to use instead of the folder's copies. A folder written by release 0.2.0 or earlier
@@ -68,7 +68,7 @@ def run(
     with reported(ValueError, OSError):
         options.check()
         if options.runs:
-            results = single_runs.read(options.runs)
+            results = Results.of_paths(options.runs)
         else:
             given = [*known_tables(), *map(table_file.read, options.tables)]
             tables = {(table.group, table.name): table for table in given}

@@ -28,6 +28,7 @@ from gossip_jax.runner.util.spelling import in_python
 from gossip_jax.spec import Protocol, Spec
 
 if TYPE_CHECKING:
+    import matplotlib.axes
     import pandas
 
     from gossip_jax.runner.report.table_results import Figures, TableResults
@@ -55,9 +56,9 @@ class FinishedRun:
         """A line for each validation, as in `curves.csv`."""
         return self._results.curves
 
-    def plot(self, *names: str) -> "Figures":
-        """Returns the report's matplotlib figures of this run, like `TableResults.plot`."""
-        return self._results.plot(*names)
+    def plot(self, *names: str, **arguments: Any) -> "Figures | matplotlib.axes.Axes":
+        """Plots this run. It takes the arguments of `TableResults.plot`."""
+        return self._results.plot(*names, **arguments)
 
     @functools.cached_property
     def _results(self) -> "TableResults":
@@ -65,7 +66,7 @@ class FinishedRun:
         from gossip_jax.runner.report.results import Results
         from gossip_jax.runner.report.table_results import TableResults
 
-        return TableResults(Results.of_runs({self.path: self.record}))
+        return TableResults(Results.of_runs({self.path / "result.json": self.record}))
 
     def __fspath__(self) -> str:
         return str(self.path)

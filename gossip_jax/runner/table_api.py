@@ -12,12 +12,11 @@ from rich.console import Console
 
 from gossip_jax._training.workers import Backend
 from gossip_jax.runner.config import DEFAULTS, Config, LogName, OnNan, own, values
-from gossip_jax.runner.report import single_runs, terminal
+from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.run import caller
 from gossip_jax.runner.run.console.display import cell_of
-from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import command, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
@@ -30,7 +29,6 @@ from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import require_devices
-from gossip_jax.runner.util.files import require_local
 from gossip_jax.runner.util.spelling import flag, in_python
 
 _Path = str | os.PathLike[str]
@@ -176,7 +174,7 @@ def train_table(
     shown = planned or [table_file.with_stored_versions(source.table(), options.out)]
     results = Results(options.out, shown)
     if cell_of(console) is None:  # a cell shows what is returned
-        terminal.show(console, results)
+        comparison.show(console, results)
     return results, outlook
 
 
@@ -202,7 +200,8 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
     """Reads finished runs, as `gossip-jax report` does. It runs none of their code, and writes nothing.
 
     Args:
-      folder: a results folder of `table`; or the directory of a run of `train`, or a list of those.
+      folder: a results folder of `table`; or any other folder with runs, a run, or a list of those.
+        Each directory with runs then becomes a row.
       tables: table files to use instead of the folder's copies.
 
     Raises:
@@ -212,15 +211,7 @@ def load_results(folder: _Path | Sequence[_Path], *, tables: Sequence[_Path] = (
     is_one = isinstance(folder, str | os.PathLike)
     paths = [Path(os.path.expanduser(one)) for one in ([folder] if is_one else folder)]  # pyright: ignore
     with in_python():
-        if not paths:
-            raise ValueError("load_results: folder must name at least one run; got an empty list")
-        require_local(paths[0], "the folder")
-        if not is_one or RunDirectory(paths[0]).has_config:
-            return TableResults(single_runs.read(paths))
-        results = Results.of_folder(paths[0], [table_file.read(Path(one)) for one in tables])
-        if not results.records:
-            raise ValueError(f"{paths[0]} holds no finished run of `table` or `train`")
-        return TableResults(results)
+        return TableResults(Results.of_paths(paths, [table_file.read(Path(one)) for one in tables]))
 
 
 def _source_of(table: TableSource, task: Task | str | None) -> Source:

@@ -71,7 +71,7 @@ def test_a_table_of_an_own_task_is_reported_without_the_table_or_the_task(projec
     assert called(report.main, "--html", "a.html", "--export", "paper") == (0, "2 runs: a.html\n", "")
     text = report_in(Path("runs"))
     assert "# My table\n" in text
-    assert r"best test \$5 \*or\* \$6 after 40 steps is 0 " in text
+    assert r"has a test \$5 \*or\* \$6 of 0 after 40 steps" in text
     pictures = {one.stem for one in Path("runs", "figures").iterdir() if ownership.is_ours(one)}
     assert pictures == {one.stem for one in Path("paper").glob("*.pdf")}
     assert pictures == {*re.findall(r"figures/(.*?)\.png", text)} != set()

@@ -11,7 +11,7 @@ from experiments.thesis.pages import agreement_paragraphs
 from experiments.thesis.requirements import Evidence
 from gossip_jax.cli import report
 from gossip_jax.runner.report import output, static_charts
-from gossip_jax.runner.report.document import Document, Page
+from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from tests.support.fabricated import write_run
@@ -38,8 +38,8 @@ def test_the_first_screen_has_the_headline_both_scores_and_a_plot(tmp_path):
     assert "| Elastic Gossip, p = 1/32 | 98.61 | 98.01 ± 0.01 | 3 | 3.1% |" in table
     assert "figures/headline.png" in plot
     points = {one.name: (*one.x, *one.y) for one in document.figures["headline"].chart.panels[0].series}
-    assert points["Elastic Gossip"] == (3.125, 98.01)
-    assert points["Elastic Gossip: thesis"] == (3.125, 98.61)
+    assert points["Elastic Gossip, p = 1/32"] == (3.125, 98.01)
+    assert points["Elastic Gossip, p = 1/32: thesis"] == (3.125, 98.61)
     text = document.pages["REPORT"].text
     assert "| MNIST | holds | 4 of 4 |" in text  # with the comparison of the mean worker
     assert "| CIFAR-10 | not run |  |" in text
@@ -199,17 +199,17 @@ def test_the_lead_during_training_is_counted_in_pairs_of_equal_seeds(tmp_path):
 def test_the_study_of_few_exchanges_is_linked_only_if_the_folder_has_it(tmp_path):
     write(tmp_path, "AR-4", 0.97)
     assert "few_exchanges" not in build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
-    (tmp_path / "few_exchanges.md").touch()
-    assert "(few_exchanges.md)" in build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
+    (tmp_path / "studies").mkdir()
+    (tmp_path / "studies" / "few_exchanges.md").touch()
+    assert "(studies/few_exchanges.md)" in build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
 
 
-def test_other_pages_of_the_folder_are_linked_by_their_titles(tmp_path):
+def test_studies_are_linked_by_their_titles(tmp_path):
     write(tmp_path, "AR-4", 0.97)
-    for name in ("study", "claims"):
-        (tmp_path / f"{name}.md").write_text("# A title\n\nText.\n")
+    (tmp_path / "studies").mkdir()
+    (tmp_path / "studies" / "own.md").write_text("# A title\n\nText.\n")
     text = build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
-    assert "[A title](study.md)" in text
-    assert "[A title](claims.md)" not in text
+    assert "## Other studies\n\n- [A title](studies/own.md)\n\n" in text
 
 
 def test_a_single_worker_is_named_as_such(tmp_path):
@@ -236,12 +236,3 @@ def test_without_runs_of_the_thesis_the_report_is_the_general_one(tmp_path):
     pages = build_report(Results(tmp_path, [MNIST, OWN])).pages
     assert [*pages] == ["REPORT", "mine", "provenance"]
     assert "thesis" not in "".join(page.text for page in pages.values())
-    assert "`gossip-jax table mine.toml`" in pages["mine"].text
-
-
-def test_the_page_of_a_table_without_records_is_no_other_study(tmp_path):
-    write(tmp_path, "AR-4", 0.97)
-    output.write_markdown(Document({"gone": Page("Gone", ["87.27"])}), tmp_path)
-    (tmp_path / "own.md").write_text("# My study\n")
-    text = build_report(Results(tmp_path, [MNIST])).pages["REPORT"].text
-    assert "## Other studies\n\n- [My study](own.md)\n\n" in text

@@ -132,7 +132,7 @@ def test_a_table_tunes_trains_edits_anew_and_is_reported_without_the_code(capsys
     assert (mine["n"], mine["bytes sent"], gossip["n"]) == ("2", "unknown", "2")
     assert float(gossip["bytes needed"][:-1]) < float(gossip["bytes sent"][:-1]) / 4
     *_, last = csv.DictReader(Path("csv/runs.csv").read_text().splitlines())
-    assert last["graph"] == last["width"] == ""
+    assert (last["graph"], last.get("width")) == ("", None)
 
 
 @pytest.mark.slow

@@ -51,11 +51,8 @@ def write_run(
     """Writes a run in which worker 0 has the score `rank0`. Other values follow by simple rules."""
     name = table.metric.name
     config = row.run(seed, epochs, train_examples)
-    share = (
-        1.0
-        if config.communication.protocol == "all_reduce"
-        else config.communication.p / config.options.period
-    )
+    p = 0.1 if config.varies("p") else config["p"]
+    share = 1.0 if config["protocol"] == "all_reduce" else p / config["period"]
     share *= config.communication.protocol != "no_communication"
     measured = [
         epoch
@@ -99,6 +96,13 @@ def write_run(
     about = [PROVENANCE | (provenance or {})]
     records.write(path, Record(config.settings(), result, metrics, about))
     return path
+
+
+def write_single_run(folder: Path, settings: str = "", seed: int = 0) -> None:
+    """Writes the result of a run of `train`, with settings as in a table's row."""
+    table = table_file.parse("t", f"[settings]\nepochs = 2\n[rows]\nA = {{ {settings} }}")
+    write_run(folder, table, table.rows[0], 0.9 + seed % 7 / 100, seed).rename(folder / "result.json")
+    (folder / "config.json").touch()
 
 
 def report_in(results: Path) -> str:

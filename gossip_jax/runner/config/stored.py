@@ -110,7 +110,8 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
     """
     found = dict(settings)
     for name in ("dataset", "text_file", "task", *own.SETTINGS):
-        if isinstance(found[name], str):
+        is_schedule = name in own.RATES and not own.is_own(found[name])  # its slashes are fractions
+        if isinstance(found[name], str) and not is_schedule:
             found[name] = Path(found[name]).name
     found["task_args"] = [one.partition("=")[0] for one in found["task_args"]]
     pairs = (one.partition("=") for one in found["protocol_args"])

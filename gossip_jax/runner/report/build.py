@@ -1,32 +1,71 @@
-"""Assembles the report of a results folder."""
+"""Assembles the pages of a report: the first one, one for each table, and the shared ones."""
 
+import datetime
+import os
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.report import overview, provenance, single_runs, table_page
-from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page, free_name
-from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.sweep import thesis
-from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.config import Config, Resolved, names_of, public, resolve
+from gossip_jax.runner.report import comparison, consensus, labels, lines
+from gossip_jax.runner.report.document import (
+    DASHES,
+    FIRST_PAGE,
+    GENERAL_TITLE,
+    Document,
+    Figure,
+    Heatmaps,
+    Page,
+    free_name,
+)
+from gossip_jax.runner.report.plots import plot
+from gossip_jax.runner.report.results import (
+    SCORES,
+    SENT,
+    Results,
+    RowRuns,
+    grouped,
+    is_number,
+    plotted_volume,
+)
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.sweep.table import Length, Table, slug
+from gossip_jax.runner.util import escaping
+from gossip_jax.runner.util.grids import Grid, percent
+from gossip_jax.runner.util.spelling import flag
 
 Extension = Callable[[Document, Results], None]
 """Adds pages of its own to a report. A page named `FIRST_PAGE` replaces the tables' headlines."""
 
+Command = Callable[[Table, Path], list[str]]
+"""Returns the words of the command that runs a table into a results folder; none if none does."""
 
-def default_command(table: Table) -> str:
-    """Returns the command that runs a table; empty if the table was inferred from records."""
-    if table.is_from_thesis and (name := thesis.PREFIX + table.name) in thesis.names():
-        return f"gossip-jax table {name}"
-    return f"gossip-jax table {shlex.quote(table.name)}.toml" if table.copy else ""
+_MAX_PLOTTED = 100  # rows
+_BASIC = ("dataset", "task", "task_info", "model", "protocol", "protocol_info", "workers", "batch_size")
+"""The defaults of the other settings depend on these."""
+
+
+class _Excerpts(NamedTuple):
+    """Parts of a table's page that other pages repeat."""
+
+    opening: list[str]  # in Markdown
+    plots: dict[str, str]  # the names of the figures of its main runs, by their kind
+
+
+def default_command(table: Table, results: Path) -> list[str]:
+    """Returns the command, for the directory in which the table was run."""
+    folder = Path(os.path.abspath(results))
+    is_here = table.file.startswith("thesis:") or os.path.exists(table.file)
+    out = folder.relative_to(Path.cwd()) if is_here and folder.is_relative_to(Path.cwd()) else folder
+    return ["gossip-jax", "table", table.file, "--out", str(out)] * bool(table.file)
 
 
 @np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
 def build(
-    results: Results,
-    extensions: Sequence[Extension] = (),
-    command: Callable[[Table], str] = default_command,
+    results: Results, extensions: Sequence[Extension] = (), command: Command = default_command
 ) -> Document:
     """Returns the report: a first page, a page for each table that has runs, and the shared pages."""
     document = Document()
@@ -39,17 +78,302 @@ def build(
     for table in sorted(results.tables, key=lambda table: not table.is_from_thesis):
         if results.lengths(table):
             page_of[table] = free_name(table.name, [*taken, *page_of.values()])
-    excerpts = {one: table_page.add(document, results, one, page_of, command(one)) for one in page_of}
-    if against_bytes := overview.bytes_page(results, page_of, excerpts):
-        shared["bytes"] = against_bytes
-    shared["provenance"] = provenance.page(results)
-    title, parts = opening or overview.first_page(document, results, page_of, excerpts)
-    first = Page(title, [*parts, *overview.contents(results, page_of, shared)])
+    excerpts = {one: _add_table(document, results, one, page_of, command) for one in page_of}
+    headings = {one: f"## [{escaping.markdown(one.title)}]({page}.md)" for one, page in page_of.items()}
+    against_bytes, parts = list[str](), list[str]()
+    for table, (summary, shown) in excerpts.items():
+        rows = next(iter(results.parts(table).values()))
+        name = shown.get("against-bytes") or next(iter(shown.values()), "")
+        parts += [headings[table], _headline(rows), *summary, document.shown(name) if name else ""]
+        # Runs on a subset only show that training works.
+        if "against-bytes" in shown and (rows[0].is_full or not rows[0].length.train_examples):
+            against_bytes += [headings[table], document.shown(name)]
+    if against_bytes:
+        shared["bytes"] = Page("Scores against bytes sent", against_bytes)
+    shared["provenance"] = provenance_page(results)
+    title, parts = opening or Page(GENERAL_TITLE, parts)
+    first = Page(title, [*parts, *_contents(results, page_of, shared)])
     document.pages = {FIRST_PAGE: first} | document.pages | shared
     return document
 
 
+@np.errstate(invalid="ignore", over="ignore")
 def build_any(results: Results, of_tables: Callable[[Results], Document] = build) -> Document:
-    """Returns the report of tables, or that of single runs."""
-    rows = results.of(*results.tables)
-    return single_runs.build(rows) if results.has_single_runs else of_tables(results)
+    """Returns the report of tables, or one page on single runs."""
+    if not results.has_single_runs:
+        return of_tables(results)
+    document, rows = Document(), results.of(*results.tables)
+    parts = [
+        _settings(rows).markdown(),
+        "## Results",
+        comparison.details(rows).markdown(),
+        *map(document.shown, _add_plots(document, rows, "runs").values()),
+        "## Provenance",
+        _provenance("run", {runs.row.label: runs.records for runs in rows}).markdown(),
+    ]
+    document.pages["runs"] = Page("Runs of gossip-jax train", parts)
+    return document
+
+
+def _add_table(
+    document: Document, results: Results, table: Table, page_of: Mapping[Table, str], command: Command
+) -> _Excerpts:
+    """Adds the page of a table that has runs."""
+    name, by_length, summaries = page_of[table], results.parts(table), list[list[str]]()
+    for length, grid in comparison.summaries(results, table).items():
+        commands = _commands(command(table, results.directory), by_length[length], length)
+        summaries.append([*commands, document.add_latex(_file_name(name, length), grid)])
+    parts = [part for summary in summaries for part in summary]
+    if known := labels.abbreviations(table):
+        names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
+        parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
+    parts.append(_partition_figure(document, results, table, name))
+    if graphs := consensus.of_table(table):
+        figure = document.add_figure(f"{name}-mixing", consensus.figure(graphs))
+        parts += ["## Mixing alone", consensus.grid(graphs).markdown(), figure]
+    plotted = dict[Length, dict[str, str]]()
+    for length in results.lengths(table):
+        rows, stem = results.of_length(table, length), _file_name(name, length)
+        is_full = any(runs.has_full_length for runs in rows)
+        parts += [
+            f"## {length}{' (not the full length)' * (not is_full)}",
+            comparison.details(rows).markdown(),
+        ]
+        if differences := comparison.against_baseline(rows):
+            parts.append(document.add_latex(f"{stem}-differences", differences))
+        if tuned := [runs for runs in rows if runs.row.grid]:
+            parts.append(comparison.choices(tuned).markdown())
+        if other := _earlier_table_with(results, table, length):
+            parts.append(
+                f"These runs are plotted in [{escaping.markdown(other.title)}]({page_of[other]}.md)."
+            )
+        else:
+            plotted[length] = _add_plots(document, rows, stem)
+            parts += map(document.shown, plotted[length].values())
+    if missing := comparison.not_run(results, table):
+        parts += ["## Not run at full length", missing.markdown()]
+    document.pages[name] = Page(table.title, parts)
+    return _Excerpts(summaries[0], plotted.get(next(iter(by_length.values()))[0].length, {}))
+
+
+def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
+    """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
+    found, table = [], rows[0].table
+    for seeds, some in grouped(rows, lambda runs: (*runs.seeds,)).items() if start else ():
+        words = [
+            *start,
+            *["--rows", *(runs.row.label for runs in some)] * (len(some) < len(table.rows)),
+        ]
+        named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)
+        words += ["--seeds", str(len(seeds)) if seeds[-1] < len(seeds) else named] * (seeds != (0,))
+        for name, value in length._asdict().items() if length else ():
+            is_own = all(value == runs.config[name] for runs in some)
+            words += [f"--{name.replace('_', '-')}", str(value)] * (value is not None and not is_own)
+        found.append(escaping.code_span(shlex.join(words)))
+    return found
+
+
+def _add_plots(document: Document, rows: Sequence[RowRuns], stem: str) -> dict[str, str]:
+    """Adds each plot that has something to show, and returns the figures' names by their kinds."""
+    cut = f". These are the first {_MAX_PLOTTED} of {len(rows)} rows" * (len(rows) > _MAX_PLOTTED)
+    rows, metric = rows[:_MAX_PLOTTED], rows[0].table.metric
+    figures = {slug(metric.name): plot(rows)}
+    if sending := [runs for runs in rows if plotted_volume(rows).size(runs) > 0]:
+        figures["over-bytes"] = plot(rows, "bytes")
+    for name in ("p", "alpha", "workers", "learning_rate"):
+        if _is_varied(rows, name):
+            using = [runs for runs in rows if runs.settings[name] is not None]
+            baselines = [
+                runs for runs in rows if runs.config.spec.averages_gradients or not SENT.size(runs)
+            ]
+            shown = (
+                rows
+                if len(rows) - len(using) <= len(DASHES)
+                else [*using, *(one for one in baselines if one.settings[name] is None)]
+            )
+            figures[f"against-{name.replace('_', '-')}"] = plot(shown, name)
+    if len(sending) > 1:
+        figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}")
+    if apart := [
+        one for one in rows if one.config["workers"] > 1 and not one.config.spec.averages_gradients
+    ]:
+        figures["consensus"] = plot(apart, y="consensus_distance")
+    return {
+        kind: document.keep_figure(
+            f"{stem}-{kind}", one._replace(caption=one.caption + cut, source=one.source + cut)
+        )
+        for kind, one in figures.items()
+    }
+
+
+def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
+    """Returns whether a plot against a setting would have a line."""
+    free = labels.FREQUENCY if name == "p" else (name,)
+    trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
+    alike = grouped(trials, lambda runs: labels.kind(runs.row, free)).values()
+    return any(
+        len({(one.settings[name], one.config["period"] * (name == "p")) for one in line}) > 1
+        for line in alike
+    )
+
+
+def _headline(rows: Sequence[RowRuns]) -> str:
+    """Calls the leading row the best only if its paired intervals against all others exclude 0."""
+    metric, of = rows[0].table.metric, rows[0].main_score
+    first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
+    if not np.isfinite(first.scores(of)).all():
+        return escaping.markdown(f"No row has a finite test {metric.label} with all its seeds.")
+    names, close = labels.legend_names([[runs] for runs in rows]), list[str]()
+    for name, runs in zip(names, rows, strict=True):
+        _, lead = comparison.paired(first, runs, of) or (0, None)
+        if runs is not first and not (
+            lead and (lead.low > 0 if metric.is_higher_better else lead.high < 0)
+        ):
+            close.append(name)
+    score, volume = (
+        comparison.spread(metric, first.scores(of)) + "%" * metric.is_share,
+        plotted_volume([first]),
+    )
+    share, verb = volume.share(first), "sends" if volume is SENT else "needs"
+    cost = (
+        f"It {verb} {percent(share)} of All-reduce's bytes." if share >= 0 else "Its bytes are unknown."
+    )
+    name = next(name for name, runs in zip(names, rows, strict=True) if runs is first)
+    basis = f"{SCORES[of]}, n = {len(first.records)}"
+    text = f"{name} has a test {metric.label} of {score} after {first.length} ({basis}). {cost}"
+    if close:
+        others = "; ".join(close) if len(close) <= 3 else f"{len(close)} other rows"
+        text += f" No row has a better mean, but these runs do not separate it from {others}."
+    elif rows[1:]:
+        text += " It is the best: its paired 95% interval against each other row excludes 0."
+    return escaping.markdown(text)
+
+
+def _contents(results: Results, page_of: Mapping[Table, str], others: Mapping[str, Page]) -> list[str]:
+    """Returns links to all pages, and says how much of each table was run."""
+    cells = []
+    for table in page_of:
+        run = [found[0] for row in table.rows if (found := results.runs(table, row))]
+        full = [runs for runs in run if runs.is_full]
+        counts = map(len, (table.rows, run, full))
+        cells.append((table.title, *map(str, counts), labels.number_of_seeds(full) if full else ""))
+    grid = Grid(
+        "Tables",
+        ("table", "rows", "run", "at full length", "n"),
+        tuple(cells),
+        f"n: the number of seeds of the rows at full length. All runs together took "
+        f"{training_time(results.records.values())} of training.",
+        tuple(f"{name}.md" for name in page_of.values()),
+    )
+    links = (f"- [{escaping.markdown(page.title)}]({name}.md)" for name, page in others.items())
+    generated = "This report is generated from the records in `runs/`."
+    return ["## All tables", grid.markdown() if page_of else "", "\n".join(links), generated]
+
+
+def provenance_page(results: Results) -> Page:
+    """Returns the page on when and on which hardware and software the runs were made."""
+    paths = (f"runs/{path.parts[-3]}/{results.folder_of(path)}/{path.name}" for path in results.unused)
+    unused = ", ".join(map(escaping.code_span, paths))
+    named = grouped(results.of(*results.tables), lambda runs: runs.table.name)
+    by_table = {name: [one for runs in rows for one in runs.trials] for name, rows in named.items()}
+    parts = [
+        "Results repeat bit-exactly only with the same versions, XLA flags and processor, and as many "
+        "cores and CPU devices: the rounding of a matrix product can depend on the number of threads.",
+        _provenance("table", by_table).markdown(),
+        f"Not used, since no row of a table has their settings: {unused}." * bool(unused),
+    ]
+    return Page("Provenance of the runs", parts)
+
+
+def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
+    """Returns a line for each name, release and processor."""
+    cells = []
+    for name, own in records.items():
+        for key, some in sorted(
+            grouped(
+                own, lambda run: (lines.origin(run)["release"], lines.origin(run)["processor"])
+            ).items()
+        ):
+            found = [*map(lines.origin, some)]
+            devices, jax = (
+                ", ".join(sorted({one[key] for one in found})) for key in ("devices", "jax")
+            )
+            cells.append(
+                (
+                    name,
+                    *key,
+                    devices,
+                    jax,
+                    min(one["began"] for one in found)[:10],
+                    str(len(some)),
+                    training_time(some),
+                )
+            )
+    return Grid(
+        "Provenance",
+        (heading, "gossip_jax", "processor", "devices", "jax", "began", "runs", "training time"),
+        tuple(cells),
+        "A resumed run lists the releases and processors of all its parts. Tables may share runs. "
+        "The exported runs.csv has the same for each run, with its commit.",
+    )
+
+
+def training_time(records: Iterable[Record]) -> str:
+    """Returns the total training time as hours, minutes and seconds."""
+    return str(datetime.timedelta(seconds=round(sum(one.metrics[-1].seconds for one in records))))
+
+
+def _file_name(name: str, length: Length | None) -> str:
+    if length is None:
+        return name
+    examples = f"-{length.train_examples}-examples" if length.train_examples else ""
+    return f"{name}-{f'{length.steps}-steps' if length.steps else f'{length.epochs}-epochs'}{examples}"
+
+
+def _earlier_table_with(results: Results, table: Table, length: Length) -> Table | None:
+    """Returns an earlier table that contains all of this table's runs of one length."""
+
+    def runs(of: Table) -> set[int]:
+        return {id(record) for row in results.of_length(of, length) for record in row.records}
+
+    earlier = results.tables[: results.tables.index(table)]
+    own = runs(table)
+    return next((other for other in earlier if other.group == table.group and own <= runs(other)), None)
+
+
+def _partition_figure(document: Document, results: Results, table: Table, name: str) -> str:
+    """Shows the classes of each worker in each non-IID partition; empty if there is none."""
+    counts: dict[str, list[list[int]]] = {}
+    for runs in results.of(table):
+        partition = labels.partition(runs.config)
+        if partition and (kept := runs.records[0].provenance[0].get("label_counts")) is not None:
+            counts.setdefault(f"W = {runs.config.training.workers}, {partition}", kept)
+    caption = "Training examples of each class on each worker, with the first seed"
+    return document.add_figure(f"{name}-shards", Figure(Heatmaps(counts), caption)) if counts else ""
+
+
+def _settings(rows: Sequence[RowRuns]) -> Grid:
+    """Returns a column for each run. The settings in which they differ come first."""
+    configs, cells = [runs.config for runs in rows], []
+    defaults = [resolve(Config(**config.select(_BASIC))) for config in configs]
+    for name in names_of("result"):
+        values = [_shown(config, name) for config in configs]
+        is_default = values == [_shown(default, name) for default in defaults]
+        if any(values) and (
+            name in (*_BASIC, "epochs", "seed") or not is_default or len({*values}) > 1
+        ):
+            cells.append((flag(name), *values))
+    return Grid(
+        "Settings",
+        ("setting", *(runs.row.label for runs in rows)),
+        tuple(sorted(cells, key=lambda line: len({*line[1:]}) == 1)),
+        "All other settings have their defaults.",
+    )
+
+
+def _shown(config: Resolved, name: str) -> str:
+    replaced_by = {"dataset": "task", "epochs": "steps"}.get(name)
+    value = public(config.settings())[name]
+    if name.endswith("_info") or value is None or (replaced_by and config[replaced_by]):
+        return ""
+    return " ".join(map(str, value)) if isinstance(value, list) else str(value)

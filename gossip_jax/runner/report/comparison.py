@@ -1,46 +1,31 @@
 """Tables of scores: beside published ones, in detail, against a baseline, and by choice."""
 
+import dataclasses
 import math
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
+from rich.console import Console
+from scipy import stats
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.report import volumes
-from gossip_jax.runner.report.intervals import contrast
-from gossip_jax.runner.report.results import Results, RowRuns, grouped
+from gossip_jax.runner.report.labels import SYMBOLS, shown_settings
+from gossip_jax.runner.report.results import SCORES, Results, RowRuns, grouped, is_number, volumes
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
 from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
-from gossip_jax.runner.util.grids import Grid, fraction, megabytes, percent
-
-SCORES = {
-    "rank0": "worker 0",
-    "mean": "mean worker",
-    "aggregate": "mean replica",
-    "worst": "worst worker",
-}
-"""The heading of each kind of test score, by its key in `Published`."""
+from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
 NOT_RUN = "not run"
 
-_SETTINGS = {
-    "workers": "W",
-    "graph": "graph",
-    "dirichlet_alpha": "Dirichlet α",
-    "p": "p",
-    "period": "τ",
-    "alpha": "α",
-    "participation": "C",
-}
 _PROVISIONAL, _AT_EDGE, _MAY_HAVE_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
 _MARKS = {
-    _PROVISIONAL: "not all values of the row's grid were tried, or a diverged worker was handled "
-    "otherwise than the table says.",
+    _PROVISIONAL: "not all values of the row's grid were tried, a run was ended early, or a diverged "
+    "worker was handled otherwise than the table says.",
     _AT_EDGE: "at an edge of the grid: a better value may lie beyond.",
     _MAY_HAVE_DIVERGED: "a worker was NaN or infinite at the end of a run, or a seed is missing, whose "
     "run may have diverged.",
@@ -50,41 +35,110 @@ _MARKS = {
     "comparable with published results.",
 }
 _DIVERGED = "diverged"
+_VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
 _CONFIDENCE = 0.95
+_ROUNDING = 1e-12  # scores that differ by less count as equal
 
 
+class Interval(NamedTuple):
+    """An estimate and its confidence interval."""
+
+    estimate: float
+    low: float
+    high: float
+    basis: str  # the number of seeds, in words
+
+
+def contrast(terms: Iterable[tuple[float, np.ndarray]], confidence: float) -> Interval:
+    """Returns `Σ c_i mean(x_i)` with Welch's confidence interval.
+
+    A sample whose values happen to be equal is given the largest variance among the others. The
+    interval is infinite if no variance is known: if a sample has one value, or if none varies.
+
+    Args:
+      terms: pairs of a coefficient c_i and a sample x_i, float [n_i].
+      confidence: the confidence level, such as 0.95.
+    """
+    terms = [(c, np.asarray(x, np.float64)) for c, x in terms]
+    estimate = float(sum(c * x.mean() for c, x in terms))
+    seeds = sorted({len(x) for _, x in terms})
+    basis = f"{seeds[0]} to {seeds[-1]} seeds" if len(seeds) > 1 else f"{seeds[0]} seeds"
+    if seeds[0] == 1:
+        return Interval(estimate, -math.inf, math.inf, "one seed, so no interval")
+    sample_variances = [x.var(ddof=1) if np.ptp(x) > _ROUNDING else 0.0 for _, x in terms]
+    widest = int(np.argmax(sample_variances))
+    if not sample_variances[widest]:
+        return Interval(estimate, -math.inf, math.inf, f"{basis}, all with the same score")
+    variances = [0.0] * len(terms)
+    for i, (c, x) in enumerate(terms):
+        known = i if sample_variances[i] else widest
+        variances[known] += c**2 * sample_variances[known] / len(x)
+    total = sum(variances)
+    freedom = total**2 / sum(
+        variance**2 / (len(x) - 1) for variance, (_, x) in zip(variances, terms, strict=True)
+    )
+    half = float(stats.t.ppf((1 + confidence) / 2, freedom)) * total**0.5
+    return Interval(estimate, estimate - half, estimate + half, basis)
+
+
+def paired(runs: RowRuns, other: RowRuns, of: str) -> tuple[int, Interval] | None:
+    """Returns the number of seeds that both rows have, if any, and their difference's 95% interval.
+
+    A seed gives all rows the same data, shards and initial parameters.
+    """
+    own, theirs = (dict(zip(one.seeds, one.scores(of), strict=True)) for one in (runs, other))
+    differences = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
+    return (len(differences), contrast([(1.0, differences)], _CONFIDENCE)) if len(differences) else None
+
+
+def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
+    """Returns each row beside its baseline, if that is another of these rows."""
+    by_label = {runs.row.label: runs for runs in rows}
+    pairs = ((runs, by_label.get(runs.table.baseline_of(runs.row) or "")) for runs in rows)
+    return [(runs, baseline) for runs, baseline in pairs if baseline and baseline is not runs]
+
+
+def show(console: Console, results: Results) -> None:
+    """Prints a summary for each table and each length that it has runs of."""
+    for table in results.tables:
+        for grid in summaries(results, table).values():
+            console.print(grid.rich(console.width))
+
+
+@np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
 def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
-    """Returns the summary at full length, under None, and one for each other length that was run."""
-    every = results.of(table)
-    found: dict[Length | None, Grid] = {}
-    if every and (any(runs.has_full_length for runs in every) or _published_scores(table)):
-        found[None] = summary(results, table)
-    for length in results.lengths(table):
-        if rows := [runs for runs in every if runs.length == length and not runs.has_full_length]:
-            lines = [(runs.row, runs) for runs in rows]
-            found[length] = _summary(table, f"{table.title}; {length}", lines, published=())
-    return found
+    """Returns a summary of each of `Results.parts`. That of full length has the published scores."""
+    return {
+        length: _summary(table, [(runs.row, runs) for runs in rows], length)
+        for length, rows in results.parts(table).items()
+    }
 
 
 def summary(results: Results, table: Table) -> Grid:
-    """Returns a line for each row: its runs of full length, beside the published scores."""
-    lines = [
-        (row, next((runs for runs in results.runs(table, row) if runs.has_full_length), None))
-        for row in table.rows
+    """Returns the summary of the runs of full length."""
+    return summaries(results, table)[None]
+
+
+def not_run(results: Results, table: Table) -> Grid | None:
+    """Returns the rows that have no run of full length, with their published scores."""
+    run = {runs.row.label for runs in results.parts(table).get(None, ())}
+    rows = [(row, None) for row in table.rows if row.label not in run]
+    return dataclasses.replace(_summary(table, rows, None), note="") if rows else None
+
+
+def _summary(table: Table, rows: Sequence[tuple[Row, RowRuns | None]], length: Length | None) -> Grid:
+    published = [
+        of
+        for of in SCORES
+        if not length and any(getattr(row.published, of) is not None for row, _ in rows)
     ]
-    return _summary(table, table.title, lines, _published_scores(table))
-
-
-def _summary(
-    table: Table, title: str, rows: Sequence[tuple[Row, RowRuns | None]], published: Sequence[str]
-) -> Grid:
-    varied = [name for name in _SETTINGS if len({row.config[name] for row in table.rows}) > 1]
+    varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
     always = ("rank0" if table.is_from_thesis else "mean", "aggregate")
     shown = [of for of in SCORES if of in always or of in published]
     lengths = [runs.length if runs else Length.of(row.config) for row, runs in rows]
     units = {"steps" if length.steps else "epochs" for length in lengths}
     present = [runs for _, runs in rows if runs]
-    counts, changed = volumes.of_table(present), _with_edited_code(present)
+    counts, changed = volumes(present), _with_edited_code(present)
     lines = tuple(
         (
             row.label,
@@ -101,7 +155,7 @@ def _summary(
     )
     header = [
         "row",
-        *(_SETTINGS[name] for name in varied),
+        *(SYMBOLS[name] for name in varied),
         min(units) if len(units) == 1 else "length",
         "n",
     ]
@@ -110,55 +164,50 @@ def _summary(
         header += [f"{SCORES[of]}: {source}", "ours", "difference"] if of in published else [SCORES[of]]
     in_points = bool(published) and table.metric.is_share
     return Grid(
-        title,
+        f"{table.title}; {length}" if length else table.title,
         (*header, *([f"bytes {one.word}" for one in counts] if counts[1:] else ["bytes"])),
         lines,
         f"Test {_with_unit(table.metric)} after the last step: mean ± standard deviation over n seeds; "
         f"{'differences in percentage points; ' * in_points}"
         f"bytes{' sent' * (len(counts) == 1)} as a share of All-reduce's."
-        + volumes.NOTE * (len(counts) > 1)
+        + _VOLUMES * (len(counts) > 1)
         + _footnotes(lines),
-    )
+    ).without_empty_columns()
 
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    lines, metric, counts = [], rows[0].table.metric, volumes.of_table(rows)
-    for runs in rows:
+    metric, counts = rows[0].table.metric, volumes(rows)
+
+    def cells(runs: RowRuns) -> dict[str, str]:
         worst, best = metric.worst_and_best(np.concatenate(runs.worker_scores()))
-        distance = runs.values("consensus_distance").mean()
-        lines.append(
-            (
-                runs.row.label,
-                f"{len(runs.records)}{_OTHER_IMAGES * (not runs.has_standard_data)}",
-                *(spread(metric, runs.scores(of)) for of in ("rank0", "aggregate", "mean", "worst")),
-                f"{metric.in_report(worst)} – {metric.in_report(best)}",
-                significant(distance, 3) if np.isfinite(distance) else _DIVERGED,
-                f"{runs.values('exchanges').mean():,.0f}",
-                *(megabytes(one.size(runs)) for one in counts),
-                f"{runs.values('updates_per_second').mean():.1f}",
-            )
-        )
-    scores = ("worker 0", "mean replica", "mean worker", "worst worker", "range")
+        distance, exchanges = (runs.values(name).mean() for name in ("consensus_distance", "exchanges"))
+        return {
+            "row": runs.row.label,
+            "n": f"{len(runs.records)}{_OTHER_IMAGES * (not runs.has_standard_data)}",
+            **{
+                SCORES[of]: spread(metric, runs.scores(of))
+                for of in ("rank0", "aggregate", "mean", "worst")
+            },
+            "range": f"{metric.in_report(worst)} – {metric.in_report(best)}",
+            "distance": significant(distance, 3) if np.isfinite(distance) else _DIVERGED,
+            "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
+            **{f"MB {one.word}": megabytes(one.size(runs)) for one in counts},
+            "steps/s": f"{runs.values('updates_per_second').mean():.1f}",
+        }
+
+    lines = tuple((*cells(runs).values(),) for runs in rows)
     return Grid(
         f"{rows[0].table.title}; {rows[0].length}",
-        (
-            "row",
-            "n",
-            *scores,
-            "distance",
-            "exchanges",
-            *(f"MB {one.word}" for one in counts),
-            "steps/s",
-        ),
-        tuple(lines),
+        (*cells(rows[0]),),
+        lines,
         f"Test {_with_unit(metric)}. Mean replica: the model with the workers' averaged parameters. "
         "Mean worker: the average of their scores. Range: over all workers of all runs. Distance: the "
         "consensus distance √(mean ‖θ_i − θ̄‖²) at the end. MB sent: by a worker, on average. Steps/s "
         "depend on the machine and its load, so they do not compare rows."
         + f" {_DIVERGED}: a worker became NaN or infinite{', which counts as 0%' * metric.is_share}."
         * any(_DIVERGED in line[1:] for line in lines)
-        + volumes.NOTE * (len(counts) > 1)
+        + _VOLUMES * (len(counts) > 1)
         + f" Warning: {_MARKS[_EDITED]}" * bool(_with_edited_code(rows))
         + _data_warnings(rows)
         + _footnotes(lines),
@@ -166,38 +215,26 @@ def details(rows: Sequence[RowRuns]) -> Grid:
 
 
 def against_baseline(rows: Sequence[RowRuns]) -> Grid | None:
-    """Returns the differences of rows of one length from their table's baseline, if there are any."""
-    table = rows[0].table
-    baseline = next((runs for runs in rows if runs.row.label == table.baseline), None)
-    if baseline is None:
-        return None
-    lines = []
-    for runs in rows:
-        seeds = sorted({*runs.seeds} & {*baseline.seeds})
-        if runs is baseline or not seeds:
-            continue
+    """Returns the differences of rows of one table from their baselines, if there are any."""
+    table, shown, lines = rows[0].table, (rows[0].main_score, "aggregate"), []
+    for runs, baseline in with_baselines(rows):
         cells = []
-        for of in ("mean", "aggregate"):
-            # Paired by seed, which gives all rows the same data, shards and initial parameters.
-            own, other = (dict(zip(one.seeds, one.scores(of), strict=True)) for one in (runs, baseline))
-            found = contrast(
-                [(1.0, np.array([own[seed] - other[seed] for seed in seeds]))], _CONFIDENCE
-            )
+        for count, found in filter(None, (paired(runs, baseline, of) for of in shown)):
             between = " to ".join(map(table.metric.difference, (found.low, found.high)))
+            cells = cells or [runs.row.label, str(count)]
             cells += [table.metric.difference(found.estimate), between * math.isfinite(found.low)]
-        lines.append((runs.row.label, str(len(seeds)), *cells))
+        lines += [(*cells,)] * bool(cells)
     if not lines:
         return None
-    interval = f"{_CONFIDENCE:.0%} interval"
     return Grid(
         f"{table.title}; against {table.baseline}",
-        ("row", "n", "mean worker", interval, "mean replica", interval),
+        ("row", "n", *(one for of in shown for one in (SCORES[of], f"{_CONFIDENCE:.0%} interval"))),
         tuple(lines),
         f"Test {table.metric.label}: the difference from {table.baseline}"
         f"{' in percentage points' * table.metric.is_share}, paired by seed, with the confidence "
         f"interval of its mean (Student's t). A difference is significant if its interval excludes 0. "
         f"The intervals are not corrected for multiple comparisons.",
-    )
+    ).without_empty_columns()
 
 
 def choices(rows: Sequence[RowRuns]) -> Grid:
@@ -218,7 +255,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
         line, rate = place(runs, runs.choice)
         grid, is_at_edge = [*map(runs.row.tuned_values, runs.row.choices)], False
         for name, value in runs.row.tuned_values(runs.choice).items():
-            values = {one[name] for one in grid if type(one[name]) in (int, float)}
+            values = {one[name] for one in grid if is_number(one[name])}
             is_at_edge |= len(values) > 1 and value in (min(values), max(values))
         chosen[line] = ("yes" if rate is None else f"{rate:g}") + _AT_EDGE * is_at_edge
     rates = sorted({rate for line in cells.values() for rate in line}, key=lambda rate: rate or 0)
@@ -280,11 +317,11 @@ def _data_warnings(rows: Sequence[RowRuns]) -> str:
 
 def _setting(config: Resolved, name: str) -> str:
     """Formats a setting; empty if the row does not use it."""
-    value = config[name]
+    value = shown_settings(config)[name]
     is_every_step = name == "period" and value == 1 and not config.spec.needs_schedule
     if name in config.unused or is_every_step:
         return ""
-    return fraction(value) if name == "p" else str(value)
+    return fraction(value) if name == "p" and is_number(value) else str(value)
 
 
 def _length(runs: RowRuns, with_unit: bool) -> str:
@@ -300,10 +337,6 @@ def _length(runs: RowRuns, with_unit: bool) -> str:
 def _count(runs: RowRuns) -> str:
     marks = _MAY_HAVE_DIVERGED * bool(runs.has_diverged or runs.missing_seeds)
     return f"{len(runs.records)}{marks}{_OTHER_IMAGES * (not runs.has_standard_data)}"
-
-
-def _published_scores(table: Table) -> list[str]:
-    return [of for of in SCORES if any(getattr(row.published, of) is not None for row in table.rows)]
 
 
 def _score_cells(table: Table, row: Row, runs: RowRuns | None, of: str, compare: bool) -> list[str]:

@@ -9,7 +9,7 @@ from jaxtyping import Float64
 import gossip_jax as gj
 from gossip_jax.graphs import measures
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart, distinct_colors
+from gossip_jax.runner.report.document import COLORS, MARKERS, Axis, Figure, Panel, Series, chart
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.util.grids import Grid
 
@@ -53,16 +53,15 @@ def of_table(table: Table) -> list[Mixing]:
 def figure(graphs: Sequence[Mixing]) -> Figure:
     """Plots the disagreement over the first rounds."""
     rounds, series = np.arange(_ROUNDS_SHOWN + 1), []
-    for color, graph in zip(distinct_colors(len(graphs)), graphs, strict=True):
-        exact = f" (exact after {graph.exact_after})" if graph.exact_after else ""
-        series.append(Series(graph.name + exact, rounds, np.maximum(graph.left[rounds], _EXACT), color))
+    for number, graph in enumerate(graphs, 1):
+        color, marker = COLORS[number % len(COLORS)], MARKERS[number % len(MARKERS)]
+        name = graph.name + f" (exact after {graph.exact_after})" * bool(graph.exact_after)
+        series.append(Series(name, rounds, np.maximum(graph.left[rounds], _EXACT), color, "-", marker))
         if graph.bound:
-            series.append(
-                Series(f"bound: {graph.bound:.3f}ᵗ", rounds, graph.bound**rounds, color, "--")
-            )
+            series.append(Series("", rounds, graph.bound**rounds, color, "--"))
     y = Axis("‖x − x̄‖, relative to the start (log scale)", is_log=True, limits=(1e-8, 2))
     return Figure(
-        chart(Axis("rounds"), y, [Panel("", series)]),
+        chart(Axis("rounds"), y, [Panel("", series)], "dashed: bound from the spectral gap"),
         "Disagreement of random vectors under mixing alone; dashed, the bound from the spectral gap",
     )
 

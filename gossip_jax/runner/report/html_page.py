@@ -1,18 +1,32 @@
 """A report as one HTML file that needs no network and no other file."""
 
 import html
+import math
+import shlex
 from collections.abc import Sequence
 from importlib import resources
+from pathlib import Path
 from typing import Any
 
 from markdown_it import MarkdownIt
+from matplotlib.colors import to_rgb
 from plotly.offline import get_plotlyjs
 
-from gossip_jax.runner.report import interactive_charts
-from gossip_jax.runner.report.charts import Figure
-from gossip_jax.runner.report.document import Document, figure_path
+from gossip_jax.runner.report.document import (
+    MARKS_PER_CURVE,
+    Axis,
+    Chart,
+    Document,
+    Figure,
+    Heatmaps,
+    Series,
+    figure_path,
+)
 from gossip_jax.runner.util import escaping, strict_json
 
+_DASHES = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
+_MARKERS = {"o": "circle", "s": "square", "D": "diamond", "P": "cross", "X": "x", "*": "star"}
+_MARKERS |= {"^": "triangle-up", "v": "triangle-down", "<": "triangle-left", ">": "triangle-right"}
 _POLICY = (
     "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; img-src data: blob:"
 )
@@ -33,7 +47,15 @@ def render(document: Document) -> str:
             tokens[index].attrs["href"] = f"#page-{name}"
         return renderer.renderToken(tokens, index, options, env)
 
-    renderer.rules |= {"image": image, "link_open": link}
+    def code(tokens: Sequence[Any], index: int, *_: Any) -> str:
+        text = tokens[index].content
+        if text.startswith("gossip-jax table "):  # this page is for others, so it names no home folder
+            text = shlex.join(
+                Path(one).name if one.startswith("/") else one for one in shlex.split(text)
+            )
+        return f"<code>{html.escape(text)}</code>"
+
+    renderer.rules |= {"image": image, "link_open": link, "code_inline": code}
     # An id becomes a global variable of JavaScript, so it has a prefix that no variable can have.
     sections = "\n".join(
         f'<section id="page-{name}">\n{markdown.render(page.text)}</section>'
@@ -65,8 +87,7 @@ def render(document: Document) -> str:
 def _figure(figure: Figure) -> str:
     # Inside a script element, "<" could start its end tag.
     panels = (
-        strict_json.dumps(panel).replace("<", r"\u003c")
-        for panel in interactive_charts.figures(figure.chart)
+        strict_json.dumps(panel).replace("<", r"\u003c") for panel in plotly_figures(figure.chart)
     )
     plots = "".join(
         f'<script type="application/json">{panel}</script><span class="plot"></span>'
@@ -74,3 +95,112 @@ def _figure(figure: Figure) -> str:
     )
     label = html.escape(escaping.one_line(figure.caption))
     return f'<span role="figure" aria-label="{label}">{plots}</span>'
+
+
+def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
+    """Returns a figure for each panel, as the JSON that plotly.js takes."""
+    if isinstance(chart, Heatmaps):
+        most = max(max(map(max, counts)) for counts in chart.counts.values())
+        return [_heatmap(title, counts, most) for title, counts in chart.counts.items()]
+    found = []
+    for panel in chart.panels:
+        traces, group = list[dict[str, Any]](), 0
+        for series in panel.series:
+            group += bool(series.name)  # a click on the legend hides the whole group
+            traces += [trace | {"legendgroup": str(group)} for trace in _traces(series)]
+        found.append({"data": traces, "layout": _layout(panel.title, chart.x, chart.y, chart.note)})
+    return found
+
+
+def _text(text: str) -> str:
+    """Escapes a text, in which plotly would interpret some HTML tags and entities."""
+    return html.escape(text, quote=False)
+
+
+def _layout(title: str, x: Axis, y: Axis, note: str = "") -> dict[str, Any]:
+    return {
+        "title": {"text": _text(title), "font": {"size": 14}},
+        "xaxis": _axis(x),
+        "yaxis": _axis(y),
+        "showlegend": True,
+        "legend": {"tracegroupgap": 0, "title": {"text": _text(note)}},
+        "hoverlabel": {"namelength": -1},
+        "margin": {"l": 60, "r": 10, "t": 36 if title else 26, "b": 45},
+        "font": {"family": "system-ui, sans-serif"},
+    }
+
+
+def _axis(axis: Axis) -> dict[str, Any]:
+    found: dict[str, Any] = {
+        "title": {"text": _text(axis.label)},
+        "zeroline": False,
+        "automargin": True,
+    }
+    if limits := [limit for limit in axis.limits if limit is not None]:
+        found["type"] = "log" if axis.is_log else "linear"
+        found["range"] = [math.log10(limit) if axis.is_log else limit for limit in limits]
+    if axis.ticks:
+        found["tickvals"] = [place for place, _ in axis.ticks]
+        found["ticktext"] = [_text(text) for _, text in axis.ticks]
+    return found
+
+
+def _traces(series: Series) -> list[dict[str, Any]]:
+    modes = (
+        ["lines"] * bool(series.dash) + ["markers"] * bool(series.marker) + ["text"] * any(series.notes)
+    )
+    trace = {
+        "type": "scatter",
+        "name": _text(series.name),
+        "showlegend": bool(series.name),
+        "x": series.x,
+        "y": series.y,
+        "mode": "+".join(modes),
+        "text": [*map(_text, series.notes)],
+        "textposition": "top right",
+        "line": {"color": series.color, "dash": _DASHES[series.dash or "-"], "width": 1.6},
+        "marker": {
+            "symbol": _MARKERS[series.marker or "o"],
+            "size": 8,
+            "maxdisplayed": 0 if series.is_points else MARKS_PER_CURVE,
+            "color": "white" if series.is_hollow else series.color,
+            "line": {"color": series.color, "width": 1.2},
+        },
+    }
+    points = [one for one in zip(series.x, *series.band, strict=False) if not math.isnan(sum(one))]
+    if not points:
+        return [trace]
+    if series.is_points:
+        below, above = (
+            [abs(a - b) for a, b in zip(series.y, edge, strict=True)] for edge in series.band
+        )
+        bars = {"array": above, "arrayminus": below, "color": series.color, "thickness": 1, "width": 3}
+        return [trace | {"error_y": bars}]
+    x, low, high = zip(*points, strict=True)
+    red, green, blue = (round(255 * part) for part in to_rgb(series.color))
+    band = {
+        "type": "scatter",
+        "x": x + x[::-1],
+        "y": low + high[::-1],
+        "mode": "none",
+        "fill": "toself",
+        "fillcolor": f"rgba({red},{green},{blue},0.13)",
+        "hoverinfo": "skip",
+        "showlegend": False,
+    }
+    return [band, trace]
+
+
+def _heatmap(title: str, counts: list[list[int]], most: int) -> dict[str, Any]:
+    trace = {
+        "type": "heatmap",
+        "z": counts,
+        "transpose": True,
+        "zmin": 0,
+        "zmax": most,
+        "colorscale": [[0, "#f7fbff"], [1, "#08306b"]],
+        "colorbar": {"title": {"text": "examples"}},
+        "hovertemplate": "worker %{x}, class %{y}: %{z} examples<extra></extra>",
+    }
+    layout = _layout(title, Axis("worker"), Axis("class")) | {"showlegend": False}
+    return {"data": [trace], "layout": layout}

@@ -1,17 +1,82 @@
-"""Describes rows in words, and finds the settings in which they differ."""
+"""The names and the styles of rows in plots. They depend on the table alone, so all plots agree."""
 
+import functools
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Resolved, names_of, public
-from gossip_jax.runner.report import colors
-from gossip_jax.runner.report.results import RowRuns, grouped
-from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.config import Resolved, public
+from gossip_jax.runner.report.document import COLORS, DASHES, MARKERS
+from gossip_jax.runner.report.results import RowRuns, controlled, flat_settings, grouped, is_number
+from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util.grids import fraction
 
+FREQUENCY = ("p", "period", "global_period")
+"""The settings that say how often a method communicates."""
+PARTITION = ("shards", "dirichlet_alpha")
+SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", "p": "p", "period": "τ"}
+SYMBOLS |= {"alpha": "α", "participation": "C"}
+"""The settings that have a column in a summary if they vary, with their headings."""
+
+_AMOUNTS = (*FREQUENCY, "alpha")
+_INCIDENTAL = ("on_nan", "validate_every", "eval_every", "task_info", "protocol_info")
 _CODE = re.compile(r"[A-Z]{2}(-.*)?")
-_SYMBOLS = {"workers": "W", "period": "τ", "alpha": "α", "dirichlet_alpha": "Dirichlet α"}
+
+
+class Style(NamedTuple):
+    """The look of a row. Its marker alone tells it from 19 others, also in grey."""
+
+    color: str
+    dash: str
+    marker: str
+    is_hollow: bool
+
+
+@functools.lru_cache(maxsize=32)
+def styles(table: Table) -> dict[str, tuple[Style, Style]]:
+    """Returns the style of each row and that of its method, by the row's label.
+
+    The rows of a method differ only in how much they communicate, and share a dash. Rows that differ
+    only in their panel share a style.
+    """
+    panel = ("workers", *PARTITION)
+    rows = sorted(table.rows, key=lambda row: not row.config.spec.averages_gradients)
+    start = int(not rows[0].config.spec.averages_gradients)  # black is All-reduce's
+    methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel))).values()
+    numbers, seen, found = dict[tuple[Any, ...], int](), Counter(), {}
+    for method, own in enumerate(methods, start):
+        for row in own:
+            seen[same := kind(row, ())] += 1
+            key = kind(row, panel), seen[same]
+            later = start + len(methods) + len(numbers) - (method - start + 1)
+            number = numbers.setdefault(key, method if row is own[0] else later)
+            found[row.label] = _style(number, method), _style(method, method)
+    return found
+
+
+def _style(number: int, method: int) -> Style:
+    is_hollow = number // len(MARKERS) % 2 == 1
+    dash = DASHES[max(method - 1, 0) % len(DASHES)]
+    color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
+    return Style(color, dash, MARKERS[number % len(MARKERS)], is_hollow)
+
+
+def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
+    """Returns a key that is equal for rows that differ only in `free` and in tuned settings."""
+    config, settings = row.config, flat_settings(row.config.settings())
+    schedules = [name for name in ("p", "alpha") if config.varies(name)]
+    skipped = {*free, *_INCIDENTAL, *dict(row.grid)} - {*schedules}
+    kept = [
+        (name, repr(one)) for name, one in settings.items() if not {name, name.split(".")[0]} & skipped
+    ]
+    is_periodic = config.spec.needs_schedule and config["period"] > 1
+    return config["workers"] == 1, is_periodic and "p" in free, *kept
+
+
+def shown_settings(config: Resolved) -> dict[str, Any]:
+    """Returns the flat settings for a page that others may get."""
+    return flat_settings(public(config.settings()) | controlled(config))
 
 
 def partition(config: Resolved) -> str:
@@ -23,18 +88,15 @@ def partition(config: Resolved) -> str:
     return "" if config.data.shards == "iid" else config.data.shards.replace("_", " ")
 
 
-def topology(config: Resolved) -> str:
-    """Names the graph and its schedule; empty if the protocol uses no graph."""
-    if not config.spec.needs_schedule or config.communication.peers != "graph":
-        return ""
-    graph, routes = public(config.settings())["graph"], config.communication.routes
-    return graph if routes in (None, "every") else f"{graph}, {routes.replace('_', ' ')}"
-
-
 def frequency(config: Resolved) -> list[str]:
     """Returns "τ = 4" and "p = 1/32", or those of the two that affect the rounds."""
-    period = [f"τ = {config['period']}"] if config["period"] > 1 else []
-    return [*period, f"p = {fraction(config['p'])}"] if config.depends_on_p else period
+    p, period = shown_settings(config)["p"], [f"τ = {config['period']}"] * (config["period"] > 1)
+    return [*period, f"p = {fraction(p) if is_number(p) else p}"] if config.depends_on_p else period
+
+
+def short_frequency(config: Resolved) -> str:
+    """Like `frequency`, as one text without a p of 1 beside a period."""
+    return ", ".join(frequency(config)).removesuffix(", p = 1")
 
 
 def number_of_seeds(rows: Iterable[RowRuns]) -> str:
@@ -54,63 +116,57 @@ def abbreviations(table: Table) -> dict[str, str]:
     return found | alone if len(found) == len(pairs) else {}
 
 
-def legend_names(rows: Sequence[RowRuns], omit: Collection[str] = ()) -> list[str]:
-    """Returns the rows' labels or, in place of codes, their protocols and distinguishing settings.
+def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ()) -> list[str]:
+    """Names lines of rows by their protocols and distinguishing settings.
+
+    A row by itself keeps its label, unless that is a code. So do the rows expanded from one.
 
     Args:
-      rows: rows of one table.
+      lines: the rows that each line connects, all of one table.
       omit: settings that the title of the plot already gives.
     """
-    table = rows[0].table
-    if not abbreviations(table):
-        return [runs.row.label for runs in rows]
-    names = [_describe(runs, omit) for runs in rows]
+    has_codes = bool(abbreviations(lines[0][0].table))
+
+    def name(first: RowRuns, *others: RowRuns) -> str:
+        if not (has_codes or others):
+            return first.row.label
+        if (
+            not has_codes
+            and len(first.row.expanded) == 1
+            and all(one.row.origin == first.row.origin for one in others)
+        ):
+            return first.row.origin
+        return _describe([first, *others], omit)
+
+    names = [name(*line) for line in lines]
     return [
-        name if names.count(name) == 1 else f"{name} ({runs.row.label})"
-        for name, runs in zip(names, rows, strict=True)
+        name if names.count(name) == 1 else f"{name} ({', '.join(runs.row.label for runs in line)})"
+        for name, line in zip(names, lines, strict=True)
     ]
 
 
-def _describe(runs: RowRuns, omit: Collection[str]) -> str:
-    config, protocol = runs.config, runs.config.communication.protocol
-    others = [row.config for row in runs.table.rows if row.config.communication.protocol == protocol]
-    hidden = {*omit, *config.unused, *(name for name, _ in runs.row.grid)}
+def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
+    """Names the protocol, and what the rows share and others of that protocol in the table do not."""
+    first, config = line[0], line[0].config
+    own = shown_settings(config)
+
+    def differing(configs: Iterable[Resolved]) -> set[str]:
+        found = [*map(shown_settings, configs)]
+        return {name for name in own if any(one.get(name) != own[name] for one in found)}
+
+    alike = (row.config for row in first.table.rows if row.config["protocol"] == config["protocol"])
+    varied, hidden = (
+        differing(runs.config for runs in line),
+        {*omit, *_INCIDENTAL, *dict(first.row.grid)},
+    )
+    shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}
     parts = [config.spec.label]
-    if any(topology(other) != topology(config) for other in others):
-        parts.append(topology(config))
-    if any(other.select(("p", "period")) != config.select(("p", "period")) for other in others):
-        is_periodic = config["period"] > 1 and config["p"] == 1
-        parts += frequency(config)[: 1 if is_periodic else 2]
-    for name in names_of("result"):
-        is_shown = name not in {*hidden, "graph", "routes", "p", "period", "task_info", "protocol_info"}
-        if is_shown and any(other[name] != config[name] for other in others):
-            words, value = _SYMBOLS.get(name, name.replace("_", " ")), public(config.settings())[name]
+    if "period" in varied and config.spec.needs_schedule:
+        parts.append("fixed period τ")
+    elif {"p", "period"} & shown and "p" not in varied:
+        parts.append(short_frequency(config))
+    for name, value in own.items():
+        if name in shown - {"p", "period"} and first.settings.get(name) is not None:
+            words = SYMBOLS.get(name, name.rpartition(".")[2].replace("_", " "))
             parts.append(words * value if isinstance(value, bool) else f"{words} = {value}")
     return ", ".join(filter(None, parts))
-
-
-def values_of(rows: Iterable[RowRuns], name: str) -> set[Any]:
-    """Returns the values of a setting in the rows that use it and do not tune it."""
-    return {
-        runs.config[name]
-        for runs in rows
-        if name not in {*runs.config.unused, *(tuned for tuned, _ in runs.row.grid)}
-    }
-
-
-def lines_of(
-    rows: Sequence[RowRuns], kind: Callable[[Resolved], Any]
-) -> list[tuple[Any, list[RowRuns]]]:
-    """Returns the groups of rows that a line may connect, each with its kind.
-
-    Such rows differ only in the number of workers, in how much they communicate, and in tuned settings.
-    """
-    free = {"protocol", "workers", "on_nan", *colors.AMOUNTS}
-    names = sorted({*names_of("result")} - free)
-
-    def key(runs: RowRuns) -> Any:
-        tuned = {name for name, _ in runs.row.grid}
-        settings = tuple(None if name in tuned else runs.config[name] for name in names)
-        return kind(runs.config), colors.of(runs).method, settings
-
-    return [(of_line, line) for (of_line, *_), line in grouped(rows, key).items()]

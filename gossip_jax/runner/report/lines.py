@@ -1,30 +1,134 @@
 """Results as lines of named values, for CSV files and DataFrames."""
 
+import itertools
+import os
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.config import names_of
-from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.report import comparison
+from gossip_jax.runner.report.results import SCORES, Results, RowRuns, score_of
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.sweep.planned_run import model_path
 
 Lines = list[dict[str, Any]]
 
 
-def lines(results: Results) -> tuple[Lines, Lines]:
-    """Returns a line for each run, and a line for each validation.
-
-    Only the best choice from a grid is included. A run that several tables share has a line for each
-    of them, with the same `run`. Settings that a run does not use are empty.
-    """
-    runs, validations = Lines(), Lines()
-    paths = {id(record): "/".join(path.parts[-3:]) for path, record in results.records.items()}
-    for row in results.of(*results.tables):
-        mean = f"mean_worker_{row.table.metric.name}"
-        unused = dict.fromkeys(
-            (row.config.unused | row.config.idle) & {*names_of("result")} - {"epochs"}
+def runs(results: Results) -> Lines:
+    """Returns a line for each run of a row's best choice, with its test scores and its origin."""
+    found = Lines()
+    for row, record, path, key in _each(results):
+        mean = {f"mean_worker_{row.table.metric.name}": score_of(record, row.table.metric, "mean")}
+        found.append(
+            key | _described(results, row, record, path) | record.result.flat() | mean | origin(record)
         )
-        for record, score in zip(row.records, row.scores("mean"), strict=True):
-            key = {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
-            key["run"] = paths[id(record)]
-            runs.append(key | record.settings | unused | record.result.flat() | {mean: score})
-            key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
-            validations += [key | metrics.flat() for metrics in record.metrics]
-    return runs, validations
+    return found
+
+
+def curves(results: Results) -> Lines:
+    """Returns a line for each validation of those runs."""
+    return [
+        key
+        | {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
+        | one.flat()
+        for _, record, _, key in _each(results)
+        for one in record.metrics
+    ]
+
+
+def trials(results: Results) -> Lines:
+    """Returns a line for each run of every choice, with its last validation."""
+    return [
+        key | _described(results, row, record, path) | record.metrics[-1].flat()
+        for row, record, path, key in _each(results, all_choices=True)
+    ]
+
+
+def differences(results: Results) -> Lines:
+    """Returns the paired difference of each row from its baseline, or else from each earlier row."""
+    found = Lines()
+    for table in results.tables:
+        for rows in results.parts(table).values():
+            earlier = (pair[::-1] for pair in itertools.combinations(rows, 2))
+            for (row, other), of in itertools.product(
+                comparison.with_baselines(rows) if table.baseline else earlier, SCORES
+            ):
+                if pair := comparison.paired(row, other, of):
+                    key = _key(row) | {"baseline": other.row.label, "of": of, "n": pair[0]}
+                    found.append(key | dict(zip(("difference", "low", "high"), pair[1], strict=False)))
+    return found
+
+
+KINDS = {"runs": runs, "curves": curves, "trials": trials, "differences": differences}
+
+
+def columns(lines: Lines) -> list[str]:
+    """Returns the names that have a value in some line. Tables differ in theirs."""
+    filled = {
+        name
+        for line in lines
+        for name, one in line.items()
+        if not (one is None or (isinstance(one, list | str) and not one))
+    }
+    return [name for name in dict.fromkeys(name for line in lines for name in line) if name in filled]
+
+
+def origin(record: Record) -> dict[str, Any]:
+    """Returns when and where a run was made. A + after its commit marks uncommitted changes."""
+    starts = record.provenance
+    devices = Counter(device.partition(" ")[2] for device in starts[-1]["devices"])
+    commit = starts[-1]["commit"] or ""
+    return {
+        "began": starts[0]["began"],
+        "release": ", ".join(
+            dict.fromkeys(one["versions"].get("gossip_jax", "unknown") for one in starts)
+        ),
+        "processor": ", ".join(dict.fromkeys(one.get("processor") or "unknown" for one in starts)),
+        "devices": ", ".join(f"{count} × {kind}" for kind, count in devices.items()),
+        "placement": starts[-1]["placement"],
+        "jax": starts[-1]["versions"]["jax"],
+        "commit": commit[:7] + "+" * ("+" in commit),
+        "seconds": record.metrics[-1].seconds,
+        "resumed": len(starts) - 1,
+    }
+
+
+def model_of(record: Path) -> Path | None:
+    """Returns the folder of a run's model, given the file of its record; None if it was not kept."""
+    folder = record.parent if record.name == "result.json" else model_path(record.absolute())
+    return folder if folder.is_dir() else None
+
+
+def _each(
+    results: Results, all_choices: bool = False
+) -> Iterator[tuple[RowRuns, Record, Path, dict[str, Any]]]:
+    """Yields each run with its key. One that tables share comes for each, with the same `run`."""
+    paths = {id(record): path for path, record in results.records.items()}
+    for best in results.of(*results.tables):
+        for row in map(best.of_choice, best.tried) if all_choices else [best]:
+            for record in row.records:
+                key = _key(row) | {"run": "/".join(paths[id(record)].parts[-3:])}
+                key |= {"chosen": row.choice == best.choice} if all_choices else {}
+                yield row, record, paths[id(record)], key
+
+
+def _key(row: RowRuns) -> dict[str, Any]:
+    return {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
+
+
+def _described(results: Results, row: RowRuns, record: Record, path: Path) -> dict[str, Any]:
+    """Returns the settings, of which those that a run does not use are empty, and its kept model."""
+    used = {
+        name: record.settings.get(name, one) if one is not None else None
+        for name, one in row.settings.items()
+    }
+    arguments = {name: record.settings[name] for name in record.settings.keys() - used.keys()}
+    model = model_of(path) if not results.has_single_runs else None
+    tuned = {name: one for name, one in row.row.tuned_values(row.choice).items() if name not in used}
+    return (
+        tuned
+        | used
+        | dict(sorted(arguments.items()))
+        | {"kept_model": model and os.path.relpath(model, results.directory)}
+    )

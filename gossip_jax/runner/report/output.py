@@ -2,17 +2,15 @@
 
 import csv
 import io
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
-from gossip_jax.runner.report import html_page, static_charts
+from gossip_jax.runner.report import html_page, lines, static_charts
 from gossip_jax.runner.report.build import build, build_any
 from gossip_jax.runner.report.document import FIRST_PAGE, GENERAL_TITLE, Document, figure_path
-from gossip_jax.runner.report.lines import lines
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util import escaping, ownership
-from gossip_jax.runner.util.spelling import flag
+from gossip_jax.runner.util.spelling import either, flag
 
 
 def write_report(
@@ -35,10 +33,10 @@ def write_report(
     """
     document = build_any(results, build_report)
     if not (results.records or document.latex):
-        raise ValueError(
-            f"--results {results.directory} holds no records of a table: run gossip-jax table "
-            f"first, or give --runs for runs of gossip-jax train"
+        remedy = either(
+            "run gossip-jax table first, or give --runs for runs of train", "call `table` first"
         )
+        raise ValueError(f"{results.directory} holds no records of a table: {remedy}")
     path = html if results.has_single_runs else write_markdown(document, results.directory)
     if path is None:
         raise ValueError(f"single runs are compared on an HTML page: give {flag('html')} too")
@@ -79,18 +77,17 @@ def write_html(document: Document, path: Path) -> None:
 
 
 def export(document: Document, results: Results, directory: Path) -> None:
-    """Writes each figure as PDF, and the `lines` as `runs.csv` and `curves.csv`."""
+    """Writes each figure as PDF, and the `lines` as `runs.csv`, `curves.csv` and so on."""
     for name, figure in document.figures.items():
         static_charts.write_pdf(figure, directory / f"{name}.pdf")
-    for name, found in zip(("runs.csv", "curves.csv"), lines(results), strict=True):
-        ownership.write(directory / name, _csv(found).encode())
+    for name, found in lines.KINDS.items():
+        ownership.write(directory / f"{name}.csv", _csv(found(results)).encode())
 
 
-def _csv(lines: Sequence[dict[str, Any]]) -> str:
-    """Formats lines whose columns may differ, since tables have different metrics."""
-    columns = [*dict.fromkeys(name for line in lines for name in line)]
+def _csv(found: lines.Lines) -> str:
+    columns = lines.columns(found)
     text = io.StringIO()
     writer = csv.writer(text, lineterminator="\n")
-    for cells in (columns, *(map(line.get, columns) for line in lines)):
+    for cells in (columns, *(map(line.get, columns) for line in found)):
         writer.writerow(map(escaping.csv_cell, cells))
     return text.getvalue()

@@ -1,100 +1,323 @@
-"""The plots that a report tries for every set of rows, with their captions."""
+"""`plot`, which charts any recorded quantity of rows over their progress or a setting."""
 
 import math
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Literal, NamedTuple, get_args
 
-from gossip_jax.runner.report import curve_plots, score_plots, volumes
-from gossip_jax.runner.report.charts import Chart, Figure
-from gossip_jax.runner.report.document import Document
-from gossip_jax.runner.report.results import RowRuns
-from gossip_jax.runner.sweep.table import slug
+import numpy as np
+from scipy import stats
 
-MAX_ROWS = 100
-"""Plots show at most this many rows."""
+from gossip_jax.runner.report import labels
+from gossip_jax.runner.report.document import DASHES, Axis, Figure, Panel, Series, chart
+from gossip_jax.runner.report.results import (
+    NEEDED,
+    SCORES,
+    RowRuns,
+    grouped,
+    is_number,
+    plotted_volume,
+    score_of,
+)
+from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.util.grids import fraction
+
+Band = Literal["seeds", "interval", "workers"]
+
+_PROGRESS = ("steps", "epochs", "seconds", "bytes", "share")
+_NAMES = {"p": "communication probability p", "alpha": "moving rate α", "period": "period τ"}
+_LINEAR = ("alpha", "momentum", "participation")  # other settings of a wide range get a log scale
+_MAX_TICKS = 9  # whose labels fit side by side
+_ROUNDING = 1e-4  # a consensus distance below this is rounding error
+_FAR = 20  # times the range of the better rows, beyond which a score is an outlier
+_MANY = 4  # fewer rows may be close together by chance, so the gap must also be half of their score
 
 
-class Plot(NamedTuple):
-    """A kind of plot. In its name and caption, {metric} stands for the table's metric.
+class _Quantity(NamedTuple):
+    """What the y axis shows."""
 
-    In a caption, {loss} stands for its error if it is an accuracy, and otherwise for the metric too.
+    label: str
+    read: Callable[[Record, Mapping[str, Any]], Sequence[float]]
+    """Its value in a run's result or in a validation, and the lowest and the highest worker's."""
+    is_final: bool  # it is in a run's result, and not in its validations
+    metric: Metric | None = None  # of a score
+    of: str = ""
+
+
+class _Curve(NamedTuple):
+    """A row's mean over seeds, and the edges of its band."""
+
+    runs: RowRuns
+    x: np.ndarray  # empty: the row has no place on the axis, and becomes a reference line
+    y: np.ndarray  # [3, T]
+    published: float  # NaN if there is no comparable score
+
+
+@np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
+def plot(
+    rows: Sequence[RowRuns],
+    x: str = "steps",
+    y: str | None = None,
+    of: str | None = None,
+    band: Band | None = "seeds",
+    in_panels: bool = True,
+) -> Figure:
+    """Returns a figure of rows of one table. `TableResults.plot` describes the arguments.
+
+    With `in_panels`, each number of workers and each partition of the data has its own.
+
+    Raises:
+      ValueError: an argument is invalid, or no row has recorded the quantities.
     """
-
-    name: str
-    caption: str
-    make: Callable[[Sequence[RowRuns]], Chart | None]
-
-
-CURVES = Plot(
-    "{metric}",
-    "Validation {metric} during training: the mean over workers and seeds. With up to eight rows, a "
-    "band spans the worst to the best worker of a run, averaged over seeds",
-    curve_plots.score_over_steps,
-)
-AGAINST_BYTES = Plot(
-    "against-bytes",
-    "Test {loss} against the bytes that a worker sends, with the best at the bottom left. Points are "
-    "means over workers and seeds, and bars the standard deviation over seeds",
-    score_plots.score_against_bytes,
-)
-PLOTS = (
-    CURVES,
-    Plot(
-        "over-bytes",
-        "Validation {metric} over the bytes that a worker has sent: the mean over workers, and the "
-        "standard deviation over seeds",
-        curve_plots.score_over_bytes,
-    ),
-    Plot(
-        "against-p",
-        "Test {metric} of worker 0 against the communication probability",
-        score_plots.score_against_p,
-    ),
-    Plot(
-        "against-alpha",
-        "Test {metric} of worker 0 against the moving rate",
-        score_plots.score_against_alpha,
-    ),
-    AGAINST_BYTES,
-    Plot(
-        "consensus",
-        "Consensus distance √(mean ‖θ_i − θ̄‖²) of the replicas during training. A global average "
-        "resets it to 0, so with a period τ it depends on the steps since the last one",
-        curve_plots.distance_over_steps,
-    ),
-)
-
-
-def add_all(document: Document, rows: Sequence[RowRuns], name: str, source: str) -> dict[Plot, str]:
-    """Adds each plot that applies to rows of one table, and returns the names of the figures.
-
-    Args:
-      document: receives the figures.
-      rows: the runs to plot.
-      name: the start of the figures' file names.
-      source: says in each file which runs it shows.
-    """
-    metric, names = rows[0].table.metric, {}
-    loss = f"error (100 − {metric.label})" if score_plots.shows_error(metric) else metric.label
+    setting = "" if x in _PROGRESS else _setting(rows, x)
+    is_tuned = any(len(runs.trials_along(setting)) > 1 for runs in rows)
+    is_test = x == "share" or (bool(setting) and not is_tuned)
+    quantity = _quantity(rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation")
+    if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
+        raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
+    shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
+    axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x)
+    is_points = bool(setting) or quantity.is_final or x == "share"
+    curves = [_curve(runs, place, axis.is_log, quantity, band, is_points) for runs in shown]
+    unknown = [one.runs.row.label for one in curves if np.isnan(one.x).any()]
+    curves = [one for one in curves if not np.isnan(one.x).any()]
+    if not any(len(one.x) for one in curves):
+        raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
+    panels = [
+        Panel(title, _series(some, setting, is_points, omit))
+        for title, some, omit in _panels(curves, setting, in_panels)
+    ]
+    note = _note(curves, band, is_points)
+    y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
+    remarks = [f"Left out, since their bytes are unknown: {', '.join(unknown)}"] * bool(unknown)
+    if x in ("bytes", "share") and plotted_volume(rows) is NEEDED:
+        remarks.append("Only the bytes that the protocol's contacts need are counted")
+    if is_tuned and any(runs.row.grid[1:] for runs in rows):
+        remarks.append("Other tuned settings have the values that were chosen")
     if not all(runs.has_standard_data for runs in rows):
-        source = "; ".join(filter(None, (source, "not the standard images")))
-    for plot in PLOTS:
-        chart = plot.make(rows[:MAX_ROWS])
-        if chart is not None:
-            caption = plot.caption.format(metric=metric.label, loss=loss)
-            figure = Figure(chart, ". ".join([caption, *remarks(plot, rows)]), source)
-            kind = plot.name.format(metric=slug(metric.name))
-            names[plot] = document.keep_figure(f"{name}-{kind}", figure)
-    return names
+        remarks.append("These are not the standard images")
+    what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
+    lengths = " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
+    source = ". ".join([f"{rows[0].table.title}; {lengths}", *remarks])
+    return Figure(chart(axis, y_axis, panels, note), ". ".join([f"{what}; {note}", *remarks]), source)
 
 
-def remarks(plot: Plot, rows: Sequence[RowRuns]) -> list[str]:
-    """Returns the sentences, without full stops, that a plot's caption needs for these rows."""
-    found = [f"These are the first {MAX_ROWS} of {len(rows)} rows"] * (len(rows) > MAX_ROWS)
-    if plot.name.endswith("bytes"):
-        rows = rows[:MAX_ROWS]
-        if volumes.of_plot(rows) is volumes.NEEDED:
-            found.append("Only the bytes that the protocol's contacts need are counted")
-        if unknown := [runs.row.label for runs in rows if math.isnan(volumes.SENT.size(runs))]:
-            found.append(f"Left out, since their bytes are unknown: {', '.join(unknown)}")
+def _setting(rows: Sequence[RowRuns], x: str) -> str:
+    """Returns the full name of a setting: `weight_decay` may be `optimizer_args.weight_decay`."""
+    used = {name for runs in rows for name, value in runs.settings.items() if value is not None}
+    found = [x] if x in used else sorted(name for name in used if x == name.partition(".")[2])
+    if len(found) != 1:
+        raise ValueError(
+            f"x must be one of {', '.join(found or [*_PROGRESS, *sorted(used)])}; got {x!r}"
+        )
+    return found[0]
+
+
+def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Quantity:
+    """Finds a score, which is of `split` unless `y` says otherwise, or any other recorded number."""
+    records = [record for runs in rows for record in runs.records]
+    metrics = {one.name: one for one in (*rows[0].config.task.metrics, rows[0].table.metric)}
+    splits = {"": split, "validation_": "validation", "test_": "test"}
+    scores = {start + name: (splits[start], one) for start in splits for name, one in metrics.items()}
+    if y not in scores:
+        during = {name: one for run in records for name, one in run.metrics[-1].flat().items()}
+        every = {name: one for run in records for name, one in run.result.flat().items()} | during
+        if not is_number(every.get(y)):
+            numbers = [name for name, one in every.items() if is_number(one)]
+            raise ValueError(f"y must be one of {', '.join([*scores, *numbers])}; got {y!r}")
+        if of is not None:
+            raise ValueError(f"`of` chooses among the scores of replicas, and {y} is no score")
+        label = y.replace("_", " ")
+        return _Quantity(label, lambda _, values: [values.get(y, math.nan)] * 3, y not in during)
+    split, metric = scores[y]
+    key = f"validation_{metric.name}"
+    keys = {"mean": f"{key}_mean", "aggregate": f"{key}_aggregate", "rank0": f"worker_{key}"}
+    keys["worst"] = f"{key}_{'min' if metric.is_higher_better else 'max'}"
+    recorded = {*keys.values()}.intersection(*(run.metrics[0].flat() for run in records))
+    known = [one for one in SCORES if split == "test" or keys[one] in recorded]
+    whose = of or (rows[0].main_score if rows[0].main_score in known else "mean")
+    if whose not in known:
+        raise ValueError(f"these runs have their {split} scores of {', '.join(known)}; got of={of!r}")
+
+    def read(record: Record, values: Mapping[str, Any]) -> Sequence[float]:
+        if split == "validation":
+            value, edges = (
+                np.ravel(values[keys[whose]])[0],
+                (values[f"{key}_min"], values[f"{key}_max"]),
+            )
+        else:
+            workers = np.delete(values[f"worker_{metric.name}"], record.gone)
+            value, edges = score_of(record, metric, whose), (workers.min(), workers.max())
+        return [metric.scale * one for one in (value, *edges)]
+
+    return _Quantity(f"{split} {metric.heading}, {SCORES[whose]}", read, split == "test", metric, whose)
+
+
+_Place = Callable[[RowRuns, Mapping[str, Any]], float | None]
+"""Returns the x of a row at a validation; None if the row does not use the setting."""
+
+
+def _over_progress(rows: Sequence[RowRuns], x: str) -> tuple[Axis, _Place]:
+    volume = plotted_volume(rows)
+    if x == "share":
+        axis = Axis(f"bytes {volume.word}, in % of All-reduce's (log scale)", is_log=True)
+        return axis, lambda runs, _: 100 * volume.share(runs)
+    if x == "bytes":
+        axis = Axis(f"MB {volume.word} by a worker (log scale)", is_log=True)
+        return axis, lambda _, values: values.get(volume.key, math.nan) / 1e6
+    key = {"steps": "updates", "epochs": "epoch", "seconds": "seconds"}[x]
+    return Axis("seconds of training" if x == "seconds" else x), lambda _, values: values[key]
+
+
+def _over_setting(rows: Sequence[RowRuns], name: str) -> tuple[Axis, _Place]:
+    """Numbers lie at their values, and a schedule among them nowhere. Other values are categories."""
+    periods = {runs.config["period"] for runs in rows if runs.settings.get("p") is not None}
+    by_period = name == "p" and len(periods) > 1
+
+    def value(runs: RowRuns) -> Any:
+        found = runs.settings.get(name)
+        return found / runs.config["period"] if by_period and is_number(found) else found
+
+    label = _NAMES.get(name, name.rpartition(".")[2].replace("_", " "))
+    values = [one for one in map(value, rows) if one is not None]
+    if not (numbers := sorted({*filter(is_number, values)})):
+        places = {text: place for place, text in enumerate(dict.fromkeys(map(str, values)))}
+        axis = Axis(label, False, (-0.5, len(places) - 0.5), tuple(enumerate(places)))
+        return axis, lambda runs, _: places.get(str(value(runs)))
+    least = min((one for one in numbers if one or name != "p"), default=0)
+    is_log = least > 0 and name not in _LINEAR and (name == "p" or numbers[-1] >= 4 * least)
+    text, scaled = fraction if name == "p" else "{:g}".format, math.log if is_log else float
+    kept, gap = list[float](), (scaled(numbers[-1]) - scaled(least)) / _MAX_TICKS
+    for one in sorted((one for one in numbers if one >= least), key=lambda one: len(text(one))):
+        kept += [one] * all(abs(scaled(one) - scaled(other)) >= gap for other in kept)
+    label += ", or 1 / period τ" * by_period + " (log scale)" * is_log
+    axis = Axis(label, is_log, ticks=tuple((one, text(one)) for one in sorted(kept)))
+    return axis, lambda runs, _: one if is_number(one := value(runs)) else None
+
+
+def _curve(
+    runs: RowRuns, place: _Place, is_log: bool, quantity: _Quantity, band: Band | None, is_point: bool
+) -> _Curve:
+    """Reduces a row over its seeds: at their ends, or at the steps at which all were measured."""
+    is_of_mean = quantity.of == "aggregate" or quantity.label.startswith("consensus distance")
+    measured = [
+        {one.updates for one in run.metrics if not (is_of_mean and one.mean_age)}
+        for run in runs.records
+    ]
+    steps, x, found = () if is_point else set.intersection(*measured), [], []
+    for run in runs.records:
+        last = run.metrics[-1].flat() | (run.result.flat() if quantity.is_final else {})
+        entries = [one.flat() for one in run.metrics if one.updates in steps] or [last]
+        x.append([place(runs, values) for values in entries])
+        found.append([quantity.read(run, values) for values in entries])
+    seeds, y = np.array(found)[..., 0], np.mean(found, axis=0).T
+    if band != "workers":
+        half = seeds.std(axis=0, ddof=1) if band and len(seeds) > 1 else math.nan
+        half *= stats.t.ppf(0.975, len(seeds) - 1) / len(seeds) ** 0.5 if band == "interval" else 1
+        y[1:] = y[0] - half, y[0] + half
+    is_level = x[0][0] is None or (is_log and not np.any(x))
+    metric = runs.table.metric
+    is_comparable = quantity.is_final and quantity.metric == metric and runs.is_full and not is_level
+    published = getattr(runs.row.published, quantity.of) if is_comparable else None
+    return _Curve(
+        runs,
+        np.empty(0) if is_level else np.mean(x, axis=0),
+        y,
+        metric.scale * (math.nan if published is None else published),
+    )
+
+
+def _panels(
+    curves: Sequence[_Curve], setting: str, in_panels: bool
+) -> list[tuple[str, list[_Curve], list[str]]]:
+    """Returns titles, their curves and the settings that they give. One worker joins the fewest."""
+    by_size, by_data = in_panels and setting != "workers", in_panels and setting not in labels.PARTITION
+    fewest = min({one.runs.config["workers"] for one in curves} - {1}, default=1)
+
+    def key(curve: _Curve) -> tuple[int, str]:
+        config = curve.runs.config
+        return max(config["workers"], fewest) * by_size, labels.partition(config) * by_data
+
+    found = []
+    for (workers, partition), some in sorted(grouped(curves, key).items(), key=lambda item: item[0][0]):
+        omit = [*labels.PARTITION] * by_data
+        omit += ["workers"] * all(one.runs.config["workers"] == workers for one in some)
+        found.append((", ".join(filter(None, (f"W = {workers}" * by_size, partition))), some, omit))
     return found
+
+
+def _series(curves: Sequence[_Curve], setting: str, is_points: bool, omit: list[str]) -> list[Series]:
+    """Connects the points of rows that differ only in x, and adds their published scores."""
+    table, series = curves[0].runs.table, list[Series]()
+    free, styles = labels.FREQUENCY if setting in ("", "p") else (setting,), labels.styles(table)
+
+    def key(curve: _Curve) -> object:
+        return labels.kind(curve.runs.row, free) if is_points and len(curve.x) else curve.runs.row.label
+
+    lines = []
+    for line in grouped(curves, key).values():  # repeated runs are at one place, and are not connected
+        is_function = len({one.x[-1] for one in line if len(one.x)}) == len(line)
+        parts = [line] if is_function else grouped(line, lambda one: one.runs.row.label).values()
+        lines += [sorted(part, key=lambda one: one.x[-1:].sum()) for part in parts]
+    rows = [[*{one.runs.row.label: one.runs for one in line}.values()] for line in lines]
+    methods = Counter(styles[own[0].row.label][1] for own in rows)
+    for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
+        style, of_method = styles[own[0].row.label]
+        has_first = any(styles[runs.row.label][0] == of_method for runs in own)
+        style = of_method if own[1:] and (has_first or methods[of_method] == 1) else style
+        x, (y, low, high) = np.hstack([one.x for one in line]), np.hstack([one.y for one in line])
+        if not len(x):
+            taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by
+            dash = min((style.dash, *DASHES), key=taken.count)
+            name += " (sends nothing)" * (not setting)
+            series.append(Series(name, (), y[-1:], style.color, dash, band=(low[-1:], high[-1:])))
+            continue
+        notes = [labels.short_frequency(one.runs.config) for one in line if is_points and not setting]
+        style = style._replace(dash=style.dash * (len(x) > 1))
+        series.append(Series(name, x, y, *style, (low, high), is_points, notes))
+        if np.isfinite(scores := [one.published for one in line]).any():
+            name += ": thesis" if table.is_from_thesis else ": published"
+            theirs = style._replace(dash=":" * (len(x) > 1), is_hollow=not style.is_hollow)
+            series.append(Series(name, x, scores, *theirs, is_points=True))
+    return series
+
+
+def _note(curves: Sequence[_Curve], band: Band | None, is_points: bool) -> str:
+    """Says what the bands and bars mean."""
+    seeds = f"{labels.number_of_seeds(one.runs for one in curves)} seeds"
+    mean = "one seed" if seeds == "1 seeds" else f"mean of {seeds}"
+    if not any(np.isfinite(one.y[1]).any() for one in curves):
+        return mean
+    has_bands = not is_points or any(not len(one.x) for one in curves)
+    shapes = " and ".join(["bars"] * is_points + ["bands"] * has_bands)
+    meanings = {"seeds": "± 1 s.d.", "interval": "95% interval", "workers": "worst to best worker"}
+    return f"{mean}; {shapes}: {meanings[band or 'seeds']}"
+
+
+def _y_axis(curves: Sequence[_Curve], quantity: _Quantity, is_late: bool) -> Axis:
+    """Returns an axis that leaves room for the differences between rows.
+
+    Scores leave out a minority of rows that end far worse than the rest, such as a collapsed run. With
+    `is_late`, they also leave out the first fifth of training, in which all runs are far off.
+    """
+    if quantity.metric is None:
+        values = np.hstack([one.y[0] for one in curves])
+        is_distance = quantity.label.startswith("consensus distance")
+        large = values[np.isfinite(values) & (values > _ROUNDING * is_distance)]
+        if len(large) and (is_distance or (large.max() > 20 * large.min() and not (values <= 0).any())):
+            return Axis(f"{quantity.label} (log scale)", True, (large.min() / 1.5, None))
+        return Axis(quantity.label)
+    sign = -1 if quantity.metric.is_higher_better else 1
+    losses = sign * np.array([one.y[0, -1] for one in curves])
+    ranked, bound = np.sort(losses[np.isfinite(losses)]), math.inf
+    for kept in range(len(ranked) - 1, len(ranked) // 2, -1):
+        worst, gap = ranked[kept - 1], ranked[kept] - ranked[kept - 1]
+        if gap > _FAR * (worst - ranked[0]) > 0 and (kept >= _MANY or gap > abs(worst) / 2):
+            bound = worst
+    fitting = [one for one, loss in zip(curves, losses, strict=True) if not loss > bound]
+    late = [one.y[:, (one.y.shape[1] - 1) // 5 * is_late :].ravel() for one in fitting]
+    values = np.hstack([*late, [one.published for one in fitting]])
+    values = values[np.isfinite(values)]
+    low, high = (values.min(), values.max()) if len(values) else (0.0, 0.0)
+    return Axis(quantity.label, limits=(low - 0.07 * (high - low), high + 0.07 * (high - low)))

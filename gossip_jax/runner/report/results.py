@@ -5,19 +5,32 @@ import functools
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, Resolved, public
+from gossip_jax.runner.config import Config, Resolved, names_of, public
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.records import Record
+from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import table_file, tuning
-from gossip_jax.runner.sweep.planned_run import expected_settings
+from gossip_jax.runner.sweep.planned_run import expected_settings, model_path
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Choice, Length, Row, Table, digest, slug
-from gossip_jax.runner.util import numerics
-from gossip_jax.runner.util.files import exists, files_below
+from gossip_jax.runner.tasks.metric import Metric
+from gossip_jax.runner.util import keywords, numerics
+from gossip_jax.runner.util.files import exists, files_below, require_local
+from gossip_jax.runner.util.messages import progress
+
+SCORES = {
+    "rank0": "worker 0",
+    "mean": "mean worker",
+    "aggregate": "mean replica",
+    "worst": "worst worker",
+}
+"""The heading of each kind of score, by its key in `Published`."""
+
+_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -30,11 +43,40 @@ class RowRuns:
     records: tuple[Record, ...]
     tried: dict[Choice, float] = dataclasses.field(default_factory=dict)
     """The validation score of each choice that was run. `row` and `records` are of the best one."""
+    trials: tuple[Record, ...] = ()
+    """The runs of all choices."""
 
     @property
     def config(self) -> Resolved:
         """The settings of the row."""
         return self.row.config
+
+    @functools.cached_property
+    def settings(self) -> dict[str, Any]:
+        """Its `flat_settings`, with None for those that it does not use."""
+        unused = (self.config.unused | self.config.idle) & {*names_of("result")} - {"epochs"}
+        return flat_settings(self.records[0].settings | controlled(self.config) | dict.fromkeys(unused))
+
+    @property
+    def main_score(self) -> str:
+        """The key in `SCORES` by which the rows of its table are ranked and plotted."""
+        return "rank0" if self.table.is_from_thesis else "mean"
+
+    def of_choice(self, choice: Choice) -> "RowRuns":
+        """Returns the runs of one choice from the grid."""
+        found = [one for one in self.trials if self.row.choice_of(one.settings) == choice]
+        found.sort(key=lambda record: record.settings["seed"])
+        return dataclasses.replace(self, row=self.row.at(choice), records=tuple(found))
+
+    def trials_along(self, name: str) -> list["RowRuns"]:
+        """Returns the tuning run of each value of a tuned setting, at the others' best values."""
+        if name not in (names := [*dict(self.row.grid)]):
+            return [self]
+        at, best = names.index(name), self.choice
+        along = [
+            self.of_choice(one) for one in self.tried if (*one[:at], best[at], *one[at + 1 :]) == best
+        ]
+        return [dataclasses.replace(runs, records=runs.records[:1]) for runs in along]
 
     @property
     def choice(self) -> Choice:
@@ -48,10 +90,14 @@ class RowRuns:
 
     @property
     def is_as_planned(self) -> bool:
-        """Whether the whole grid was tried, and divergence was handled only as the table says."""
+        """Whether the whole grid was tried, no run ended early, and `on_nan` was the table's."""
         allowed = ("stop", self.config.faults.on_nan)  # a run that did not diverge records "stop"
-        is_tuned = len(self.tried) >= len(self.row.choices)
-        return is_tuned and all(record.settings["on_nan"] in allowed for record in self.records)
+        epochs, _, steps = self.length
+        return len(self.tried) >= len(self.row.choices) and all(
+            run.settings["on_nan"] in allowed
+            and (run.result.updates >= steps if steps else run.metrics[-1].epoch == epochs)
+            for run in self.records
+        )
 
     @property
     def has_standard_data(self) -> bool:
@@ -71,8 +117,9 @@ class RowRuns:
 
     @property
     def missing_seeds(self) -> list[int]:
-        """Seeds below the highest one that have no record. Their runs may have diverged."""
-        return sorted({*range(max(self.seeds))} - {*self.seeds})
+        """The table's seeds below the highest one that have no record. They may have diverged."""
+        planned = self.table.seeds or range(max(self.seeds))
+        return [seed for seed in planned if seed < max(self.seeds) and seed not in self.seeds]
 
     @property
     def has_diverged(self) -> bool:
@@ -80,19 +127,14 @@ class RowRuns:
         return not np.isfinite(self.values("consensus_distance")).all()
 
     def values(self, name: str) -> np.ndarray:
-        """Returns a field of each run's result: float64 [n, ...]."""
-        return np.array([record.result.flat()[name] for record in self.records], np.float64)
+        """Returns a field of each run's result, or NaN where it was not counted: float64 [n, ...]."""
+        return np.array([run.result.flat().get(name, np.nan) for run in self.records], np.float64)
 
     def scores(self, of: str) -> np.ndarray:
-        """Returns the test score of each run: float64 [n].
-
-        Args:
-          of: "rank0" (worker 0), "aggregate" (the mean replica), "mean" (over workers) or "worst".
-        """
-        if of in ("worst", "mean"):
-            reduce = self.table.metric.worst if of == "worst" else np.mean
-            return np.array([reduce(of_run) for of_run in self.worker_scores()])
-        return self.values(f"{of}_{self.table.metric.name}")
+        """Returns the test score of each run, for a key of `SCORES`: float64 [n]."""
+        return np.array(
+            [score_of(record, self.table.metric, of) for record in self.records], np.float64
+        )
 
     def worker_scores(self) -> list[np.ndarray]:
         """Returns, for each run, the test scores of the workers that were not lost or isolated."""
@@ -100,11 +142,71 @@ class RowRuns:
         return [np.delete(one, run.gone) for one, run in zip(scores, self.records, strict=True)]
 
 
-def grouped(rows: Iterable[RowRuns], key: Callable[[RowRuns], Any]) -> dict[Any, list[RowRuns]]:
-    """Groups rows by a key, keeping their order."""
-    groups: dict[Any, list[RowRuns]] = {}
-    for runs in rows:
-        groups.setdefault(key(runs), []).append(runs)
+def score_of(record: Record, metric: Metric, of: str) -> float:
+    """Returns a run's test score, for a key of `SCORES`. Lost and isolated workers do not count."""
+    if of not in ("worst", "mean"):
+        return record.result.scores[f"{of}_{metric.name}"]
+    workers = np.delete(record.result.scores[f"worker_{metric.name}"], record.gone)
+    return float(metric.worst(workers) if of == "worst" else workers.mean())
+
+
+class Volume(NamedTuple):
+    """A count of bytes: its name in headings, and its keys in records."""
+
+    word: str
+    key: str
+    share_key: str
+
+    def size(self, runs: RowRuns) -> float:
+        """Returns a worker's mean bytes; NaN if they are unknown."""
+        return float(runs.values(self.key).mean())
+
+    def share(self, runs: RowRuns) -> float:
+        """Returns their share of All-reduce's."""
+        return float(runs.values(self.share_key).mean())
+
+
+SENT = Volume("sent", "bytes_sent_per_worker", "share_of_all_reduce_bytes")
+NEEDED = Volume("needed", "bytes_needed_per_worker", "needed_share_of_all_reduce_bytes")
+
+
+def volumes(rows: Sequence[RowRuns]) -> tuple[Volume, ...]:
+    """Returns both counts if they differ in some row."""
+    return (SENT, NEEDED) if any(NEEDED.size(runs) < SENT.size(runs) for runs in rows) else (SENT,)
+
+
+def plotted_volume(rows: Sequence[RowRuns]) -> Volume:
+    """Returns the needed bytes if those differ, unless a row has counted only those sent."""
+    is_lacking = any(SENT.size(runs) >= 0 and np.isnan(NEEDED.size(runs)) for runs in rows)
+    return SENT if is_lacking else volumes(rows)[-1]
+
+
+def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns settings with each entry of a list of arguments by itself, as `optimizer_args.b2`."""
+    found = dict(settings)
+    for name in ("optimizer_args", "task_args", "protocol_args"):
+        entries = (one.partition("=") for one in found.pop(name) or ())
+        found |= {f"{name}.{key}": keywords.parse_value(text) for key, _, text in entries}
+    return found
+
+
+def controlled(config: Resolved) -> dict[str, str]:
+    """Returns a word in place of p or alpha, if their number is only where a controller starts."""
+    return {
+        name: "controlled" for name in ("p", "alpha") if is_number(config[name]) and config.varies(name)
+    }
+
+
+def is_number(value: object) -> bool:
+    """Returns whether a value has a place on an axis. A schedule or a flag has none."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def grouped(items: Iterable[_T], key: Callable[[_T], Any]) -> dict[Any, list[_T]]:
+    """Groups items by a key, keeping their order."""
+    groups: dict[Any, list[_T]] = {}
+    for item in items:
+        groups.setdefault(key(item), []).append(item)
     return groups
 
 
@@ -116,7 +218,7 @@ class Results:
       tables: all tables, with or without records.
       records: every record, by its path.
       unused: the paths of the records that belong to no row.
-      has_single_runs: whether they are runs of `train`, each a row of its own.
+      has_single_runs: whether they are read without a table, with a row for each directory.
     """
 
     has_single_runs = False
@@ -160,25 +262,46 @@ class Results:
         return cls(directory, [*tables, *kept], all_groups=True)
 
     @classmethod
-    def of_runs(cls, found: Mapping[Path, Record]) -> "Results":
-        """Makes one table of runs of `train`, by their directories.
+    def of_paths(cls, paths: Sequence[Path], tables: Sequence[Table] = ()) -> "Results":
+        """Reads a results folder with its tables, or else all runs in these folders and files.
 
         Raises:
-          ValueError: they have different metrics.
+          ValueError: a path holds no finished run, a record is damaged, or the metrics differ.
+          OSError: a file cannot be read.
         """
-        common = os.path.commonpath([os.path.dirname(os.path.abspath(path)) for path in found])
+        for path in paths:
+            require_local(path, "the folder")
+        if len(paths) == 1 and (tables or any(paths[0].glob("runs/*/*/seed-*.json"))):
+            return cls.of_folder(paths[0], tables)
+        if tables or not paths:
+            raise ValueError(
+                f"name one results folder{'' if tables else ', or runs'}; got {len(paths)} paths"
+            )
+        results = cls.of_runs({file: one for path in paths for file, one in _runs_in(path).items()})
+        results.directory = paths[0]
+        return results
+
+    @classmethod
+    def of_runs(cls, found: Mapping[Path, Record]) -> "Results":
+        """Makes one table of records, by their files. Raises ValueError if their metrics differ."""
+        folders = grouped(found, lambda path: os.path.abspath(path.parent))
+        common = os.path.commonpath([*map(os.path.dirname, folders)])
         rows = [
-            Row(os.path.relpath(path, common), from_stored(one.settings)) for path, one in found.items()
+            Row(os.path.relpath(one, common), from_stored(found[files[0]].settings))
+            for one, files in folders.items()
         ]
         metrics = dict.fromkeys(row.config.task.metric.label for row in rows)
         if len(metrics) > 1:
             raise ValueError(f"runs are compared by one metric; these have {' and '.join(metrics)}")
-        results, table = cls(next(iter(found)), ()), Table("runs", "Runs", "runs", 0, tuple(rows))
+        last = max(record.settings["seed"] for record in found.values())  # no earlier one is missing
+        table = Table("runs", "Runs", "runs", 0, tuple(rows), seeds=(last,))
+        results = cls(next(iter(found)).parent, ())
         results.tables, results.has_single_runs = (table,), True
-        for row, (path, record) in zip(rows, found.items(), strict=True):
-            records.require_scored(path / "result.json", record, row.config.task.metric)
-            results.records[path / "result.json"] = record
-            results._add(table, row, record)
+        for row, files in zip(rows, folders.values(), strict=True):
+            for path in {file.name: file for file in files}.values():
+                records.require_scored(path, found[path], table.metric)
+                results.records[path] = found[path]
+                results._add(table, row, found[path])
         return results
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
@@ -194,6 +317,15 @@ class Results:
     def of_length(self, table: Table, length: Length) -> list[RowRuns]:
         """Returns a table's runs of one length."""
         return [runs for runs in self.of(table) if runs.length == length]
+
+    def parts(self, table: Table) -> dict[Length | None, list[RowRuns]]:
+        """Returns a table's runs of full length, under None, and then others from the longest down."""
+        rows = sorted(
+            self.of(table),
+            key=lambda one: (1,) if one.has_full_length else (0, _size(one.length)),
+            reverse=True,
+        )
+        return grouped(rows, lambda runs: None if runs.has_full_length else runs.length)
 
     def lengths(self, table: Table) -> list[Length]:
         """Returns the lengths of a table's runs, from the longest down."""
@@ -282,10 +414,9 @@ def _best_choice(table: Table, row: Row, length: Length, found: list[Record]) ->
     """Returns those of a row's records that were made with the best choice from its grid."""
     tuning_runs = [one for one in found if one.settings["seed"] == tuning.SEED] or found[:1]
     tried = tuning.scores(table, row, tuning_runs)
-    best = tuning.best(table.metric, tried)
-    of_best = [one for one in found if row.choice_of(one.settings) == best]
-    of_best.sort(key=lambda record: record.settings["seed"])
-    return RowRuns(table, row.at(best), length, tuple(of_best), tried)
+    return RowRuns(table, row, length, (), tried, tuple(found)).of_choice(
+        tuning.best(table.metric, tried)
+    )
 
 
 def _size(length: Length) -> tuple[float, int, int]:
@@ -311,6 +442,25 @@ def _read(path: Path) -> Record:
             f"{path} holds the run of seed {record.settings['seed']}: rename it, or move it elsewhere"
         )
     return record
+
+
+def _runs_in(path: Path) -> dict[Path, Record]:
+    """Reads a record, the run in a directory, or all finished runs below a folder."""
+    if path.is_file():
+        return _runs_in(path.parent) if path.name == "result.json" else {path: _read(path)}
+    if (run := RunDirectory(path)).has_config or run.has_result or not path.is_dir():
+        return {path / "result.json": run.read_result()}
+    files = files_below(path, follows_links=True)
+    found = {file: _read(file) for file in files if file.match("seed-*.json")}
+    kept = {model_path(file.absolute()) for file in found if len(file.absolute().parts) > 4}
+    for folder in (file.parent for file in files if file.name == "config.json"):
+        if RunDirectory(folder).has_result and folder.absolute() not in kept:
+            found |= _runs_in(folder)
+        elif exists(folder / "metrics.jsonl") and not RunDirectory(folder).has_result:
+            progress.warning(f"{folder} has not finished, and is left out")
+    if not found:
+        raise ValueError(f"{path} holds no finished run of `table` or `train`")
+    return found
 
 
 def _record_paths(directory: Path) -> list[Path]:

@@ -2,6 +2,7 @@
 
 import hashlib
 import io
+import math
 import textwrap
 import warnings
 from pathlib import Path
@@ -11,14 +12,15 @@ import matplotlib.figure
 import matplotlib.style
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.axis import Axis as DrawnAxis
+from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
+from matplotlib.transforms import Affine2D, Bbox
 
-from gossip_jax.runner.report.charts import Axis, Chart, Figure, Heatmaps, Series
+from gossip_jax.runner.report.document import MARKS_PER_CURVE, Chart, Figure, Heatmaps, Panel, Series
 from gossip_jax.runner.storage.pictures import plot_shards
 from gossip_jax.runner.util import escaping, ownership
 
-_REVISION = 1
+_REVISION = 2
 """Raise it when charts are drawn differently, so that existing PNG files are replaced."""
 
 _DIGEST_KEY = "gossip_jax chart"
@@ -28,6 +30,8 @@ _STYLE = {
 }
 _LEGEND_LINES = 20  # fit beside a panel
 _COLUMNS = 4  # of small panels
+_NOTE_SIZE = 7  # in points
+_NOTE_PLACES = np.array([(1, 1), (1, -1), (-1, 1), (-1, -1), (1.1, 0), (-1.1, 0), (0, 1.3), (0, -1.3)])
 
 
 def write_png(figure: Figure, path: Path) -> None:
@@ -38,7 +42,7 @@ def write_png(figure: Figure, path: Path) -> None:
     """
     digest = hashlib.sha256(repr((_REVISION, figure.chart, figure.source)).encode()).hexdigest()
     if f"{_DIGEST_KEY}\0{digest}".encode() not in _header(path):
-        _write(figure, path, dpi=110, metadata={"Software": None, _DIGEST_KEY: digest})
+        _write(figure, path, dpi=130, metadata={"Software": None, _DIGEST_KEY: digest})
 
 
 def write_pdf(figure: Figure, path: Path) -> None:
@@ -83,51 +87,53 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     """Draws panels one below the other or, if there are many with one legend, in a grid."""
     legends = {tuple((one.name, one.color) for one in panel.series) for panel in chart.panels}
     is_grid = len(chart.panels) >= _COLUMNS and len(legends) == 1
-    columns, width, height, space = (_COLUMNS, 11.0, 3.1, 0.42) if is_grid else (1, 7.5, 4.8, 0.28)
+    columns, width, height, space = (_COLUMNS, 11.0, 3.1, 0.42) if is_grid else (1, 6.4, 4.4, 0.3)
     rows = -(-len(chart.panels) // columns)
     drawn = matplotlib.figure.Figure(figsize=(width, height * rows))
     places = drawn.add_gridspec(rows, columns, hspace=space, wspace=0.08)
     for number, panel in enumerate(chart.panels):
-        axes = drawn.add_subplot(places[number])
-        axes.set(xscale="log" if chart.x.is_log else "linear", xlim=chart.x.limits)
-        if chart.y.is_log:  # by default, a line would fall to a zero at the point before it
-            axes.set_yscale("log", nonpositive="mask")
-        axes.set(ylim=chart.y.limits)
-        _label(axes.xaxis, chart.x)
-        _label(axes.yaxis, chart.y)
+        axes, entries = drawn.add_subplot(places[number]), sum(bool(one.name) for one in panel.series)
+        beside = {"loc": "upper left", "bbox_to_anchor": (1.01, 1), "frameon": False}
+        draw_panel(axes, chart, panel, ncols=-(-entries // _LEGEND_LINES) or 1, **beside)
         if number % columns:
             axes.set_ylabel("")
             axes.tick_params(labelleft=False)
-        axes.set_title(panel.title)
-        axes.grid(alpha=0.3)
-        handles = [(_draw_series(axes, series), series.name) for series in panel.series]
-        named = [one for one in handles if one[1]]
-        if named and (not is_grid or number == len(chart.panels) - 1):
-            axes.legend(
-                *zip(*named, strict=True),
-                loc="upper left",
-                bbox_to_anchor=(1.01, 1),
-                fontsize="small",
-                frameon=False,
-                handlelength=2.6,
-                ncols=-(-len(named) // _LEGEND_LINES),
-            )
-    text = textwrap.fill(escaping.one_line(source), 110)
+        if is_grid and number < len(chart.panels) - 1:
+            axes.legend_ = None
+    text = textwrap.fill(escaping.one_line(source), 100)
     below = {"xytext": (0, -42), "textcoords": "offset points", "xycoords": "axes fraction"}
     bottom_left = drawn.axes[(rows - 1) * columns]
-    bottom_left.annotate(text, (0, 0), va="top", fontsize="small", color="0.4", **below)
+    bottom_left.annotate(text, (0, 0), va="top", fontsize="small", color="0.3", **below)
     return drawn
 
 
-def _label(drawn: DrawnAxis, axis: Axis) -> None:
-    drawn.set_label_text(axis.label)
-    drawn.set_minor_locator(NullLocator())
-    if axis.ticks:
-        drawn.set_ticks([place for place, _ in axis.ticks], [text for _, text in axis.ticks])
+@matplotlib.rc_context({"text.parse_math": False})
+def draw_panel(axes: Axes, chart: Chart, panel: Panel, **of_legend: Any) -> None:
+    """Draws a panel on axes, which may be a user's. `of_legend` are arguments of `Axes.legend`."""
+    axes.set(xscale="log" if chart.x.is_log else "linear", xlim=chart.x.limits)
+    if chart.y.is_log:  # by default, a line would fall to a zero at the point before it
+        axes.set_yscale("log", nonpositive="mask")
+    axes.set(ylim=chart.y.limits, title=panel.title or axes.get_title())
+    for drawn, axis in ((axes.xaxis, chart.x), (axes.yaxis, chart.y)):
+        drawn.set_label_text(axis.label)
+        drawn.set_minor_locator(NullLocator())
+        if axis.ticks:
+            drawn.set_ticks([place for place, _ in axis.ticks], [text for _, text in axis.ticks])
+    axes.grid(alpha=0.3)
+    count = len(panel.series)
+    lines = [_draw_series(axes, one, number, count) for number, one in enumerate(panel.series)]
+    named = [(line, one.name) for line, one in zip(lines, panel.series, strict=True) if one.name]
+    small = {"fontsize": "small", "title_fontsize": "small", "alignment": "left", "handlelength": 3.2}
+    if named:
+        axes.legend(
+            *zip(*named, strict=True), title=chart.note.replace("; ", "\n"), **small, **of_legend
+        )
+    _annotate(axes, panel)
 
 
-def _draw_series(axes: Axes, series: Series) -> Any:
-    """Draws a series, and returns its handle for the legend."""
+def _draw_series(axes: Axes, series: Series, number: int, count: int) -> Line2D:
+    """Draws one of `count` series, and returns its handle for the legend."""
+    every = 1 if series.is_points else max(len(series.x) // MARKS_PER_CURVE, 1)
     (line,) = axes.plot(
         series.x,
         series.y,
@@ -135,10 +141,49 @@ def _draw_series(axes: Axes, series: Series) -> Any:
         linestyle=series.dash or "none",
         linewidth=1.2,
         marker=series.marker,
+        markersize=8 if series.marker == "*" else 5.5,
+        markevery=(number % every, every),  # staggered, so that curves do not hide each other's
         markerfacecolor="white" if series.is_hollow else series.color,
     )
-    if len(series.error):
-        axes.errorbar(series.x, series.y, series.error, fmt="none", color=series.color, lw=1, capsize=2)
-    if len(series.band[0]):
-        axes.fill_between(series.x, *series.band, color=series.color, alpha=0.13, linewidth=0)
+    if len(series.band[0]) and series.is_points:
+        bars = np.abs(np.array(series.band) - series.y)
+        axes.errorbar(series.x, series.y, bars, fmt="none", color=series.color, lw=1, capsize=2)
+    elif len(series.band[0]):
+        opacity = 0.15 if count <= 8 else 0.08
+        axes.fill_between(series.x, *series.band, color=series.color, alpha=opacity, linewidth=0)
     return line
+
+
+def _annotate(axes: Axes, panel: Panel) -> None:
+    """Puts each note beside its point, where it covers the least. Equal notes nearby are one."""
+    to_points = axes.transData + axes.figure.dpi_scale_trans.inverted() + Affine2D().scale(72)
+    if not any(note for one in panel.series for note in one.notes):
+        return
+    taken = []
+    for one in panel.series:  # small boxes along each line and error bar
+        points, *edges = (
+            to_points.transform([*zip(one.x, y, strict=False)] or np.empty((0, 2)))
+            for y in (one.y, *one.band)
+        )
+        ends = [(points, points), (points[:-1], points[1:]), *[edges] * one.is_points]
+        along = np.concatenate([np.linspace(start, end, 20).reshape(-1, 2) for start, end in ends])
+        taken += [Bbox([point - 1, point + 1]) for point in along if np.isfinite(point).all()]
+    frame, placed = axes.viewLim.transformed(to_points), []
+    for series in panel.series:
+        for note, *point in zip(series.notes, series.x, series.y, strict=False):
+            at = to_points.transform(point)
+            if not note or any(note == text and math.dist(at, near) < 25 for text, near in placed):
+                continue
+            half = np.array([0.29 * len(note), 0.5]) * _NOTE_SIZE
+            centres = at + _NOTE_PLACES * (half + 4)
+            boxes = [Bbox([centre - half, centre + half]) for centre in centres]
+            box = min(
+                boxes,
+                key=lambda box: box.count_overlaps(taken) - 50 * frame.count_contains(box.corners()),
+            )
+            where = {"xytext": box.p0 + half - at, "textcoords": "offset points", "ha": "center"}
+            axes.annotate(
+                note, (point[0], point[1]), va="center", size=_NOTE_SIZE, color="0.15", **where
+            )
+            taken += [box] * 50
+            placed.append((note, at))

@@ -1,25 +1,26 @@
 """`TableResults`: finished runs as DataFrames, as figures, as a short table, and as a report."""
 
 import base64
-import dataclasses
 import functools
 import importlib
 import io
 import os
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from gossip_jax.runner.report import comparison, terminal
-from gossip_jax.runner.report.lines import Lines, lines
-from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.report import comparison, lines
+from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.spelling import in_python
 
 if TYPE_CHECKING:
+    import matplotlib.axes
     import matplotlib.figure
     import pandas
+
+    from gossip_jax.runner.report.plots import Band
 
 _WIDTH = 120  # characters of the table as text
 
@@ -58,26 +59,101 @@ class TableResults:
 
         Group it by `table`, `row` and `length`. Of a tuned row, it has only the best choice.
         """
-        return _frame(lines(self._results)[0])
+        return _frame(lines.runs(self._results))
 
     @functools.cached_property
     def curves(self) -> "pandas.DataFrame":
         """A line for each validation of those runs, as in `curves.csv`."""
-        return _frame(lines(self._results)[1])
+        return _frame(lines.curves(self._results))
 
-    def plot(self, *names: str) -> Figures:
-        """Returns a list of the report's matplotlib figures, which a notebook shows.
+    @functools.cached_property
+    def trials(self) -> "pandas.DataFrame":
+        """A line for each run of every choice, with its last validation scores, as in `trials.csv`.
 
-        Args:
-          names: only the figures whose names end so, such as "against-p", "against-bytes",
-            "consensus", or the metric's name for its curves.
+        `chosen` marks those that are in `runs`. Test scores are left out, since they must not choose.
+        """
+        return _frame(lines.trials(self._results))
+
+    @functools.cached_property
+    def differences(self) -> "pandas.DataFrame":
+        """Each row's `difference` in test score from its `baseline`, as in `differences.csv`.
+
+        It is paired over `n` seeds, with the 95% interval from `low` to `high`, and has a line for each
+        score (`of`). A table without a baseline compares each row with all rows before it.
+        """
+        return _frame(lines.differences(self._results))
+
+    def model(self, row: str, seed: int = 0, *, table: str | None = None) -> Path:
+        """Returns the folder of a kept model, for `load_model`; of a tuned row, its best choice's.
 
         Raises:
-          ValueError: no figure has such a name.
+          ValueError: there is no such run, or its model was not kept.
         """
-        from gossip_jax.runner.report import build, static_charts  # matplotlib is slow to import
+        runs, *others = _only(self._selected([row], table))
+        if others:
+            raise ValueError(f"{row} was expanded: name one of its rows, such as {runs.row.label!r}")
+        if seed not in runs.seeds:
+            raise ValueError(f"row {row} has no run of seed {seed}; its seeds are {runs.seeds}")
+        record = runs.records[runs.seeds.index(seed)]
+        (path,) = (path for path, one in self._results.records.items() if one is record)
+        if (found := lines.model_of(path)) is None:
+            raise ValueError(f"row {row} has no model of seed {seed}: train it with keep_models=True")
+        return found
 
-        figures, chosen = build.build_any(self._results).figures, list[str]()
+    def plot(
+        self,
+        *names: str,
+        x: str | None = None,
+        y: str | None = None,
+        of: str | None = None,
+        band: "Band | None" = "seeds",
+        rows: Sequence[str] | str | None = None,
+        table: str | None = None,
+        ax: "matplotlib.axes.Axes | None" = None,
+    ) -> "Figures | matplotlib.axes.Axes":
+        """Plots a recorded quantity, with a figure for each table. Without arguments: the report's.
+
+        Of each table, it shows the runs of full length, or else the longest ones.
+
+        Args:
+          names: instead of the other arguments, the report's figures whose names end so, such as
+            "against-p", "against-bytes", "consensus", or the metric's name for its curves.
+          x: "steps" (the default), "epochs", "seconds", "bytes", "share" (of All-reduce's bytes), or a
+            setting, such as "p" or an entry of `optimizer_args`. A tuned one shows the tuning runs.
+          y: a metric's name, also after "test_" or "validation_", or a column of `curves` or `runs`,
+            such as "training_loss". A test score gives a point for each row. Default: the first
+            metric; its test score against "share" or an untuned setting, else its validation score.
+          of: whose score: "mean" (over workers), "aggregate" (the mean replica), "rank0" or "worst".
+            Default: that of the table.
+          band: what bands and bars span: "seeds" (± 1 standard deviation), "interval" (the 95%
+            confidence interval of the mean), "workers" (the worst to the best), or None.
+          rows: the labels of the rows to draw. Default: all.
+          table: the name of the table, if the folder has several.
+          ax: draw on these axes, in one panel.
+
+        Returns:
+          `ax` if it is given; else a list of matplotlib figures, which a notebook shows.
+
+        Raises:
+          ValueError: an argument names nothing that these runs have.
+        """
+        from gossip_jax.runner.report import build, plots, static_charts  # matplotlib is slow to import
+
+        is_default = (x, y, of, band, rows, table, ax) == (None, None, None, "seeds", None, None, None)
+        if names and not is_default:
+            raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
+        if not is_default:
+            groups = self._selected([rows] if isinstance(rows, str) else rows, table)
+            if ax is None:
+                return Figures(
+                    static_charts.draw(plots.plot(one, x or "steps", y, of, band)) for one in groups
+                )
+            chart = plots.plot(_only(groups), x or "steps", y, of, band, in_panels=False).chart
+            assert isinstance(chart, static_charts.Chart)
+            static_charts.draw_panel(ax, chart, chart.panels[0])
+            return ax
+        with in_python():
+            figures, chosen = build.build_any(self._results).figures, list[str]()
         for name in names:
             if not (found := [one for one in figures if f"-{one}".endswith(f"-{name}")]):
                 raise ValueError(f"no figure's name ends in {name!r}; there are {', '.join(figures)}")
@@ -94,7 +170,7 @@ class TableResults:
 
         Args:
           html: also write it as one interactive page. Single runs have no other report.
-          export: a directory for the plots as PDF, and for `runs.csv` and `curves.csv`.
+          export: a directory for the plots as PDF, and for the DataFrames as CSV.
 
         Raises:
           ValueError: a record is damaged.
@@ -117,28 +193,51 @@ class TableResults:
         console = Console(
             file=(text := io.StringIO()), width=_WIDTH, force_jupyter=False, color_system=None
         )
-        for grid in self._summaries():
-            console.print(grid.rich(_WIDTH))
+        comparison.show(console, self._results)
         shown = "\n".join(line.rstrip() for line in text.getvalue().splitlines())
         return shown or f"no finished runs in {self.path}"
 
     def _repr_html_(self) -> str | None:
-        return "".join(grid.html() for grid in self._summaries()) or None
+        found = (comparison.summaries(self._results, table) for table in self._results.tables)
+        return "".join(grid.html() for grids in found for grid in grids.values()) or None
 
-    def _summaries(self) -> list[Grid]:
-        """Returns the terminal's tables, without the rows that have not run."""
-        return [
-            dataclasses.replace(
-                grid, lines=tuple(line for line in grid.lines if comparison.NOT_RUN not in line[1:])
-            )
-            for grid in terminal.summaries(self._results)
-        ]
+    def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
+        """Returns the first of the `parts` of each table that has runs of these rows."""
+        tables = {table: self._results.parts(table) for table in self._results.tables}
+        if name is not None and name not in (known := [table.name for table in tables]):
+            raise ValueError(f"there is no table {name!r}; there are {', '.join(known)}")
+        groups, run = [], dict[str, None]()
+        for parts in (parts for table, parts in tables.items() if name in (None, table.name)):
+            chosen = [
+                [one for one in rows if labels is None or {one.row.label, one.row.origin} & {*labels}]
+                for rows in parts.values()
+            ]
+            groups += [rows for rows in chosen if rows][:1]
+            run |= {
+                one: None
+                for rows in parts.values()
+                for runs in rows
+                for one in (runs.row.label, runs.row.origin)
+                if one
+            }
+        if (unknown := [label for label in labels or () if label not in run]) or not groups:
+            raise ValueError(f"no runs of the rows {unknown}; those with runs are {[*run]}")
+        return groups
 
 
-def _frame(found: Lines) -> "pandas.DataFrame":
+def _only(groups: Sequence[list[RowRuns]]) -> list[RowRuns]:
+    if len(groups) > 1:
+        raise ValueError(
+            f"choose a table: table= one of {', '.join(rows[0].table.name for rows in groups)}"
+        )
+    return groups[0]
+
+
+def _frame(found: lines.Lines) -> "pandas.DataFrame":
     try:
-        return importlib.import_module("pandas").DataFrame(found)
+        pandas: Any = importlib.import_module("pandas")
     except ImportError as error:
         raise ModuleNotFoundError(
-            "runs and curves are DataFrames, which need pandas: pip install pandas", name="pandas"
+            "results are DataFrames, which need pandas: pip install pandas", name="pandas"
         ) from error
+    return pandas.DataFrame(found, columns=lines.columns(found))

@@ -9,6 +9,12 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 # An underscore inside a word is literal, so names such as all_reduce stay readable in the source.
 _MARKDOWN = re.compile(r"[\\`*\[\]#|~$]|(?<![^\W_])_|_(?![^\W_])")
 
+# Each character is followed by the name of its command, in text and in formulas.
+_WORDS = "§S ¶P ßss æae ÆAE øo ØO łl ŁL œoe"
+_SYMBOLS = (
+    "≈approx ≤leq ≥geq ≠neq ±pm ×times ·cdot ∞infty ∝propto ∈in √surd ‖Vert ∇nabla ∂partial ∆Delta "
+    "µmu →to ←gets"
+)
 _LATEX = {
     **{character: f"\\{character}" for character in "%&_#${}"},
     **{character: f"${character}$" for character in "<>|"},
@@ -18,22 +24,26 @@ _LATEX = {
     "~": r"\textasciitilde{}",
     "`": r"\textasciigrave{}",
     '"': r"\texttt{\char34}",
-    "≈": r"$\approx$",
-    "≤": r"$\leq$",
-    "≥": r"$\geq$",
-    "≠": r"$\neq$",
-    "±": r"$\pm$",
-    "×": r"$\times$",
     "−": r"$-$",
     "–": "--",
+    "—": "---",
+    "…": r"\ldots{}",
     "†": r"$^\dagger$",
     "‡": r"$^\ddagger$",
-    "§": r"\S{}",
+    "°": r"$^\circ$",
+    **dict(zip("\u2018\u2019“”", ("{`}", "{'}", "{``}", "{''}"), strict=True)),
+    **{one[0]: f"\\{one[1:]}{{}}" for one in _WORDS.split()},
+    **{one[0]: f"$\\{one[1:]}$" for one in _SYMBOLS.split()},
+    **{one: f"$^{digit}$" for digit, one in enumerate("⁰¹²³⁴⁵⁶⁷⁸⁹")},
+    **{one: f"$_{digit}$" for digit, one in enumerate("₀₁₂₃₄₅₆₇₈₉")},
     **{
-        letter: f"$\\{unicodedata.name(letter).split()[-1].lower().replace('lamda', 'lambda')}$"
-        for letter in "αβγδεζηθικλμνξπρστυφχψω"
+        letter: f"$\\{name.title() if letter.isupper() else name}$"
+        for letter in "αβγδεζηθικλμνξπρστυφχψωΓΔΘΛΞΠΣΥΦΨΩ"
+        for name in [unicodedata.name(letter).split()[-1].lower().replace("lamda", "lambda")]
     },
 }
+_MARKS = "\u0300\u0301\u0302\u0303\u0304\u0306\u0307\u0308\u030a\u030b\u030c\u0327"
+_ACCENTS = dict(zip(_MARKS, "`'^~=u.\"rHvc", strict=True))
 
 
 def one_line(text: str) -> str:
@@ -54,9 +64,19 @@ def code_span(text: str) -> str:
 
 
 def latex(text: str) -> str:
-    """Escapes text for LaTeX. Non-Latin scripts, apart from lower-case Greek, need XeLaTeX."""
-    without_ligatures = re.split(r"(?<=-)(?=-)|(?<=')(?=')|(?<=,)(?=,)", one_line(text))
-    return "{}".join("".join(_LATEX.get(one, one) for one in part) for part in without_ligatures)
+    """Escapes text for LaTeX. Where its fonts lack a character, pdflatex prints the code point."""
+    text = unicodedata.normalize("NFC", one_line(text))
+    without_ligatures = re.split(r"(?<=-)(?=-)|(?<=')(?=')|(?<=,)(?=,)", text)
+    return "{}".join("".join(map(_latex_character, part)) for part in without_ligatures)
+
+
+def _latex_character(character: str) -> str:
+    letter, *accents = unicodedata.normalize("NFD", character)
+    if character in _LATEX or character.isascii():
+        return _LATEX.get(character, character)
+    if letter.isascii() and letter.isalpha() and len(accents) == 1 and accents[0] in _ACCENTS:
+        return f"\\{_ACCENTS[accents[0]]}{{{letter}}}"
+    return rf"{{\ifdefined\Umathchar {character}\else [U+{ord(character):04X}]\fi}}"  # XeTeX and LuaTeX
 
 
 def csv_cell(value: Any) -> Any:

@@ -3,6 +3,7 @@
 import dataclasses
 import fractions
 import html
+import itertools
 import math
 
 from rich import box
@@ -31,6 +32,12 @@ class Grid:
     note: str = ""
     links: tuple[str, ...] = ()
     """In Markdown, the link target of each line's first cell."""
+
+    def without_empty_columns(self) -> "Grid":
+        """Returns the table without the columns in which no line has a text."""
+        kept = [any(cells) for cells in zip(*self.lines, strict=True)]
+        header, *lines = ((*itertools.compress(line, kept),) for line in (self.header, *self.lines))
+        return dataclasses.replace(self, header=header, lines=tuple(lines))
 
     def markdown(self) -> str:
         """Returns a GitHub-flavoured table, followed by the note."""
@@ -61,23 +68,24 @@ class Grid:
         )
 
     def latex(self) -> str:
-        """Returns a `table` environment with the rules of booktabs."""
+        """Returns a `table` environment with the rules of booktabs, scaled down if it is too wide."""
         header, *lines = (
             " & ".join(map(escaping.latex, line)) + r" \\" for line in (self.header, *self.lines)
         )
         return "\n".join(
             [
-                "% Made by gossip-jax report; needs booktabs.",
+                "% Made by gossip-jax report; needs booktabs and graphicx.",
                 r"\begin{table}",
                 r"\centering",
                 rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
+                r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
                 rf"\begin{{tabular}}{{l{'r' * (len(self.header) - 1)}}}",
                 r"\toprule",
                 header,
                 r"\midrule",
                 *lines,
                 r"\bottomrule",
-                r"\end{tabular}",
+                r"\end{tabular}}",
                 r"\end{table}",
                 "",
             ]

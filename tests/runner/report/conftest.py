@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 
 from experiments import tables
+from gossip_jax.runner.report.build import build
+from gossip_jax.runner.report.document import Document
 from gossip_jax.runner.report.results import Results
 from tests.support.fabricated import write_run
 
@@ -32,6 +34,11 @@ def found(tmp_path_factory) -> Results:
     for row in (*ALPHA.rows, *PERIOD.rows):
         write_run(results, ALPHA, row, 0.94, epochs=5)
     return read(results)
+
+
+@pytest.fixture(scope="package")
+def document(found) -> Document:
+    return build(found)
 
 
 @pytest.fixture

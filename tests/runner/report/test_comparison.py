@@ -9,14 +9,18 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from gossip_jax.runner.report import comparison
+from gossip_jax.runner.report import comparison, lines
+from gossip_jax.runner.report.build import build
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
+from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.planned_run import model_path
 from gossip_jax.runner.sweep.table import Length
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import Grid
-from tests.runner.report.conftest import MNIST, read
-from tests.support.fabricated import write_run
+from tests.runner.report.conftest import FULL, MNIST, read
+from tests.support.fabricated import write_choices, write_run
 
 
 def line_of(grid: Grid, label: str) -> dict[str, str]:
@@ -42,9 +46,10 @@ def test_seeds_give_a_mean_and_a_standard_deviation(found):
 def test_short_runs_have_a_summary_of_their_own_without_published_scores(found):
     summaries = comparison.summaries(found, MNIST)
     assert [*summaries] == [None, Length(5), Length(5, 2560)]
+    assert [line[0] for line in summaries[None].lines] == [*FULL]
     for label in ("SW-1", "EG-4-0.008"):  # never run, and run for five epochs
-        line = line_of(summaries[None], label)
-        assert (line["n"], line["ours"], line["difference"], line["bytes"]) == ("not run", "", "", "")
+        line = line_of(comparison.not_run(found, MNIST), label)
+        assert (line["n"], line["worker 0: thesis"][:3], "ours" in line) == ("not run", "98.", False)
     short = line_of(summaries[Length(5)], "EG-4-0.008")
     assert (short["epochs"], short["worker 0"]) == ("5", "95.70")
     assert "difference" not in short
@@ -79,7 +84,7 @@ def test_a_row_that_may_have_diverged_is_marked(tmp_path):
 
 
 def test_rows_are_compared_with_their_baseline_seed_by_seed(tmp_path):
-    table = dataclasses.replace(MNIST, baseline="AR-4")
+    table = dataclasses.replace(MNIST, baseline="AR-4", is_from_thesis=False)
     baseline, row = table.select(["AR-4", "EG-4-0.031"])
     for seed, accuracy in enumerate((0.90, 0.95, 0.92)):
         write_run(tmp_path, table, baseline, accuracy, seed, worker_step=0)
@@ -89,6 +94,43 @@ def test_rows_are_compared_with_their_baseline_seed_by_seed(tmp_path):
     # Differences of 1 and 2 points, and Student's t with one degree of freedom: 1.5 ± 12.71 · 0.5.
     differences = ("+3.00", "−3.35 to +9.35", "+1.50", "−4.85 to +7.85")
     assert grid.lines == (("EG-4-0.031", "2", *differences),)
+    line = lines.differences(Results(tmp_path, [table]))[1]
+    assert [line[key] for key in ("row", "baseline", "of", "n")] == [row.label, "AR-4", "mean", 2]
+    assert (line["difference"], line["low"]) == pytest.approx((0.03, -0.03353), abs=1e-5)
+    assert grid in build(Results(tmp_path, [table])).latex.values()
+
+
+def test_named_seeds_are_not_taken_for_diverged_ones(tmp_path):
+    table = dataclasses.replace(MNIST, seeds=(7, 20_270_105))
+    for seed in table.seeds:
+        write_run(tmp_path, table, table.rows[0], 0.9, seed)
+    assert line_of(comparison.summary(Results(tmp_path, [table]), table), "AR-4")["n"] == "2"
+
+
+def test_a_run_that_a_callback_has_ended_is_marked(tmp_path):
+    record = records.read(path := write_run(tmp_path, MNIST, MNIST.rows[0], 0.9))
+    records.write(path, dataclasses.replace(record, metrics=record.metrics[:2]))
+    assert line_of(comparison.summary(read(tmp_path), MNIST), "AR-4")["epochs"] == "100†"
+
+
+def test_trials_have_every_run_with_its_validation_score_and_no_empty_column(tmp_path):
+    table = table_file.parse("t", "[settings]\nepochs = 1\n[rows]\nA.learning_rate = [0.1, 0.2]")
+    write_choices(tmp_path, table, *table.rows)
+    write_run(tmp_path, table, table.rows[0].at((0.2,)), 0.7, seed=1)
+    results = TableResults(Results(tmp_path, [table]))
+    shown = results.trials[["learning_rate", "seed", "chosen", "validation_accuracy_mean"]]
+    assert shown.round(2).values.tolist() == [
+        [0.1, 0, False, 0.4],
+        [0.2, 0, True, 0.41],
+        [0.2, 1, True, 0.6],
+    ]
+    assert not [
+        name for frame in (results.trials, results.runs) for name in frame if frame[name].isna().all()
+    ]
+    with pytest.raises(ValueError, match="keep_models=True"):
+        results.model("A")
+    (kept := model_path(tmp_path / "runs" / results.runs["run"][1])).mkdir(parents=True)
+    assert results.model("A", seed=1) == kept
 
 
 def test_runs_on_different_data_get_a_warning(tmp_path):

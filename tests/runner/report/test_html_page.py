@@ -1,7 +1,9 @@
 """The HTML report is one file that works offline, with the pages and values of the Markdown report."""
 
+import dataclasses
 import html
 import json
+import math
 import re
 from pathlib import Path
 
@@ -9,11 +11,12 @@ import pytest
 
 from gossip_jax.cli import report
 from gossip_jax.runner.report import output
-from gossip_jax.runner.report.build import build
+from gossip_jax.runner.report.build import build, build_any
 from gossip_jax.runner.report.results import Results
+from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from tests.support import browser
-from tests.support.fabricated import write_run
+from tests.support.fabricated import accuracy_of, write_run, write_single_run
 
 MARKUP = "</script><b>$5 *or* &amp; $6</b>"
 TABLE = table_file.parse(
@@ -61,35 +64,31 @@ def test_the_page_has_every_figure_and_its_links_stay_inside(written):
 def test_a_browser_draws_the_plots_offline_and_they_respond(written):
     _, path = written
     with browser.opened() as (page, errors, requests):
+        page.set_viewport_size({"width": 390, "height": 800})
         page.goto(path.as_uri())
         page.wait_for_selector("body.drawn")
         assert page.locator(".js-plotly-plot").count() == len(plots_of(path)) >= 6
         assert page.locator("h1").nth(1).inner_text() == MARKUP
-        curves = page.locator("[aria-label*='during training']").first
+        curves = page.locator("[aria-label*='against steps']").first
         assert curves.locator(".legendtext").all_text_contents() == [MARKUP, "Gossip", "Baseline"]
         lines = curves.locator(".scatterlayer .trace")
-        assert lines.count() == 6  # each row has a line and a band
+        assert lines.count() == 3
         curves.locator(".legendtoggle").first.click()
-        lines.nth(4).wait_for(state="detached")
-        assert lines.count() == 4
-        page.set_viewport_size({"width": 390, "height": 800})
-        page.reload()
-        page.wait_for_selector("body.drawn")
+        lines.nth(2).wait_for(state="detached")
+        assert lines.count() == 2
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
     assert errors == []
-    assert [url for url in requests if not url.startswith("data:")] == [path.as_uri()] * 2
+    assert [url for url in requests if not url.startswith("data:")] == [path.as_uri()]
 
 
 @pytest.fixture
-def two_runs(trained) -> tuple[str, str]:
-    for seed in ("0", "1"):
-        trained(
-            Path(f"run-{seed}"), "--width", "8", "--epochs", "2", "--backend", "vmap", "--seed", seed
-        )
+def two_runs(tmp_path, monkeypatch) -> tuple[str, str]:
+    monkeypatch.chdir(tmp_path)
+    for seed in (0, 1):
+        write_single_run(Path(f"run-{seed}"), "width = 8", seed)
     return "run-0", "run-1"
 
 
-@pytest.mark.slow
 def test_single_runs_are_compared_by_settings_scores_and_curves(two_runs, called):
     assert called(report.main, "--runs", *two_runs, "--html", "a.html") == (0, "2 runs: a.html\n", "")
     assert not Path("REPORT.md").exists()
@@ -106,16 +105,26 @@ def test_single_runs_are_compared_by_settings_scores_and_curves(two_runs, called
     assert second["y"] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.slow
-def test_a_diverged_run_and_unusual_folder_names_are_compared_too(two_runs, train_cli, called):
-    diverging = ("--learning-rate", "1e30", "--on-nan", "continue", "--backend", "vmap", "--width", "8")
-    assert train_cli(*diverging, "--epochs", "2", "--out", "a|$b_$c")[0] == 0
+def test_a_diverged_run_and_unusual_folder_names_are_compared_too(two_runs, called):
+    record = records.read(Path("run-0", "result.json"))
+    scores = accuracy_of([math.nan] * 4, math.nan)
+    result = record.result._replace(consensus_distance=math.nan, scores=scores)
+    metrics = [one._replace(scores=dict.fromkeys(one.scores, math.nan)) for one in record.metrics]
+    records.write(
+        Path("a|$b_$c", "result.json"), dataclasses.replace(record, result=result, metrics=metrics)
+    )
     Path("run-0").rename("_first")
     Path("run-1").rename("na\udcffme")
     assert called(report.main, "--runs", "_first", "a|$b_$c", "na\udcffme", "--html", "a.html")[0] == 0
     names = ["_first", "a|$b_$c", "na\ufffdme"]
     assert names_in(plots_of(Path("a.html"))[0]) == names
     assert re.findall(r"<th\b.*?>(.*?)</th>", body_of(Path("a.html")))[1:4] == names
+
+
+@pytest.mark.parametrize(("p", "is_shown"), [(1.0, False), (1 / 32, True)])
+def test_single_runs_list_the_settings_that_differ_from_the_protocol_defaults(p, is_shown, tmp_path):
+    write_single_run(tmp_path, f"protocol = 'noloco', p = {p}")
+    assert ("| --p |" in build_any(Results.of_paths([tmp_path])).pages["runs"].text) == is_shown
 
 
 @pytest.mark.parametrize(

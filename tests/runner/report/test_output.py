@@ -16,8 +16,7 @@ from rich.console import Console
 import gossip_jax
 from gossip_jax.runner.report import output, static_charts
 from gossip_jax.runner.report.build import build
-from gossip_jax.runner.report.charts import Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.document import Document, Page
+from gossip_jax.runner.report.document import Axis, Document, Figure, Page, Panel, Series, chart
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.util import escaping
@@ -73,6 +72,9 @@ def test_control_characters_and_undecodable_bytes_break_no_line():
         ("--p a_b", r"-{}-p a\_b"),
         (r"\input{x}", r"\textbackslash{}input\{x\}"),
         ("λ < β", r"$\lambda$ $<$ $\beta$"),
+        ("Δ=∞ x²", r"$\Delta$=$\infty$ x$^2$"),
+        ("Erdo\u030bs", r"Erd\H{o}s"),
+        ("猫", r"{\ifdefined\Umathchar 猫\else [U+732B]\fi}"),
     ],
 )
 def test_text_stays_text_in_latex(text, expected):
@@ -118,8 +120,7 @@ def test_csv_has_every_run_and_validation(found, tmp_path):
     assert float(curves[0]["training_loss"]) == used[0].metrics[0].training_loss
 
 
-def test_the_report_has_every_page_and_figure_that_it_links_to(found):
-    document = build(found)
+def test_the_report_has_every_page_and_figure_that_it_links_to(document):
     texts = {name: page.text for name, page in document.pages.items()}
     for table in (MNIST, ALPHA, PERIOD):
         assert f"| [{table.title}]({table.name}.md) |" in texts["REPORT"]
@@ -129,12 +130,32 @@ def test_the_report_has_every_page_and_figure_that_it_links_to(found):
     assert re.findall(r"figures/(.*)-against-bytes", texts["bytes"]) == ["mnist_protocols-100-epochs"]
 
 
-def test_the_first_page_begins_with_the_best_row_its_table_and_a_plot(tmp_path):
-    table = rows_of(tmp_path, "Baseline.protocol = 'all_reduce'", "Gossip.p = 0.25")[0].table
-    _, headline, summary, plot, *_ = build(Results(tmp_path, [table])).pages["REPORT"].parts
-    assert re.search(r"91\.0.%.* Gossip, with 25% of All-reduce's bytes", headline)
+@pytest.mark.parametrize(
+    ("others", "is_best"), [((), False), ((0.91, 0.89), False), ((0.911, 0.909), True)], ids=str
+)
+def test_the_first_page_calls_a_row_best_only_if_its_interval_agrees(others, is_best, tmp_path):
+    baseline, gossip = rows_of(tmp_path, "Baseline.protocol = 'all_reduce'", "Gossip.p = 0.25")
+    for seed, accuracy in enumerate(others, 1):
+        write_run(tmp_path, gossip.table, baseline.row, 0.9, seed)
+        write_run(tmp_path, gossip.table, gossip.row, accuracy, seed)
+    _, headline, summary, plot, *_ = build(Results(tmp_path, [gossip.table])).pages["REPORT"].parts
+    assert re.match(r"Gossip has .* 25% of All-reduce's bytes", headline)
+    assert ("best" in headline, "not separate it from Baseline" in headline) == (is_best, not is_best)
     assert "| Baseline |" in summary
     assert "against-bytes.png" in plot
+
+
+def test_a_page_opens_with_the_rows_that_ran_under_the_commands_that_made_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("my é.toml").write_text("[rows]\n'a b' = {}\nc.p = 0.5\nd.p = 0.25", encoding="utf-8")
+    table = table_file.read(Path("my é.toml"))
+    for row, seed in ((0, 0), (0, 1), (1, 4)):
+        write_run(tmp_path / "out", table, table.rows[row], 0.9, seed, epochs=2)
+    table_file.save_copy(table, tmp_path / "out")
+    first, second, summary, *_ = build(Results.of_folder(tmp_path / "out")).pages[table.name].parts
+    assert first == "`gossip-jax table 'my é.toml' --out out --rows 'a b' --seeds 2 --epochs 2`"
+    assert second.endswith("--rows c --seeds 4, --epochs 2`")
+    assert re.findall(r"^\| (\w[^|]*) \|", summary, re.MULTILINE) == ["row", "a b", "c"]
 
 
 def test_tables_with_the_name_of_another_page_get_a_page_of_their_own(tmp_path):

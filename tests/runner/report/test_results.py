@@ -7,14 +7,15 @@ import shutil
 import pytest
 
 from gossip_jax.cli import report
-from gossip_jax.runner.report import comparison, provenance
+from gossip_jax.runner.report import comparison, lines
+from gossip_jax.runner.report.build import provenance_page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Length, Table
 from tests.runner.report.conftest import ALPHA, MNIST, read
-from tests.support.fabricated import write_run
+from tests.support.fabricated import write_run, write_single_run
 
 
 def test_runs_behind_a_symbolic_link_are_found(tmp_path):
@@ -51,7 +52,7 @@ def test_a_record_of_no_row_is_listed_as_unused(results):
     shutil.copytree(known, known.with_name("of-another-table"))
     found = read(results)
     assert {path.parent.name for path in found.unused} == {"of-another-table"}
-    assert "`runs/mnist/of-another-table/seed-0.json`" in provenance.page(found).text
+    assert "`runs/mnist/of-another-table/seed-0.json`" in provenance_page(found).text
 
 
 def test_a_record_in_the_folder_of_another_row_is_refused(results):
@@ -141,23 +142,40 @@ def test_an_outdated_copy_does_not_hide_the_records_of_a_newer_table(tmp_path):
     assert {table.name: len(found.of(table)) for table in found.tables} == {"old": 0, "new": 1}
 
 
-def test_provenance_counts_the_records_of_each_version(tmp_path):
-    write_run(tmp_path, MNIST, MNIST.rows[0], 0.98)
+def test_provenance_has_a_line_for_each_table_release_and_processor(tmp_path):
     start = {"versions": {"jax": "0.10.2", "gossip_jax": "0.2.0"}, "processor": "Abacus"}
-    write_run(tmp_path, MNIST, MNIST.rows[0], 0.98, seed=7, provenance=start)
-    text = provenance.page(read(tmp_path)).text
-    assert "0.2.0: 1, unknown: 1" in text
-    (line,) = [line for line in text.splitlines() if "seed-7" in line]
-    assert "Abacus | pmap | 0.2.0 |" in line
+    for seed in range(3):
+        write_run(tmp_path, MNIST, MNIST.rows[0], 0.98, seed, provenance=start if seed else {})
+    text = provenance_page(read(tmp_path)).text
+    assert text.count("| mnist_protocols |") == 2
+    assert "| 0.2.0 | Abacus | 2 × cpu | 0.10.2 | 2026-01-01 | 2 | 0:26:40 |" in text
 
 
-def test_a_resumed_run_began_with_its_first_part_and_has_the_processor_of_its_last(tmp_path):
-    record = records.read(write_run(tmp_path, MNIST, MNIST.rows[0], 0.98))
+def test_a_resumed_run_began_with_its_first_part_and_has_the_processors_of_all(tmp_path):
+    record = records.read(
+        write_run(tmp_path, MNIST, MNIST.rows[0], 0.98, provenance={"processor": "A"})
+    )
     (first,) = record.provenance
-    last = first | {"began": "2026-02-02T00:00:00+00:00", "processor": "Abacus"}
-    table = provenance.grid({"run": dataclasses.replace(record, provenance=[first, last])}).markdown()
-    assert f"| run | {first['began']} |" in table
-    assert "Abacus" in table
+    last = first | {"began": "2026-02-02T00:00:00+00:00", "processor": "B"}
+    found = lines.origin(dataclasses.replace(record, provenance=[first, last]))
+    assert (found["began"], found["processor"], found["resumed"]) == (first["began"], "A, B", 1)
+
+
+def test_any_folder_or_list_of_runs_is_read(tmp_path):
+    write_single_run(tmp_path / "own" / "a", seed=20_270_105)
+    write_single_run(tmp_path / "own" / "deep" / "b")
+    first, second = (write_run(tmp_path / "table", MNIST, MNIST.rows[0], 0.9, seed) for seed in (0, 1))
+    for paths, seeds in (
+        (["own"], [[20_270_105], [0]]),
+        (["own/a", "own/a/result.json", first], [[20_270_105], [0]]),
+        (["table/runs"], [[0, 1]]),
+        ([second], [[1]]),
+        (["."], [[0, 1], [20_270_105], [0]]),
+    ):
+        found = Results.of_paths([tmp_path / path for path in paths])
+        assert [runs.seeds for runs in found.of(*found.tables)] == seeds
+        assert not any(runs.missing_seeds for runs in found.of(*found.tables))
+    assert not Results.of_paths([tmp_path / "table"]).has_single_runs
 
 
 def test_an_edited_record_stops_the_command_and_changes_nothing(called, tmp_path):

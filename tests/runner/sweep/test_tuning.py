@@ -9,9 +9,8 @@ from rich.console import Console
 
 from experiments import tables
 from gossip_jax.runner.config import Config, resolve
-from gossip_jax.runner.report import comparison, curve_plots, labels, terminal
+from gossip_jax.runner.report import comparison, labels, plots
 from gossip_jax.runner.report.results import Results
-from gossip_jax.runner.report.score_plots import score_against_bytes
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file, tuning
 from gossip_jax.runner.sweep.options import SweepOptions
@@ -142,8 +141,10 @@ def test_a_record_with_an_isolated_worker_is_read_beside_an_all_reduce_row(tmp_p
     assert len(Results(tmp_path, [table]).of(table)) == 1
 
 
-def test_p_is_shown_only_for_rows_that_use_it(results):
-    grid = comparison.summary(read(results), P_VARIES)
+def test_p_is_shown_only_for_rows_that_use_it(tmp_path):
+    for row in P_VARIES.rows:
+        write_choices(tmp_path, P_VARIES, row)
+    grid = comparison.summary(Results(tmp_path, [P_VARIES]), P_VARIES)
     column = grid.header.index("p")
     assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
 
@@ -200,9 +201,8 @@ def test_non_iid_data_has_a_panel_for_each_partition_and_a_plot_of_the_shards(re
     found = Results(results, [IMAGES])
     text = pages_of(results, IMAGES)
     assert "(figures/images-shards.png)" in text
-    for draw in (curve_plots.score_over_steps, score_against_bytes):
-        figure = draw(found.of_length(IMAGES, Length(3, None)))
-        assert figure is not None
+    for x in ("steps", "share"):
+        figure = plots.plot(found.of_length(IMAGES, Length(3, None)), x).chart
         titles = " ".join(panel.title for panel in figure.panels)
         assert "Dirichlet 1" in titles
         assert "Dirichlet 0.1" in titles
@@ -210,7 +210,7 @@ def test_non_iid_data_has_a_panel_for_each_partition_and_a_plot_of_the_shards(re
 
 def test_a_table_without_published_scores_has_no_columns_for_them(results):
     console = Console(file=io.StringIO(), width=200)
-    terminal.show(console, Results(results, [IMAGES]))
+    comparison.show(console, Results(results, [IMAGES]))
     text = console.file.getvalue()  # type: ignore[attr-defined]
     assert "thesis" not in text
     assert "Dirichlet α" in text
@@ -377,5 +377,5 @@ def test_a_row_that_fixes_a_tuned_setting_is_not_on_the_line_of_the_tuned_rows(t
     for row in table.rows:
         write_choices(tmp_path, table, row)
     found = Results(tmp_path, [table]).of_length(table, Length(3, None))
-    groups = labels.lines_of(found, lambda config: config.communication.protocol)
-    assert [[runs.row.label for runs in group] for _, group in groups] == [["A", "B"], ["C"]]
+    first, second, third = (labels.kind(runs.row, ["p"]) for runs in found)
+    assert first == second != third
