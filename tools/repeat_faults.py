@@ -42,9 +42,9 @@ ENVIRONMENT = os.environ | {
 }
 TIMEOUT = 1800  # seconds after which a process counts as hung
 SLOW_LOADING = (
-    "import time; from gossip_jax import cli; from gossip_jax.runner.config import Config\n"
-    "import sys; load = Config.load\n"
-    "Config.load = lambda config: (time.sleep({seconds}), load(config))[1]\n"
+    "import time; from gossip_jax import cli; from gossip_jax.runner.config import Resolved\n"
+    "import sys; load = Resolved.load\n"
+    "Resolved.load = lambda *given, **named: (time.sleep({seconds}), load(*given, **named))[1]\n"
     "cli.main(['train', *sys.argv[1:]])"
 )
 TRAIN = ["-m", "gossip_jax", "train"]

@@ -2,9 +2,11 @@
 
 import ctypes
 import os
+import re
 import shutil
 import socket
 import subprocess
+from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
@@ -226,3 +228,9 @@ def test_data_counts_as_a_transfer_and_a_heartbeat_does_not(monkeypatch):
             sender.sendall(bytes(size))
             receiver.recv(size, socket.MSG_WAITALL)
             assert monitor.has_moved() == (size > 200)
+
+
+def test_only_one_module_uses_private_names_of_jax():
+    files = Path(transport.__file__).parents[1].rglob("*.py")
+    users = [one for one in files if re.search(rb"jax\._src|jaxlib\._jax", one.read_bytes())]
+    assert users == [Path(transport.__file__)]
