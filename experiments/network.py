@@ -43,8 +43,9 @@ from gossip_jax.runner.tasks.registry import TASKS
 from gossip_jax.runner.trainer.results import EpochMetrics
 from gossip_jax.runner.trainer.setup import Setup, count_traffic, set_up
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.cli import announce, make_console, reported
+from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import exists
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
 
 _MAX_INTERVAL = 100  # steps; within an interval, workers that do not communicate wait for nobody

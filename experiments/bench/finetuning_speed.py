@@ -23,9 +23,10 @@ from gossip_jax._base import checks
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.util import extras
-from gossip_jax.runner.util.cli import announce, make_console, reported
+from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
 
 _PROGRAM = "python -m experiments.bench.finetuning_speed"

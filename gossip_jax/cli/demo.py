@@ -12,7 +12,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, ProtocolName, Resolved, resolve
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS, at_frequency
 from gossip_jax.runner.run import frontend
-from gossip_jax.runner.run.console.display import result_grid
+from gossip_jax.runner.run.display import result_grid
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -21,7 +21,7 @@ from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.setup import Setup, initial_progress, set_up
 from gossip_jax.runner.util import cache, memory
 from gossip_jax.runner.util.cli import make_console, new_path, reported, require_devices
-from gossip_jax.runner.util.messages import log, print_line, redirected
+from gossip_jax.runner.util.messages import announce, log, redirected
 
 # The thesis's learning rate and momentum, with a smaller model and eight images a worker and step.
 SETTINGS = Config(
@@ -80,13 +80,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 directory = RunDirectory(out / name)
                 directory.make()
                 records[name] = frontend.train(Run.open(setup.result(), directory), bar)
-                print_line(f"{len(records)}/{len(setups)} {name}: done")
+                announce(f"{len(records)}/{len(setups)} {name}: done")
         finally:
             compiler.shutdown(cancel_futures=True)
         plot(records).savefig(out / "accuracy.png", dpi=150)
     results = {name: record.result for name, record in records.items()}
     console.print(result_grid(results, resolve(SETTINGS).task.metric).rich(console.width))
-    print_line(f"plot: {out / 'accuracy.png'}")
+    announce(f"plot: {out / 'accuracy.png'}")
 
 
 def _settings_of(protocol: str) -> dict[str, object]:

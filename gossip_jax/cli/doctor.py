@@ -21,14 +21,9 @@ from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import children, memory, numerics, plugins
-from gossip_jax.runner.util.cli import (
-    announce,
-    make_console,
-    make_cpu_devices,
-    reported,
-    require_devices,
-)
+from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.runtime_errors import is_runtime_failure
 
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number

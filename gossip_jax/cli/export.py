@@ -8,12 +8,12 @@ from typing import Annotated, Literal
 
 import jax
 import tyro
-from rich.console import Console
 
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.files import require_local
+from gossip_jax.runner.util.messages import announce
 
 
 @dataclasses.dataclass(frozen=True)
@@ -59,14 +59,14 @@ class Options:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. It exits with 2 on bad input."""
     options = tyro.cli(Options, prog="gossip-jax export", args=arguments)
-    console = make_console()
+    make_console()  # messages may hold any path
     if "JAX_PLATFORMS" not in os.environ:  # a running job may hold the accelerators
         jax.config.update("jax_platforms", "cpu")
     with reported(ValueError, OSError):
-        _export(options, console)
+        _export(options)
 
 
-def _export(options: Options, console: Console) -> None:
+def _export(options: Options) -> None:
     if options.merge_into == "":
         raise ValueError("--merge-into must be original, or a model's name or folder; got nothing")
     if options.out is not None:
@@ -82,8 +82,8 @@ def _export(options: Options, console: Console) -> None:
     scores = model.test_scores  # first, since it may add a warning
     out = options.out or options.run / f"model{export.SUFFIX * export.is_file(model.task, None)}"
     written = export.write(model, out, options.frozen, options.merge, options.dtype, options.merge_into)
-    console.print(written, soft_wrap=True)
+    announce(written)
     whose = " on the weights that the run trained with" * bool(options.merge_into)
     for metric in model.config.task.metrics:
         if metric.name in scores:
-            console.print(f"test {metric.label}{whose}: {metric.on_terminal(scores[metric.name])}")
+            announce(f"test {metric.label}{whose}: {metric.on_terminal(scores[metric.name])}")

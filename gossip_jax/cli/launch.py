@@ -15,8 +15,9 @@ from gossip_jax.cluster.authentication import shared_secret
 from gossip_jax.cluster.coordinator import serve
 from gossip_jax.cluster.launcher import check_slowdown
 from gossip_jax.runner.util.address import ALL_INTERFACES, Address, free_port, listen, listening_address
-from gossip_jax.runner.util.cli import announce, make_console, reported
+from gossip_jax.runner.util.cli import make_console, reported
 from gossip_jax.runner.util.interrupts import WARNING_SIGNALS
+from gossip_jax.runner.util.messages import announce
 
 _MAX_PROCESSES = 256  # each needs hundreds of megabytes before it has read any data
 

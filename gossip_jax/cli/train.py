@@ -28,17 +28,11 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics, xla
-from gossip_jax.runner.util.cli import (
-    announce,
-    make_console,
-    make_cpu_devices,
-    reported,
-    require_devices,
-)
+from gossip_jax.runner.util.awake import Stopwatch, seconds_of_process
+from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
-from gossip_jax.runner.util.messages import log, redirected
+from gossip_jax.runner.util.messages import announce, log, redirected
 from gossip_jax.runner.util.snapshots import SnapshotStore
-from gossip_jax.runner.util.stopwatch import Stopwatch, seconds_of_process
 
 _PROGRAM = "gossip-jax train"
 

@@ -15,8 +15,8 @@ from gossip_jax.cluster.hardware import LOCAL_DEVICES_VARIABLE
 from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.runner.util import address, children, extras, plugins
 from gossip_jax.runner.util.address import Address, UntrustedNetworkError, free_port
-from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.files import brief
+from gossip_jax.runner.util.messages import announce
 
 
 class _Cluster(NamedTuple):

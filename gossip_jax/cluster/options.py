@@ -8,7 +8,7 @@ from typing import Literal
 
 from gossip_jax._base import checks
 from gossip_jax.runner.util.address import Address, own_address, require_private
-from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
 
 AUTO = "auto"

@@ -23,8 +23,8 @@ from gossip_jax.runner.util.address import (
     require_private,
     resolve,
 )
-from gossip_jax.runner.util.cli import announce
 from gossip_jax.runner.util.interrupts import stop_signals
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _SURVEY_INTERVAL = 0.5  # seconds

@@ -19,9 +19,10 @@ from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import xla
-from gossip_jax.runner.util.cli import announce, reported, require_devices
+from gossip_jax.runner.util.cli import reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.runtime_errors import is_runtime_failure
 
 Train = Callable[[ProcessGroup, str], str | None]

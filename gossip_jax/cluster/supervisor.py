@@ -50,11 +50,11 @@ from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import Address, free_port, own_address
 from gossip_jax.runner.util.awake import Clock
-from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.snapshots import BARRIER, SnapshotStore
-from gossip_jax.runner.util.streams import flush_output
 
 _POLL_INTERVAL = 0.05  # seconds
 _CLOSE_TIMEOUT = 1.0  # seconds for the coordinator to read the last message

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 from gossip_jax.finetune import settings
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.util import strict_json
-from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.messages import announce
 
 _RETRY_INTERVAL = 0.5  # seconds
 _NAME_LENGTH = 12  # hexadecimal digits

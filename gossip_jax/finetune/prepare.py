@@ -17,7 +17,7 @@ from gossip_jax.runner.run import resume
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import hub as datasets
 from gossip_jax.runner.util import cache
-from gossip_jax.runner.util.cli import announce
+from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
 
 

@@ -4,9 +4,8 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from gossip_jax.runner.api import FinishedRun, load_model, train
+    from gossip_jax.runner.api import FinishedRun, load_dataset, load_model, train
     from gossip_jax.runner.config import Config
-    from gossip_jax.runner.data_api import load_dataset
     from gossip_jax.runner.report.table_results import TableResults
     from gossip_jax.runner.table_api import load_results, table
     from gossip_jax.runner.tasks.data import Dataset
@@ -45,7 +44,7 @@ _MODULES = {
     "TableResults": "report.table_results",
     "Task": "tasks.task",
     "consensus_control": "trainer.control",
-    "load_dataset": "data_api",
+    "load_dataset": "api",
     "load_model": "api",
     "load_results": "table_api",
     "table": "table_api",

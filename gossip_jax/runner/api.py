@@ -1,4 +1,4 @@
-"""`train` and `load_model`: a whole run, from Python."""
+"""`train`, `load_model` and `load_dataset`: a whole run, from Python."""
 
 import contextlib
 import dataclasses
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import jax
+import numpy as np
 from rich.console import Console
 
 from gossip_jax.compression import Compressor
@@ -20,6 +21,8 @@ from gossip_jax.runner.run.run import Callback
 from gossip_jax.runner.storage import export
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.trained_model import TrainedModel
+from gossip_jax.runner.tasks.data import Dataset, Examples
+from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
@@ -203,3 +206,41 @@ def load_model(
     for warning in model.warnings:
         warnings.warn(warning, stacklevel=2)
     return variables
+
+
+def load_dataset(
+    name: str, data_dir: str | os.PathLike[str] | None = None, download: bool = False
+) -> Dataset:
+    """Returns a built-in image dataset as the built-in models see it.
+
+    Each split is `(images, labels)`: normalised float32 [n, height, width, channels], and int32 [n]. A
+    run holds out the same validation examples as it does with `--dataset`.
+
+    Args:
+      name: digits, mnist, fashion_mnist or cifar10.
+      data_dir: holds the dataset, as `--data-dir` does. digits needs none.
+      download: whether to download the dataset if it is not there.
+
+    Raises:
+      ValueError: there is no such dataset, it is not in `data_dir`, or it is damaged.
+      OSError: a file cannot be read or downloaded.
+
+    Examples:
+      >>> images, labels = load_dataset("digits").test
+      >>> images.shape, labels.shape
+      ((360, 8, 8, 1), (360,))
+    """
+    if name not in datasets.NAMES:
+        raise ValueError(f"load_dataset: name must be one of {', '.join(datasets.NAMES)}; got {name!r}")
+    directory = None if data_dir is None else Path(os.path.expanduser(data_dir))
+    with in_python():
+        found = datasets.load(name, directory, download)
+
+    def normalised(examples: Examples) -> tuple[np.ndarray, np.ndarray]:
+        images = np.array(examples.image, np.float32)
+        images /= found.white
+        images -= np.array(found.mean, np.float32)
+        images /= np.array(found.std, np.float32)
+        return images, np.array(examples.label, np.int32)
+
+    return Dataset(normalised(found.train), normalised(found.test), found.num_validation)

@@ -16,7 +16,7 @@ from gossip_jax.runner.report import comparison
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.run import caller
-from gossip_jax.runner.run.console.display import cell_of
+from gossip_jax.runner.run.display import cell_of
 from gossip_jax.runner.sweep import command, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook

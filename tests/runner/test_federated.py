@@ -11,7 +11,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.trainer import program
 from gossip_jax.runner.trainer.participation import Cohorts, sampled

@@ -20,9 +20,9 @@ from gossip_jax.runner.asynchronous.worker import LocalTraining, Worker
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import address, cache, extras
+from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import either, flag
-from gossip_jax.runner.util.streams import flush_output
 
 Resources = Mapping[str, float]
 

@@ -12,11 +12,11 @@ import jax
 from rich.console import Console
 
 from gossip_jax.runner.config import own
-from gossip_jax.runner.run.console.cell import Cell
+from gossip_jax.runner.run.display import Cell
 from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.sources import is_library
 from gossip_jax.runner.util import memory, xla
-from gossip_jax.runner.util.messages import WARNING, log, print_line, progress, redirected
+from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 from gossip_jax.runner.util.spelling import in_python
 
 _CELL_WIDTH = 100  # characters
@@ -47,7 +47,7 @@ def call(quiet: bool) -> Iterator[Console]:
             cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
             console = _Console(quiet, cell)
             held.enter_context(redirected(log, console))
-            stderr = functools.partial(print_line, stream="stderr")
+            stderr = functools.partial(announce, stream="stderr")
             held.enter_context(redirected(progress, console if quiet or cell else stderr))
             held.enter_context(jax.set_mesh(None))  # a run has a mesh of its own
             yield console

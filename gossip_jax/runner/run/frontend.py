@@ -16,9 +16,8 @@ from rich.filesize import decimal
 
 from gossip_jax.runner.config import Config, Resolved, resolve
 from gossip_jax.runner.config.validation import check_ranges, require_effect
-from gossip_jax.runner.run import resume
-from gossip_jax.runner.run.console import advice, estimates
-from gossip_jax.runner.run.console.display import EpochProgress, format_rate, result_grid
+from gossip_jax.runner.run import advice, estimates, resume
+from gossip_jax.runner.run.display import EpochProgress, format_rate, result_grid
 from gossip_jax.runner.run.run import Callback, EpochSource, OnPhase, Run
 from gossip_jax.runner.storage import changes, export, logs
 from gossip_jax.runner.storage.changes import Changes

@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from gossip_jax.runner.run import resume
-from gossip_jax.runner.run.console.display import EpochProgress
+from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.storage import logs, parts
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal

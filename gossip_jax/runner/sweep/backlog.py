@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.records import Record

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from rich.console import Console
 
-from gossip_jax.runner.run.console.display import cell_of, has_bars
+from gossip_jax.runner.run.display import cell_of, has_bars
 from gossip_jax.runner.sweep import division
 from gossip_jax.runner.sweep.devices import Devices
 from gossip_jax.runner.sweep.options import SweepOptions

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_jax.runner.run.console.display import Status
+from gossip_jax.runner.run.display import Status
 from gossip_jax.runner.util.cli import DoesNotFitError, explain_out_of_memory
 from gossip_jax.runner.util.files import brief, exists_on_server
 from gossip_jax.runner.util.interrupts import Stopped

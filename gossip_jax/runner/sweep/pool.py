@@ -24,7 +24,7 @@ from typing import Any
 
 from rich.console import Console
 
-from gossip_jax.runner.run.console.display import RunsProgress
+from gossip_jax.runner.run.display import RunsProgress
 from gossip_jax.runner.sweep.devices import Share
 from gossip_jax.runner.sweep.outlook import (
     RESUME_HINT,
@@ -37,9 +37,9 @@ from gossip_jax.runner.sweep.outlook import (
     Report,
 )
 from gossip_jax.runner.util import children
+from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, stop_signals
 from gossip_jax.runner.util.messages import log, progress, redirected
-from gossip_jax.runner.util.streams import flush_output
 
 Work = Callable[[Report, Collection[Path]], object]
 """The function of a process. It gets one that takes its events, and what it is told by `urge`."""

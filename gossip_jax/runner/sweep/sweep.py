@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rich.console import Console
 
-from gossip_jax.runner.run.console.display import EpochProgress, Status
+from gossip_jax.runner.run.display import EpochProgress, Status
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.checkpoints import Checkpoints
@@ -35,11 +35,11 @@ from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util import keywords, ownership
+from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.files import exists_on_server, require_writable
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import either, flag
-from gossip_jax.runner.util.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
     from gossip_jax.runner.sweep.download import Download

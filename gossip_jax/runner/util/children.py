@@ -7,6 +7,7 @@ import contextlib
 import multiprocessing
 import os
 import signal
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
@@ -15,7 +16,6 @@ from typing import NoReturn, TypeVar
 import jax
 
 from gossip_jax.runner.util.interrupts import stop_signals
-from gossip_jax.runner.util.streams import flush_output
 
 T = TypeVar("T")
 
@@ -29,6 +29,13 @@ class ChildEndedError(ChildProcessError):
     def __init__(self, stage: str, code: int):
         super().__init__(f"the process for {stage} {how_it_ended(code)}")
         self.code = code
+
+
+def flush_output() -> None:
+    """Flushes standard output and error, as is needed before `os.fork` and `os._exit`."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError):  # the reader may be gone
+            stream.flush()
 
 
 def how_it_ended(code: int) -> str:

@@ -82,11 +82,6 @@ class BrokenPipeSafeStream:
         return getattr(self._stream, name)
 
 
-def announce(text: str) -> None:
-    """Prints a line at once, and does not fail if the reader is gone."""
-    print(text, file=BrokenPipeSafeStream(sys.stdout), flush=True)
-
-
 def or_own(names: Iterable[str]) -> str:
     """Returns the placeholder of a flag that takes one of these names, or a user's own code."""
     return "{" + ",".join([*names, "FILE.py:NAME"]) + "}"

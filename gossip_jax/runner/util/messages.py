@@ -30,7 +30,7 @@ class _Handler(logging.Handler):
 
     def __init__(self, stream: str):
         super().__init__()
-        self.shows: list[Show] = [functools.partial(print_line, stream=stream)]
+        self.shows: list[Show] = [functools.partial(announce, stream=stream)]
         self.own = contextvars.ContextVar[Show | None](stream, default=None)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -38,7 +38,7 @@ class _Handler(logging.Handler):
         show(WARNING * (record.levelno >= logging.WARNING) + record.getMessage())
 
 
-def print_line(text: str, stream: str = "stdout") -> None:
+def announce(text: str, stream: str = "stdout") -> None:
     """Prints a line at once. Once the reader of the stream is gone, its output is discarded."""
     try:
         print(text, file=getattr(sys, stream), flush=True)

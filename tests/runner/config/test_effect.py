@@ -216,7 +216,7 @@ CHANGES = {
 
 ONLY_NAMED = {"balance"}  # it compares processes, and there is one
 EXEMPT = {
-    "is tried in tests/runner/trainer/test_control.py": "controller target_distance byte_budget control_every",
+    "is tried in trainer/test_control.py": "controller target_distance byte_budget control_every",
     "is derived from a user's code": "task_info protocol_info",
     "must not change the model": "accumulate eval_every validate_every layer_metrics",
     "is set only by stored runs; see tests/runner/test_own_optimizer.py": "plain_task",

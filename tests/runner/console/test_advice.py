@@ -12,7 +12,7 @@ import gossip_jax as gj
 from gossip_jax._training import absence, training
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.config.schedules import groups_in_turn, make_graph
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.schedules.rounds import initiated
 from tests.support.trainer import set_up

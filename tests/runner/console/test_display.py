@@ -11,8 +11,8 @@ from rich.console import Console
 
 from gossip_jax.cli import main
 from gossip_jax.runner.config import Config
-from gossip_jax.runner.run.console import display as console
-from gossip_jax.runner.run.console.display import EpochProgress
+from gossip_jax.runner.run import display as console
+from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.trainer import evaluation
 from gossip_jax.runner.trainer.state import Epoch
 

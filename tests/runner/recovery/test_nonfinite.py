@@ -21,7 +21,7 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._pushing import PushState
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.run import frontend
-from gossip_jax.runner.run.console.display import EpochProgress
+from gossip_jax.runner.run.display import EpochProgress
 from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.recovery import nonfinite, restore

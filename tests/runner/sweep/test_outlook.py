@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 from rich.console import Console
 
-from gossip_jax.runner.run.console import display
-from gossip_jax.runner.run.console.display import RunsProgress, Status
+from gossip_jax.runner.run import display
+from gossip_jax.runner.run.display import RunsProgress, Status
 from gossip_jax.runner.sweep.outlook import Ended, Entry, Expected, Failure, Outlook, Training
 
 

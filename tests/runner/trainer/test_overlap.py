@@ -9,7 +9,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.runner import Dataset, Task
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.trainer import loop, plan
 from gossip_jax.runner.trainer.balance import Balancer, why_waiting
 from gossip_jax.runner.trainer.group import Timing

@@ -14,7 +14,7 @@ import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner import Dataset, Task
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage import checkpoint_files
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.run_directory import RunDirectory

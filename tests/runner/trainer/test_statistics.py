@@ -6,7 +6,7 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.runner.config import resolve, to_stored
-from gossip_jax.runner.run.console import advice
+from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.trainer import evaluation, loop
 from gossip_jax.runner.trainer.participation import sampled
