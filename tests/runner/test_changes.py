@@ -1,6 +1,7 @@
 """A stored run is used only for the code and data that made it."""
 
 import importlib
+import itertools
 import json
 import random
 import runpy
@@ -169,7 +170,6 @@ EDITS = {  # the old and the new text, and the parts that change
     "the graph": ("(2, 3)]", "(2, 3), (3, 0)]", {"graph"}),
 }
 HARMLESS = {
-    "nothing": ("", ""),
     "a comment": ("def loss(", "# The loss.\n\n\ndef loss("),
     "a docstring": ("seed):\n", 'seed):\n        """Reads."""\n'),
     "the name of a jitted function": ("penalty", "regulariser"),
@@ -240,25 +240,41 @@ def unedited():
     return lambda run: known.get(run) or known.setdefault(run, parts_of(FILE, run))
 
 
-@pytest.mark.parametrize("name", EDITS)
-def test_an_edit_changes_exactly_the_parts_that_it_concerns(name, unedited):
-    (old, new, expected), rng = EDITS[name], random.Random(name)
-    assert old in FILE
-    run = next(iter(expected & RUNS.keys()), "")
-    found = parts_of(
-        FILE.replace(old, new.replace("AT", str(rng.randrange(300)))), run, rng.random() < 0.5
-    )
+def edits_of(*parts):
+    return [name for name, (_, _, changed) in EDITS.items() if changed <= {*parts}]
+
+
+OF_THE_MODEL = [name for name in edits_of(*MODEL) if "loss" in EDITS[name][2]]
+OF_TRAINING = edits_of("initial model", "score", "optimizer", "frozen parameters")[::-1]
+OF_THE_RUN = [name for name in EDITS if name not in OF_THE_MODEL + OF_TRAINING]
+TOGETHER = [
+    [*filter(None, one)] for one in itertools.zip_longest(OF_THE_MODEL, OF_TRAINING, OF_THE_RUN)
+]
+"""Edits of different parts, which share a file, since each file takes long to trace."""
+
+
+def edited(edits, rng):
+    text = FILE
+    for old, new, *_ in edits:
+        assert old in text
+        text = text.replace(old, new.replace("AT", str(rng.randrange(300))))
+    return text
+
+
+@pytest.mark.parametrize("names", TOGETHER, ids=", ".join)
+def test_edits_change_exactly_the_parts_that_they_concern(names, unedited):
+    edits, rng = [EDITS[name] for name in names], random.Random(names[0])
+    expected = sorted(part for _, _, parts in edits for part in parts)
+    run = next(iter(RUNS.keys() & expected), "")
+    found = parts_of(edited(edits, rng), run, rng.random() < 0.5)
     assert None not in found.values()
-    assert {part for part in found if found[part] != unedited(run)[part]} == expected
+    assert sorted(part for part in found if found[part] != unedited(run)[part]) == expected
 
 
-@pytest.mark.parametrize("name", HARMLESS)
-def test_a_harmless_edit_changes_no_part(name, unedited):
-    old, new = HARMLESS[name]
-    assert old in FILE
-    assert parts_of(FILE.replace(old, new), "stream", random.Random(name).random() < 0.5) == unedited(
-        "stream"
-    )
+@pytest.mark.parametrize("as_objects", [False, True])
+def test_harmless_edits_change_no_part(as_objects, unedited):
+    text = edited(HARMLESS.values(), random.Random(0))
+    assert parts_of(text, "stream", as_objects) == unedited("stream")
 
 
 def test_another_process_with_other_devices_and_hash_seed_finds_the_same_parts(unedited, monkeypatch):
@@ -284,11 +300,12 @@ task = Task(
     defaults={"learning_rate": 0.1, "momentum": 0.0},
 )
 """
+ALONE = {"workers": 2, "protocol": "no_communication"}  # which compiles fastest
 TABLE = {
-    "settings": {"task": "small.py:task", "epochs": 1, "batch_size": 16, "workers": 2},
+    "settings": {"task": "small.py:task", "epochs": 1, "batch_size": 16} | ALONE,
     "rows": {"A": {}},
 }
-RUN = Config(task="small.py:task", epochs=1, batch_size=16, workers=2, backend="vmap", out="run")
+RUN = Config(task="small.py:task", epochs=1, batch_size=16, backend="vmap", out="run", **ALONE)
 
 
 @pytest.fixture
@@ -345,7 +362,7 @@ def test_a_table_sees_a_replaced_data_file_also_in_a_row_that_is_not_selected(ed
         "batch_size": 8,
         "validation_examples": 8,
     }
-    source = {"settings": settings, "rows": {"A": {}, "B": {"p": 0.5}}}
+    source = {"settings": settings | ALONE, "rows": {"A": {}, "B": {"learning_rate": 0.1}}}
     save(np.arange(64) % 2)
     assert len(runner.table(source, backend="vmap", quiet=True).runs) == 2
     save(np.arange(64) // 32)
@@ -385,7 +402,7 @@ def test_a_stream_that_logs_its_calls_is_unchanged_and_an_opaque_one_needs_a_ver
         task = runpy.run_path("small.py")["task"]
         data = runner.Dataset(stream, task.data.test, validation=task.data.test, about=about)
         task = runner.Task(**vars(task) | {"data": data})
-        return table({"rows": {"A": {"steps": 2, "workers": 2}}}, task)[1]
+        return table({"rows": {"A": {"steps": 2} | ALONE}}, task)[1]
 
     stream = Stream()
     assert (run(), run()) == (1, 0)

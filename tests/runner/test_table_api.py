@@ -16,7 +16,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.cli import report, table
+from gossip_jax.cli import export, report, table
 from gossip_jax.runner.sweep import sweep, table_file, thesis
 from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.trainer.steps.compiled import Compiled
@@ -25,8 +25,9 @@ from tests.support.commands import ROOT
 from tests.support.regression import TASK, X, configured, error
 
 slow = pytest.mark.slow
-SETTINGS = {"epochs": 2, "batch_size": 8}
-ONE_ROW = {"settings": SETTINGS, "rows": {"A": {"p": 0.5}}}
+SETTINGS = {"epochs": 2, "batch_size": 8, "workers": 2}
+ALONE = SETTINGS | {"protocol": "no_communication"}  # which compiles fastest
+ONE_ROW = {"settings": ALONE, "rows": {"A": {}}}
 run_table = functools.partial(runner.table, backend="vmap", quiet=True)
 
 
@@ -54,7 +55,7 @@ def test_a_table_with_an_object_gives_the_commands_results_as_data_frames(tmp_pa
     rows = {f"p {p}": {"p": p} for p in np.array([0.25, 0.5])}
     results = run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, out=tmp_path / "python")
     (tmp_path / "same.toml").write_text(
-        "[settings]\nepochs = 2\nbatch_size = 8\ntask = 'tests.support.regression:TASK'\n"
+        "[settings]\nepochs = 2\nbatch_size = 8\nworkers = 2\ntask = 'tests.support.regression:TASK'\n"
         "[rows]\nB = { p = 0.5 }"
     )
     flags = "--backend", "vmap", "--out", tmp_path / "command"
@@ -82,16 +83,23 @@ def test_rows_that_differ_in_p_or_seed_compile_nothing_more_and_programs_are_fre
         with jax.log_compiles():
             is_finished = train(*given)
         steps = sum(isinstance(one, Compiled) for one in gc.get_objects()) - len(earlier)
-        seen.append(("Compiling" in caplog.text, steps))
+        held = sum(one.nbytes for one in jax.live_arrays() if one.dtype == np.float32)
+        seen.append(("Compiling" in caplog.text, steps, held))
         return is_finished
 
     monkeypatch.setattr(sweep.Sweep, "_train", noted)
     rows = {
         (one, p): {"protocol": one, "p": p} for one in ("elastic_gossip", "gosgd") for p in (0.3, 0.6)
     }
-    run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, out=tmp_path)
-    assert [compiles for compiles, _ in seen] == [True, False, False, False] * 2
-    assert len({steps for _, steps in seen}) == 1
+    gc.disable()
+    try:
+        run_table({"settings": SETTINGS, "rows": rows}, TASK, seeds=2, out=tmp_path)
+    finally:
+        gc.enable()
+    compiles, steps, held = zip(*seen, strict=True)
+    assert compiles == (True, False, False, False) * 2
+    assert len({*steps}) == 1
+    assert held[0] == held[3], "a run's arrays are freed without a collection"
 
 
 @slow
@@ -131,26 +139,76 @@ def test_objects_of_one_name_are_told_apart_and_only_edited_rows_train_again(tmp
 
 
 @slow
-@pytest.mark.parametrize("clicks", [1, 2])
-def test_an_interrupted_table_resumes_to_the_same_results(clicks, tmp_path, monkeypatch):
-    whole = losses(run_table(ONE_ROW, TASK, seeds=2, out=tmp_path / "whole"))
+def test_an_interrupted_table_resumes_to_the_same_results(tmp_path):
+    clicks = [1, 2]  # the first saves the run, and a second does not wait for that
 
-    def click(shown, after):
-        for _ in range(clicks * (after[0].progress.epoch == 1)):
+    def click(metrics):
+        for _ in range(clicks.pop(0) if metrics.epoch == 1 else 0):
             signal.raise_signal(signal.SIGINT)
 
-    with monkeypatch.context() as patched:
-        patched.setattr(sweep.EpochProgress, "update", click)
+    whole = losses(run_table(ONE_ROW, TASK, seeds=2, out=tmp_path / "whole"))
+    while clicks:
         with pytest.raises(KeyboardInterrupt, match="the same call"):
-            run_table(ONE_ROW, TASK, seeds=2, out=tmp_path / "stopped")
+            run_table(ONE_ROW, TASK, seeds=2, out=tmp_path / "stopped", callback=click)
     assert losses(run_table(ONE_ROW, TASK, seeds=2, out=tmp_path / "stopped")) == whole
+
+
+@slow
+def test_named_seeds_are_logged_and_keep_their_models(tmp_path, called):
+    run = functools.partial(run_table, ONE_ROW, TASK, out=tmp_path)
+    results = run(seeds=[1, 3], seeds_at_once=2, keep_models=True, log="tensorboard")
+    assert [*results.runs["seed"]] == [1, 3]
+    assert len([*tmp_path.glob("logs/*/*/seed-[13]/tensorboard/events*")]) == 2
+    models = sorted(tmp_path.glob("models/*/*/*"))
+    for model, loss in zip(models, losses(results), strict=True):
+        params = runner.load_model(model)["params"]
+        assert error(params, TASK.data.test) == pytest.approx(loss, rel=1e-5)
+    assert called(export.main, models[0], "--worker", "1")[0] == 0
+
+    (record,) = tmp_path.glob("runs/*/*/seed-1.json")
+    record.unlink()
+    with pytest.warns(UserWarning, match="seed-1 is from an earlier run"):
+        run(seeds=[1])
+    assert [one.name for one in sorted(models[0].parent.iterdir())] == ["seed-1.set-aside", "seed-3"]
+    with pytest.warns(UserWarning, match="1 of the runs finished without `keep_models`"):
+        run(seeds=[1, 3], keep_models=True)
+
+
+@slow
+def test_a_callback_sees_each_run_and_may_end_it(tmp_path):
+    seen = []
+
+    def callback(metrics, row, seed):
+        seen.append((row, seed, metrics.epoch))
+        return seed == 1
+
+    results = run_table(ONE_ROW, TASK, seeds=2, out=tmp_path, callback=callback, keep_models=True)
+    assert seen == [("A", 0, 1), ("A", 0, 2), ("A", 1, 1)]
+    assert [*results.curves["epoch"]] == [1, 2, 1]
+    params = runner.load_model(max(tmp_path.glob("models/*/*/*")))["params"]
+    assert error(params, TASK.data.test) == pytest.approx(losses(results)[1], rel=1e-5)
+
+
+@slow
+def test_an_argument_of_a_task_is_tuned_unless_it_changes_the_defaults(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("scaled.py").write_text(
+        "import dataclasses\nfrom tests.support.regression import TASK, error\n"
+        "def task(scale=1, warmup=0):\n"
+        "    loss = lambda params, batch: scale * error(params, batch)\n"
+        "    return dataclasses.replace(TASK, defaults={'warmup': warmup}, loss=loss)"
+    )
+    run_table({"settings": ALONE, "rows": {"A": {"task_args": {"scale": [0, 1]}}}}, "scaled.py:task")
+    assert [*runner.load_results("runs").runs["task_args"]] in ([["scale=1"]], ["scale=1"])
+    with pytest.raises(ValueError, match="with warmup=5, the task has other metrics or defaults"):
+        run_table({"rows": {"A": {"task_args": {"warmup": [0, 5]}}}}, "scaled.py:task")
 
 
 @slow
 def test_a_failed_run_raises_after_the_others_have_finished(tmp_path):
     rows = {"wild": {"learning_rate": 1e30}, "A": {}}
     with pytest.raises(Failed, match=r"wild seed 0: diverged.* the same call with on_nan='continue'"):
-        run_table({"settings": SETTINGS, "rows": rows}, TASK, out=tmp_path)
+        run_table({"settings": ALONE, "rows": rows}, TASK, out=tmp_path)
     assert [*runner.load_results(tmp_path).runs["row"]] == ["A"]
 
 
@@ -225,7 +283,7 @@ def test_only_data_frames_need_pandas(stored, monkeypatch):
 
 @slow
 def test_a_single_run_has_the_same_data_frames(tmp_path):
-    run = runner.train(TASK, configured(epochs=2, out=tmp_path), quiet=True)
+    run = runner.train(TASK, configured(**ALONE, out=tmp_path), quiet=True)
     assert [*run.curves["epoch"]] == [1, 2]
     pd.testing.assert_frame_equal(run.curves, runner.load_results(run).curves)
     assert losses(run) == [run.scores["aggregate_loss"]]
