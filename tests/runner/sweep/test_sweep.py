@@ -514,8 +514,9 @@ def test_a_checkpoint_of_other_settings_is_refused_before_anything_is_trained(mo
 def test_a_row_that_never_communicates_gets_one_warning_for_all_seeds(tmp_path):
     seldom = 'A = { protocol = "elastic_gossip", period = 28 }'
     often = 'B = { protocol = "elastic_gossip", period = 27 }'
-    shown = finish(runs(seldom, often, seeds=(0, 1)), tmp_path)
-    (warning,) = (line for line in shown.splitlines() if line.startswith("warning: "))
+    wanted, shown = runs(seldom, often, seeds=(0, 1)), io.StringIO()
+    run_missing(wanted, tmp_path, Console(file=shown, width=200), should_stop=lambda: True)
+    (warning,) = (line for line in shown.getvalue().splitlines() if line.startswith("warning: "))
     assert warning.startswith("warning: A: --period 28 ")
 
 
@@ -582,7 +583,7 @@ def test_a_process_that_was_taken_for_dead_writes_nothing_more(
     assert outcome_of(run, tmp_path) == plain_outcome(run)
 
 
-DIVERGING = "A = { learning_rate = 1e30 }"
+DIVERGING = 'A = { protocol = "no_communication", learning_rate = 1e30 }'
 HEALTHY = 'B = { protocol = "no_communication" }'
 
 
@@ -608,12 +609,11 @@ def test_a_run_that_continued_after_diverging_records_that(tmp_path):
 @pytest.mark.parametrize(
     ("action", "on_nan"), [("isolated", "isolate"), ("restarted from worker 1", "restart")]
 )
-def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan):
+def test_a_record_holds_the_on_nan_action_that_was_taken(action, on_nan, digits, programs):
     (run,) = runs(HEALTHY, on_nan="stop")
-    journal = Journal(SimpleNamespace(config=run.config), checkpoints=None)
+    journal = Journal(setup := set_up(run.config, digits, programs), checkpoints=None)
     journal.faults.append({"action": action})
-    progress: Any = SimpleNamespace(isolated={})
-    assert journal.record(progress, result=None).settings["on_nan"] == on_nan
+    assert journal.record(initial_progress(setup), result=None).settings["on_nan"] == on_nan
 
 
 def test_an_unsupported_on_nan_falls_back_to_that_of_the_row():
