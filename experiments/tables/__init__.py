@@ -5,7 +5,7 @@ Those of the thesis are links to the files that the package installs.
 
 from pathlib import Path
 
-from gossip_jax.runner.sweep import table_file, thesis
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Table
 
 DIRECTORY = Path(__file__).parent
@@ -24,7 +24,7 @@ def find(name: str) -> Path:
     """
     if name in names():
         return DIRECTORY / f"{name}.toml"
-    if not thesis.locate(Path(name)).is_file():
+    if not table_file.locate(Path(name)).is_file():
         raise ValueError(f"there is no table {name!r}; there are {', '.join(names())}")
     return Path(name)
 

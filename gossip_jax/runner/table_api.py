@@ -304,29 +304,30 @@ class _Converter:
     def _value(self, name: str, value: object, label: str) -> object:
         value = value.value if isinstance(value, own.Given) else value
         if name == "expand" and isinstance(value, Mapping):
-            return {key: self._expanded(key, one, label) for key, one in value.items()}
+            return {key: self._each(key, one, label) for key, one in value.items()}
         if name in ARGUMENTS and isinstance(value, Mapping):
             return {key: _argument(name, key, one) for key, one in value.items()}
-        if type(value) in (list, tuple) and name in ("protocol", "compressor", "task", "p", "alpha"):
-            return [self._value(name, one, label) for one in value]  # pyright: ignore
-        if name in ("graph", "peers") and isinstance(value, list) and {*map(type, value)} == {str}:
-            return value
-        is_own = name in own.SETTINGS and not isinstance(value, str)
-        if isinstance(value, Task) or (callable(value) if name in ("p", "alpha") else is_own):
+        if isinstance(value, list | tuple) and name in (*own.SETTINGS, "task"):
+            are_edges = name == "graph" and not all(isinstance(one, str) for one in value)
+            if type(value) in (list, tuple) and not are_edges:
+                return self._each(name, value, label)
+        if isinstance(value, Task):
             return self._object(name, value, label)
         if name in DEFAULTS:
-            value = values.as_declared(name, str, value)
+            if isinstance(value := values.as_declared(name, str, value), own.Given):
+                return self._object(name, value.value, label)
         elif isinstance(value, Mapping):  # the published scores
             return {key: values.plain(one) for key, one in value.items()}
         if callable(value) or not isinstance(value, str | int | float | tuple):
             raise ValueError(f"{name} cannot be a {type(value).__name__}{values.own_form(name)}")
         return _listed(value)
 
-    def _expanded(self, name: str, given: object, label: str) -> object:
-        """Converts the values of `expand` one by one, since each may be a list or an object."""
-        if isinstance(given, list | tuple):
-            return [self._value(name, one, label) for one in given]
-        return self._value(name, given, label)
+    def _each(self, name: str, given: object, label: str) -> object:
+        """Converts several values of a setting. Schedules, which have one name, get their number."""
+        if not isinstance(given, list | tuple):
+            return self._value(name, given, label)
+        labels = (f"{label}{n + 1}" if name in own.RATES else label for n in range(len(given)))
+        return [*map(functools.partial(self._value, name), given, labels)]
 
     def _object(self, setting: str, value: object, label: str) -> own.Given:
         """Objects of one name get their row's label too, since runs with equal settings are one run."""

@@ -11,13 +11,14 @@ from pathlib import Path
 
 import jax
 import numpy as np
+import optax
 import pandas as pd
 import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.cli import export, report, table
-from gossip_jax.runner.sweep import sweep, table_file, thesis
+from gossip_jax.runner.sweep import sweep, table_file
 from gossip_jax.runner.sweep.outlook import Failed
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support import fabricated
@@ -159,7 +160,7 @@ def test_named_seeds_are_logged_and_keep_their_models(tmp_path, called):
     results = run(seeds=[1, 3], seeds_at_once=2, keep_models=True, log="tensorboard")
     assert [*results.runs["seed"]] == [1, 3]
     assert len([*tmp_path.glob("logs/*/*/seed-[13]/tensorboard/events*")]) == 2
-    models = sorted(tmp_path.glob("models/*/*/*"))
+    models = [results.model("A", seed) for seed in (1, 3)]
     for model, loss in zip(models, losses(results), strict=True):
         params = runner.load_model(model)["params"]
         assert error(params, TASK.data.test) == pytest.approx(loss, rel=1e-5)
@@ -175,6 +176,20 @@ def test_named_seeds_are_logged_and_keep_their_models(tmp_path, called):
 
 
 @slow
+def test_schedules_are_tuned_beside_numbers_and_an_edited_one_is_trained_anew(tmp_path):
+    def run(last):
+        rising, falling = optax.linear_schedule(0.0, 1.0, 10), optax.linear_schedule(1.0, last, 10)
+        rows = {"A": {"p": [0.5, "1/2,1/8@50%", rising, falling], "alpha": "0.5,0.25@50%"}}
+        return run_table({"settings": SETTINGS, "rows": rows}, TASK, out=tmp_path).trials
+
+    trials = run(0.0)
+    assert len({*trials["validation_loss_mean"]}) == 4
+    pd.testing.assert_frame_equal(trials, runner.load_results(tmp_path).trials)
+    with pytest.warns(UserWarning, match="A: .* has changed"):
+        assert len({*trials["validation_loss_mean"], *run(0.5)["validation_loss_mean"]}) == 5
+
+
+@slow
 def test_a_callback_sees_each_run_and_may_end_it(tmp_path):
     seen = []
 
@@ -185,7 +200,7 @@ def test_a_callback_sees_each_run_and_may_end_it(tmp_path):
     results = run_table(ONE_ROW, TASK, seeds=2, out=tmp_path, callback=callback, keep_models=True)
     assert seen == [("A", 0, 1), ("A", 0, 2), ("A", 1, 1)]
     assert [*results.curves["epoch"]] == [1, 2, 1]
-    params = runner.load_model(max(tmp_path.glob("models/*/*/*")))["params"]
+    params = runner.load_model(results.model("A", seed=1))["params"]
     assert error(params, TASK.data.test) == pytest.approx(losses(results)[1], rel=1e-5)
 
 
@@ -199,7 +214,7 @@ def test_an_argument_of_a_task_is_tuned_unless_it_changes_the_defaults(tmp_path,
         "    return dataclasses.replace(TASK, defaults={'warmup': warmup}, loss=loss)"
     )
     run_table({"settings": ALONE, "rows": {"A": {"task_args": {"scale": [0, 1]}}}}, "scaled.py:task")
-    assert [*runner.load_results("runs").runs["task_args"]] in ([["scale=1"]], ["scale=1"])
+    assert [*runner.load_results("runs").trials.query("chosen")["scale"]] == [1]
     with pytest.raises(ValueError, match="with warmup=5, the task has other metrics or defaults"):
         run_table({"rows": {"A": {"task_args": {"warmup": [0, 5]}}}}, "scaled.py:task")
 
@@ -242,9 +257,9 @@ def test_bad_input_is_refused_in_pythons_terms(source, arguments, message, tmp_p
 def test_each_table_of_the_thesis_is_installed_and_keeps_its_path():
     paths = (ROOT / "experiments" / "tables").glob("*.toml")
     of_thesis = {f"thesis:{path.stem}": path for path in paths if "thesis = true" in path.read_text()}
-    assert sorted(of_thesis) == thesis.names()
+    assert sorted(of_thesis) == table_file.installed()
     for name, path in of_thesis.items():
-        assert thesis.locate(Path(name)).read_text() == path.read_text()
+        assert table_file.locate(Path(name)).read_text() == path.read_text()
 
 
 @pytest.fixture

@@ -294,7 +294,7 @@ def _with(given: Settings, values: Values) -> dict[str, Any]:
 def _kinds(grid: Mapping[str, Choice]) -> list[Values]:
     """Returns the choices that may read different settings, as SGD and Adam do: numbers never do."""
     lists = (
-        values if "." not in name and isinstance(values[0], str | bool) else values[:1]
+        values if "." not in name and any(isinstance(one, str | bool) for one in values) else values[:1]
         for name, values in grid.items()
     )
     return [tuple(zip(grid, choice, strict=True)) for choice in itertools.product(*lists)]

@@ -268,5 +268,4 @@ def _in_name(setting: str, value: Any) -> str:
     """Returns a value as part of a folder name. Stored folders depend on this form."""
     text = value.name if isinstance(value, Path) else str(value)
     is_free_text = setting in ("dataset", "task", "task_args", "protocol_args", *own.SETTINGS)
-    is_free_text |= setting in ("p", "alpha") and isinstance(value, str)  # a schedule
     return slug(text) if is_free_text or "/" in text or not text.isprintable() else text

@@ -15,7 +15,7 @@ import tomli_w
 from gossip_jax.runner.config import DEFAULTS, KINDS, typed
 from gossip_jax.runner.config.own import is_from_python, is_own
 from gossip_jax.runner.config.validation import LIMITS
-from gossip_jax.runner.sweep import rows, thesis
+from gossip_jax.runner.sweep import rows
 from gossip_jax.runner.sweep.rows import KEYS, MAX_CHOICES, prefixed
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Row, Table, Values, slug
 from gossip_jax.runner.util import escaping, ownership
@@ -25,6 +25,7 @@ MAX_ROWS = 1_000
 MAX_LABEL = 1_000
 """Characters in the title or in a row's label."""
 
+_THESIS, _INSTALLED = "thesis:", Path(__file__).parent / "thesis"
 _RESOLVED = "resolved"
 """The section of a copy with what came from outside the file: its name, other tables and tasks."""
 _VERSIONS = f"[{_RESOLVED}.versions]"
@@ -59,6 +60,22 @@ def read(path: Path) -> Table:
 def parse(name: str, text: str, directory: Path | None = None) -> Table:
     """Like `read`, for the text of a file `name`.toml in `directory`."""
     return Source(name, text, directory).table()
+
+
+def installed() -> list[str]:
+    """Returns the names of the thesis's tables, which are installed with the package."""
+    return sorted(_THESIS + path.stem for path in _INSTALLED.glob("[!.]*.toml"))
+
+
+def locate(table: Path) -> Path:
+    """Returns the file that a name or a path stands for. Raises ValueError for an unknown name."""
+    name, names = str(table), installed()
+    if name in names:
+        return _INSTALLED / f"{name.removeprefix(_THESIS)}.toml"
+    is_meant_as_name = name.startswith(_THESIS) or name == "thesis" or _THESIS + name in names
+    if is_meant_as_name and not os.path.isfile(table):
+        raise ValueError(f"there is no table {name!r}; the installed ones are {', '.join(names)}")
+    return table
 
 
 def copy_path(table: Table, results: Path) -> Path:
@@ -143,7 +160,7 @@ class Source:
     @classmethod
     def read(cls, path: Path, max_bytes: int = MAX_BYTES) -> "Source":
         """Reads a file or an installed table, or raises ValueError."""
-        file = thesis.locate(path)
+        file = locate(path)
         with prefixed(f"table {path}"):
             text = _read_text(file, max_bytes)
         return cls(file.name.removesuffix(".toml"), text, file.absolute().parent, str(path))
@@ -209,8 +226,8 @@ class Source:
     def _typed_file(self, is_run: bool) -> str:
         """Returns `Table.file`: relative to the working directory, if it lies below that."""
         if not is_run:
-            name = thesis.PREFIX + self.name
-            is_installed = self._content.get("thesis") and name in thesis.names()
+            name = _THESIS + self.name
+            is_installed = self._content.get("thesis") and name in installed()
             return str(self._command.get("file", name if is_installed else f"{self.name}.toml"))
         path = Path(self._file)
         return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else self._file
@@ -350,8 +367,8 @@ def _implied(name: str, content: dict[str, Any], directory: Path | None) -> dict
 def _rows_of(other: str, directory: Path) -> dict[str, Any]:
     """Returns the rows of another table, without its published scores, which were of other settings."""
     path = directory / (other if other.endswith(".toml") else f"{other}.toml")
-    if other.startswith(thesis.PREFIX) and not path.is_file():
-        path = thesis.locate(Path(other))
+    if other.startswith(_THESIS) and not path.is_file():
+        path = locate(Path(other))
     with prefixed(f"rows = {other!r} names the table {path}"):
         found = _loads(_read_text(path)).get("rows")
         if not isinstance(found, dict):

@@ -266,7 +266,7 @@ MISTAKES = {
         ["table t, [settings]", "'worker'", "workers"],
     ),
     "a place": (table_of('A = { out = "x" }'), [ROW, "'out'"]),
-    "words for a number": (table_of('A = { p = "1/8" }'), [ROW, "p must be a number", "'1/8'"]),
+    "words for a number": (table_of('A = { clip = "1/8" }'), [ROW, "clip must be a number", "'1/8'"]),
     "a share of a worker": (table_of("A = { workers = 2.5 }"), [ROW, "workers", "whole", "2.5"]),
     "true for a number": (table_of("A = { workers = true }"), [ROW, "workers", "whole", "True"]),
     "a number for true": (table_of("A = { augment = 1 }"), [ROW, "augment", "true or false", "1"]),

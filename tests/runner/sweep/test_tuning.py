@@ -295,6 +295,17 @@ def test_any_setting_of_the_method_is_tuned_and_each_choice_has_its_own_defaults
     assert second.tuned_values(runs.choice) == chosen
 
 
+def test_the_spelling_of_a_schedule_is_tuned_beside_a_number(tmp_path):
+    table = table_file.parse("own", "[rows]\nA = { p = ['1/4,1/64@30%', 0.25] }")
+    first, second = SweepOptions(out=tmp_path).runs(table, table.rows, [1])
+    assert (first.config["p"], second.name) == (
+        "1/4,1/64@30%",
+        "elastic_gossip-W4-p0.25-alpha0.5-20epochs",
+    )
+    assert "/" not in first.name
+    assert tuning.best(LOSS, dict.fromkeys(table.rows[0].choices, 1.0)) == (0.25,)
+
+
 def test_tables_show_what_was_chosen(tmp_path):
     table = table_file.parse(
         "own",
