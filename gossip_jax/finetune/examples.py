@@ -49,7 +49,7 @@ class Encoder:
       template: renders chats.
       context: an example has at most one token more, which is predicted but no input.
       counts_all: whether all tokens count, and not only the answers.
-      is_literal: encode as version 0.4 did, for its runs.
+      is_literal: repair nothing; see `Reader.UNREPAIRED`.
     """
 
     tokenizer: Tokenizer

@@ -43,7 +43,7 @@ class Pretrained:
                 stacklevel=2,
             )
         self._expected = revision if self.is_local else None
-        described = (self._expected or "").partition("-")[2]  # runs up to version 0.8 lack this part
+        described = (self._expected or "").partition("-")[2]  # older runs lack this part
         if described and described != self._description_checksum():
             raise ValueError(
                 f"the config or the tokenizer in {self.folder} is not that which the run started from"

@@ -140,7 +140,7 @@ def _common_context(reports: Iterable[Reading]) -> int:
 
 
 def recorded_texts(own: Text, run: Path, num_workers: int) -> list[Text]:
-    """Returns the texts of a run without `worker_texts`. 0.5.0 recorded only their checksums."""
+    """Returns the texts of a run without `worker_texts`, from the checksums that it recorded."""
     match strict_json.read(run / "config.json"):
         case {"data": {"by_worker": dict(checksums)}}:
             names = (checksums.get(str(worker), own.name) for worker in range(num_workers))

@@ -228,7 +228,7 @@ def resumed_run(path: Path, stored: Config, request: Request) -> Config:
         text, epochs = _show_data(finetuning, config, request).text, request.training.epochs
         workers, batch_size = stored.training.workers, stored.training.batch_size
         texts = passes.decode(own.worker_texts) or passes.recorded_texts(text, path, workers)
-        # Up to 0.5.0, --epochs took all texts for one. The value that started a run keeps its length.
+        # Without `worker_texts`, --epochs took all texts for one. Its first value keeps the length.
         at_start = texts if own.worker_texts else [text] * workers
         if epochs is not None and passes.steps_for(epochs, at_start, batch_size) != stored["steps"]:
             config = config.replace(steps=passes.steps_for(epochs, texts, batch_size))

@@ -134,8 +134,8 @@ def split(
       texts: the data.
       context: the tokens that are predicted in a sequence.
       eval_sequences: the largest size of the validation set, and of the test set.
-      is_literal: hold out as version 0.4 did: the end of plain text, or random packed sequences.
-      may_share: let the sets overlap, as up to version 0.8.
+      is_literal: hold out the end of plain text, or random packed sequences.
+      may_share: let the sets overlap; see `Reader.PARTIAL`.
 
     Raises:
       ValueError: a text is too short, or the held-out data is a copy of the training data.
@@ -217,7 +217,7 @@ def _halved(text: Text, context: int) -> tuple[Packed, Packed]:
 
 def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
     """Returns the sources so that they share no file."""
-    if train.is_legacy:
+    if train.is_json_or_text:
         return train, held_out
     with errors_named():
         if held_out.path.samefile(train.path):

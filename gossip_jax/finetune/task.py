@@ -212,13 +212,7 @@ class Finetuning:
             raise ValueError(f"fine-tuning needs {flag('text_file')}, the data to train on")
         config = self.config
         source = Source(
-            Path(text_file),
-            encoding,
-            field,
-            is_legacy=config.reader <= Reader.JSON_OR_TEXT,
-            is_literal=config.reader <= Reader.UNREPAIRED,
-            train_split=config.split,
-            keeps_padding=config.reader <= Reader.PADDED,
+            Path(text_file), encoding, field, reader=config.reader, train_split=config.split
         )
         eval_file = Path(config.eval_file) if config.eval_file else None
         hold_out = HoldOut(

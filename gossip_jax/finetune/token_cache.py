@@ -138,7 +138,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
     records = itertools.chain([first := next(rest)], rest)
     if is_plain := isinstance(first, Document):
         documents = (record.pieces for record in records if isinstance(record, Document))
-        pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_legacy)
+        pieces = encoder.tokenizer.encode_documents(documents, always_enclose=source.is_json_or_text)
     else:
         examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
         pieces = packing.pack(examples, encoder.context + 1)

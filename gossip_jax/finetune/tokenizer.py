@@ -55,7 +55,7 @@ class Tokenizer:
     """
 
     def __init__(self, folder: Path, architecture: Architecture, is_literal: bool = False):
-        """With `is_literal`, tokenizer_config.json changes no token, as in version 0.4."""
+        """With `is_literal`, tokenizer_config.json changes no token; see `Reader.UNREPAIRED`."""
         path = folder / "tokenizer.json"
         if not path.exists():
             raise ValueError(
@@ -129,7 +129,7 @@ class Tokenizer:
 
         Args:
           documents: each as consecutive parts of its text, which may be split anywhere.
-          always_enclose: add `start` and `end` even to a document that has them, as version 0.3 did.
+          always_enclose: add `start` and `end` even to a document that has them.
         """
         pieces = itertools.chain.from_iterable(map(_pieces, documents))
         lead = len(self.encode(_LEAD))

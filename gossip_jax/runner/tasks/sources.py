@@ -19,7 +19,7 @@ class Sources(NamedTuple):
     files: tuple[Path, ...]
     digest: str
     """Of their code, without comments and layout, as TEXT-SYNTAX. Only SYNTAX is the same in all
-    versions of Python. TEXT is compared with runs of release 0.6.0, which stored nothing else."""
+    versions of Python. TEXT is compared with runs that stored nothing else."""
 
     @classmethod
     def of(cls, file: Path, root: Path) -> "Sources":

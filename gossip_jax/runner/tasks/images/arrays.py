@@ -41,7 +41,7 @@ def to_dataset(name: str, splits: Mapping[str, Examples], is_partial: bool = Fal
       name: the dataset's name, for `about`.
       splits: "train", and optionally "validation" and "test". A validation set replaces a missing test
         set; if both are missing, a fixed fifth of the training set is held out.
-      is_partial: select models by a copy of the test set if given one, as version 0.8 did.
+      is_partial: select models by a copy of the test set if given one, as `Reader.PARTIAL` does.
 
     Raises:
       ValueError: the arrays are no classification dataset; the message says why.

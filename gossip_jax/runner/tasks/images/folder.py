@@ -42,7 +42,7 @@ def read(folder: Path, image_size: int | None, is_partial: bool = False) -> dict
     Args:
       folder: holds CLASS/IMAGE, or train/CLASS/IMAGE and optionally test/ and val/.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
-      is_partial: read as version 0.8 did, for its runs: 8 bits, and without what it cannot use.
+      is_partial: as `Reader.PARTIAL`: 8 bits, and without what it cannot use.
 
     Raises:
       ValueError: there are no classes, an image is damaged or unusable, or a size is past its limit.

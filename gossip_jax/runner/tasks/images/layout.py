@@ -37,7 +37,7 @@ def split_named(name: str) -> str | None:
 def splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path, str]]]:
     """Returns the image files of each split, with their classes.
 
-    With `is_partial`, images that cannot be used are skipped, as in version 0.8.
+    With `is_partial`, images that cannot be used are skipped, as by `Reader.PARTIAL`.
 
     Raises:
       ValueError: there are no classes, the splits are ambiguous, or an image has no place in them.

@@ -18,7 +18,7 @@ from gossip_jax.runner.util.files import brief
 _INPUTS = ("x", "images", "image", "inputs", "features", "data")
 _LABELS = ("y", "labels", "label", "targets", "target")
 _SPLITS = layout.SPLIT_NAMES | {"train": ("train", "", "training")}
-_SPLITS_OF_0_8 = {
+_PARTIAL_SPLITS = {
     "train": ("train", ""),
     "validation": ("val", "valid", "validation"),
     "test": ("test",),
@@ -38,7 +38,7 @@ def read(path: Path, is_partial: bool = False) -> dict[str, Examples]:
 
     The keys are x_train, y_train, x_test, y_test and optionally x_val, y_val, or common variants such
     as X_train and train_images. Other arrays, such as class names, are ignored, unless they look like
-    inputs. With `is_partial`, those are ignored too, as in version 0.8.
+    inputs. With `is_partial`, those are ignored too, as by `Reader.PARTIAL`.
 
     Raises:
       ValueError: the file is no .npz, is damaged or too large, lacks a key, or holds pickled objects
@@ -47,7 +47,7 @@ def read(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     """
     try:
         with zipfile.ZipFile(path) as archive:
-            members = _members(archive.namelist(), _SPLITS_OF_0_8 if is_partial else _SPLITS)
+            members = _members(archive.namelist(), _PARTIAL_SPLITS if is_partial else _SPLITS)
             headers = {}
             for names in members.values():
                 for name, is_input in zip(names, (True, False), strict=True):

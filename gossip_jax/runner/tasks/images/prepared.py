@@ -33,7 +33,7 @@ def read(
       data_dir: where it was looked up, for messages.
       folder: the folder of its version.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
-      is_partial: read as version 0.8 did, for its runs: only those three names, and scaled in 8 bits.
+      is_partial: as `Reader.PARTIAL`: only those three names, and scaled in 8 bits.
 
     Raises:
       ValueError: it is damaged, too large, or no classification dataset.

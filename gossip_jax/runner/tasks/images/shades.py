@@ -48,7 +48,7 @@ class Shades:
     """The values that become 0 and 255, for each kind of deep image."""
     background: str
     rounds: bool
-    """Whether deep images are rounded to bytes, as in version 0.8."""
+    """Whether deep images are rounded to bytes, as by `Reader.PARTIAL`."""
 
     @classmethod
     def of(cls, surveys: Iterable[Survey], rounds: bool) -> "Shades":

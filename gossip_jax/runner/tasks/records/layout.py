@@ -131,7 +131,7 @@ def matches(name: str, pattern: str) -> bool:
 
 
 def matches_loosely(name: str, pattern: str) -> bool:
-    """Like `matches`, but any * crosses folders, as in version 0.4."""
+    """Like `matches`, but any * crosses folders, for `Reader.UNREPAIRED`."""
     pattern = pattern.removeprefix("./")
     return fnmatch.fnmatchcase(name, pattern) or fnmatch.fnmatchcase(name, pattern.replace("**/", ""))
 

@@ -20,6 +20,7 @@ from gossip_jax.runner.tasks.records import (
 )
 from gossip_jax.runner.tasks.records.containers import Member
 from gossip_jax.runner.tasks.records.formats import Document, Record
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import extras
 from gossip_jax.runner.util.files import reason
 from gossip_jax.runner.util.messages import progress
@@ -45,10 +46,8 @@ class Source:
       split: which files of a folder or archive to read. A single file is a training set.
       without: a file or folder that is not read, because it serves another purpose.
       only_text: whether records must be documents.
-      is_legacy: read as version 0.3 did, for its runs: every file, as JSON or else as plain text.
-      is_literal: read as version 0.4 did: without repairs, and from all that a card may mean.
+      reader: the version of `Reader`.
       train_split: the name of the dataset's split that is trained on. Default: the usual one.
-      keeps_padding: read as version 0.5 did: with the spaces around the cells of a CSV file.
     """
 
     path: Path
@@ -57,10 +56,18 @@ class Source:
     split: str = layout.TRAIN
     without: Path | None = None
     only_text: bool = False
-    is_legacy: bool = False
-    is_literal: bool = False
+    reader: int = Reader.WHOLE
     train_split: str = ""
-    keeps_padding: bool = False
+
+    @property
+    def is_json_or_text(self) -> bool:
+        """See `Reader.JSON_OR_TEXT`."""
+        return self.reader <= Reader.JSON_OR_TEXT
+
+    @property
+    def is_literal(self) -> bool:
+        """See `Reader.UNREPAIRED`."""
+        return self.reader <= Reader.UNREPAIRED
 
 
 @dataclasses.dataclass
@@ -153,7 +160,7 @@ def errors_named() -> Iterator[None]:
 
 def _members(source: Source, reading: Reading) -> Iterator[Member]:
     def choose(place: str, names: Sequence[str], folder: Path | None = None) -> dict[str, str]:
-        if source.is_legacy:
+        if source.is_json_or_text:
             return dict.fromkeys(names, layout.TRAIN)
         if folder is None:
             chosen = layout.splits(names, "" if source.path.is_dir() else source.train_split)
@@ -191,11 +198,11 @@ def _open(
 ) -> tuple[str | None, str, Iterator[Record | None]]:
     """Returns the format of a file (None if it is empty), its description, and its records."""
     name, chunks = member.name, _with_errors_named(member.chunks)
-    start, repairs = next(chunks, b""), not (source.is_legacy or source.is_literal)
+    start, repairs = next(chunks, b""), not source.is_literal
     chunks = itertools.chain([start], chunks)
     if start.startswith(_LFS_POINTER):
         raise ValueError(f"{name} is a Git LFS pointer, not the data; run `git lfs pull`")
-    if _is_columnar(name, start) and not source.is_legacy:
+    if _is_columnar(name, start) and not source.is_json_or_text:
         extras.require("pyarrow", "finetune", name)
         from gossip_jax.runner.tasks.records import columnar
 
@@ -207,8 +214,8 @@ def _open(
         has_fields = source.field is not None and member.is_alone
         is_json = json_lines.is_json(name, head) or (repairs and json_lines.starts_with_turns(head))
         is_delimited = has_fields and not is_json and not head.lstrip().startswith(("{", "[", '"'))
-        if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_legacy:
-            strips = repairs and not source.keeps_padding
+        if (is_delimited or layout.suffix(name) in _DELIMITED_SUFFIXES) and not source.is_json_or_text:
+            strips = source.reader > Reader.PADDED
             rows = delimited.records(pieces, name, formats.known_fields(source.field), strips)
         elif is_json or has_fields:
             rows = json_lines.records(pieces, name)
@@ -219,7 +226,7 @@ def _open(
         rows = ((place, repair.row(row, place, source.field)) for place, row in rows)
     if not (sample := formats.sample(rows)):
         return None, "", iter(())
-    format = formats.detect(sample, source.field, source.only_text or source.is_legacy)
+    format = formats.detect(sample, source.field, source.only_text or source.is_json_or_text)
     if repairs and source.field is None and not source.only_text:
         format = formats.with_answer(format, sample)
 

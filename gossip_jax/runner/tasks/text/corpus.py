@@ -14,12 +14,13 @@ from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.records import hub
 from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.text import reader
 from gossip_jax.runner.util.messages import Reporter, progress
 from gossip_jax.runner.util.spelling import flag
 
 RAW = "raw"
-"""The value of `--text-encoding` that uses a file's bytes as they are, as version 0.2.0 did."""
+"""The value of `--text-encoding` that uses a file's bytes as they are."""
 
 MAX_WHOLE_BYTES = 2**26
 """A text up to this size is read, converted and hashed whole. Of a longer one only pieces are kept."""
@@ -54,8 +55,7 @@ def from_path(
     path: Path,
     encoding: str | None = None,
     field: str | None = None,
-    is_legacy: bool = False,
-    is_partial: bool = False,
+    version: int = Reader.WHOLE,
     most: int | None = None,
 ) -> Corpus:
     """Returns a user's text, in any form that `reader.read` takes.
@@ -67,8 +67,7 @@ def from_path(
       path: see `reader.read`.
       encoding: likewise.
       field: likewise.
-      is_legacy: likewise.
-      is_partial: leave out its validation and test files, as version 0.8 did.
+      version: of `Reader`. `PARTIAL` leaves out its validation and test files.
       most: the bytes that fit in memory, if all of the text is wanted.
 
     Raises:
@@ -86,7 +85,7 @@ def from_path(
 
     def of_split(split: str, name: str, reading: Reading | None = None) -> Corpus:
         kept, size = list[bytes](), 0
-        chunks = reader.read(path, encoding, field, is_legacy, split, reading)
+        chunks = reader.read(path, encoding, field, version, split, reading)
         for chunk in _with_progress(chunks, "measuring the text"):
             require_fit(size := size + len(chunk))
             kept.append(chunk)
@@ -94,7 +93,7 @@ def from_path(
                 kept.clear()
         if size <= MAX_WHOLE_BYTES:
             return from_bytes(name, b"".join(kept))
-        pieces = _streaming(lambda: reader.read(path, encoding, field, is_legacy, split))
+        pieces = _streaming(lambda: reader.read(path, encoding, field, version, split))
         return Corpus(name, size, pieces, None)
 
     with errors_named():
@@ -103,17 +102,17 @@ def from_path(
             require_fit(size)
             return _raw(path, is_pipe)
         may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
-        if may_seek and reader.is_plain(path, is_legacy):
+        if may_seek and reader.is_plain(path, version):
             require_fit(size)
             return Corpus(path.name, size, _seeking(path), None)
     if is_pipe:
         text = from_bytes(
-            path.name, _piped(path, reader.read(path, encoding, field, is_legacy, TRAIN, reading))
+            path.name, _piped(path, reader.read(path, encoding, field, version, TRAIN, reading))
         )
     else:
         text = of_split(TRAIN, path.name, reading)
     held_out = list[Corpus]()
-    for split in () if is_partial or is_pipe else (VALIDATION, TEST):
+    for split in () if version <= Reader.PARTIAL or is_pipe else (VALIDATION, TEST):
         if reading.other_splits.pop(split, None):
             with contextlib.suppress(EmptySplitError):
                 held_out.append(of_split(split, f"the {split} split of {path.name}"))

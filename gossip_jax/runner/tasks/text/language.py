@@ -85,14 +85,7 @@ def _load_text(
         text = corpus.standard_library()
     else:
         most = windows.most_bytes(context) if text_bytes is None else None
-        text = corpus.from_path(
-            text_file,
-            text_encoding,
-            text_field,
-            reader <= Reader.JSON_OR_TEXT,
-            reader <= Reader.PARTIAL,
-            most,
-        )
+        text = corpus.from_path(text_file, text_encoding, text_field, reader, most)
     return windows.to_dataset(text, text_bytes, context)
 
 

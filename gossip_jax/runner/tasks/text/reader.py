@@ -5,6 +5,7 @@ from pathlib import Path
 
 from gossip_jax.runner.tasks.records import containers, decoding, json_lines, layout, reader
 from gossip_jax.runner.tasks.records.formats import Document
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util.spelling import flag
 
 _NUM_PROBES = 16
@@ -15,7 +16,7 @@ def read(
     path: Path,
     encoding: str | None = None,
     field: str | None = None,
-    is_legacy: bool = False,
+    version: int = Reader.WHOLE,
     split: str = layout.TRAIN,
     reading: reader.Reading | None = None,
 ) -> Iterator[bytes]:
@@ -26,7 +27,7 @@ def read(
     """
     pending, size, last = list[str](), 0, "\n"
     source = reader.Source(
-        path, encoding, field, split, only_text=True, is_legacy=is_legacy, is_literal=True
+        path, encoding, field, split, only_text=True, reader=min(version, Reader.UNREPAIRED)
     )
     for record in reader.read(source, reading or reader.Reading()):
         if not isinstance(record, Document):
@@ -49,7 +50,7 @@ def read(
         yield "".join(pending).encode()
 
 
-def is_plain(path: Path, is_legacy: bool = False) -> bool:
+def is_plain(path: Path, version: int = Reader.WHOLE) -> bool:
     """Whether a file needs no conversion, so that it can be read at any offset.
 
     It looks at 16 pieces of 64 KiB, spread over the file.
@@ -63,7 +64,7 @@ def is_plain(path: Path, is_legacy: bool = False) -> bool:
     with path.open("rb") as stream:
         head = stream.read(_PROBE_BYTES)
         is_json = json_lines.is_json(path.name, head.decode(errors="replace"))
-        is_table = not is_legacy and reader.is_table(path.name, head)
+        is_table = version > Reader.JSON_OR_TEXT and reader.is_table(path.name, head)
         if is_json or is_table or containers.is_archive(head):
             return False
         probes = [head]
