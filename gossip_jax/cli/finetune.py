@@ -14,7 +14,7 @@ from gossip_jax.cluster import discovery, rendezvous
 from gossip_jax.cluster.messages import Data
 from gossip_jax.cluster.options import AUTO, ProcessOptions
 from gossip_jax.finetune.passes import Reading, Text
-from gossip_jax.finetune.request import Request
+from gossip_jax.finetune.settings import Request
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.util import extras, memory

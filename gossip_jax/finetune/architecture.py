@@ -7,7 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.finetune import bnb, hub, rope
+import jax.numpy as jnp
+import numpy as np
+from jax import Array
+
+from gossip_jax.finetune import hub, nf4
 from gossip_jax.runner.util.spelling import flag
 
 MAX_LAYERS = 4096
@@ -62,6 +66,58 @@ _FIXED: dict[str, Any] = {
     "per_layer_config": None,
 }
 
+ROPE_TYPES = ("default", "linear", "dynamic", "llama3", "yarn")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Rope:
+    """RoPE settings, named as in `rope_parameters` of a Hugging Face config.
+
+    References:
+      Su et al., RoFormer, arXiv:2104.09864. Peng et al., YaRN, arXiv:2309.00071.
+    """
+
+    rope_type: str = "default"
+    rope_theta: float = 10_000.0
+    factor: float = 1.0
+    original_max_position_embeddings: int = 2048
+    low_freq_factor: float = 1.0  # llama3
+    high_freq_factor: float = 4.0  # llama3
+    beta_fast: float = 32.0  # yarn
+    beta_slow: float = 1.0  # yarn
+    attention_factor: float | None = None  # yarn
+
+    def angles(self, positions: Array, head_dim: int) -> tuple[Array, Array]:
+        """Returns cosines and sines for positions int [B, T], each float32 [B, T, 1, head_dim / 2]."""
+        frequencies = jnp.asarray(self._frequencies(head_dim), jnp.float32)
+        angles = positions.astype(jnp.float32)[:, :, None, None] * frequencies[None, None, None]
+        return self._amplitude * jnp.cos(angles), self._amplitude * jnp.sin(angles)
+
+    def _frequencies(self, head_dim: int) -> np.ndarray:
+        pairs = np.arange(head_dim // 2)
+        plain = self.rope_theta ** (-2.0 * pairs / head_dim)
+        turns = plain * self.original_max_position_embeddings / (2 * math.pi)
+        # The share of each frequency that is divided by `factor`.
+        if self.rope_type == "linear":
+            scaled = 1.0
+        elif self.rope_type == "llama3":
+            scaled = 1 - _ramp(turns, self.low_freq_factor, self.high_freq_factor)
+        elif self.rope_type == "yarn":
+            fast, slow = (
+                head_dim / 2 * math.log(turns[0] / beta, self.rope_theta)
+                for beta in (self.beta_fast, self.beta_slow)
+            )
+            scaled = _ramp(pairs, max(math.floor(fast), 0), min(math.ceil(slow), head_dim - 1))
+        else:  # "dynamic" scales only beyond max_position_embeddings, which a context cannot exceed
+            scaled = 0.0
+        return plain * (1 - scaled + scaled / self.factor)
+
+    @property
+    def _amplitude(self) -> float:
+        if self.rope_type != "yarn":
+            return 1.0
+        return self.attention_factor or 1 + 0.1 * math.log(max(self.factor, 1))
+
 
 @dataclasses.dataclass(frozen=True)
 class LayerType:
@@ -72,7 +128,7 @@ class LayerType:
       window: the number of tokens that each attends to, itself included. None for all before it.
     """
 
-    rope: rope.Rope | None
+    rope: Rope | None
     window: int | None
 
 
@@ -185,7 +241,7 @@ def _check_supported(config: Mapping[str, Any]) -> None:
         if config.get(name, value) != value:
             raise _unsupported(name, config[name], json.dumps(value))
     if "quantization_config" in config:
-        bnb.require_nf4(config["quantization_config"])
+        nf4.require_nf4(config["quantization_config"])
     if "AutoModelForCausalLM" in str(config.get("auto_map")):
         raise _unsupported("auto_map", config["auto_map"], "models without custom code")
 
@@ -246,7 +302,7 @@ def _for_layers(config: Mapping[str, Any], kind: str) -> Mapping[str, Any]:
     return {**config, **own}
 
 
-def _rope(config: Mapping[str, Any], max_positions: int) -> rope.Rope:
+def _rope(config: Mapping[str, Any], max_positions: int) -> Rope:
     # transformers 5 writes rope_parameters; earlier versions write rope_scaling and rope_theta.
     section = "rope_scaling" if config.get("rope_scaling") else "rope_parameters"
     given = config.get(section, {})
@@ -254,12 +310,12 @@ def _rope(config: Mapping[str, Any], max_positions: int) -> rope.Rope:
         raise ValueError(f"{section} must be an object; got {json.dumps(given)}")
     given = {name: value for name, value in given.items() if value is not None}
     kind = given.pop("rope_type", given.pop("type", "default"))
-    if kind not in rope.TYPES:
-        raise _unsupported(f"{section}.rope_type", kind, ", ".join(rope.TYPES))
+    if kind not in ROPE_TYPES:
+        raise _unsupported(f"{section}.rope_type", kind, ", ".join(ROPE_TYPES))
     for name, neutral in (("partial_rotary_factor", 1.0), ("truncate", True)):
         if given.get(name) == neutral:
             del given[name]
-    for name in sorted(given.keys() - {field.name for field in dataclasses.fields(rope.Rope)}):
+    for name in sorted(given.keys() - {field.name for field in dataclasses.fields(Rope)}):
         raise _unsupported(f"{section}.{name}", given[name], "null")
     if kind != "default" and "factor" not in given:
         raise ValueError(f"{section} of type {kind} has no factor")
@@ -267,7 +323,7 @@ def _rope(config: Mapping[str, Any], max_positions: int) -> rope.Rope:
     given.setdefault("rope_theta", config.get("rope_theta", 10_000.0))
     given[original] = config.get(original, given.get(original, max_positions))
     numbers: dict[str, Any] = {name: _positive(given, name) for name in given}
-    return rope.Rope(rope_type=kind, **numbers)
+    return Rope(rope_type=kind, **numbers)
 
 
 def _eos_token_ids(config: Mapping[str, Any], vocab_size: int) -> tuple[int, ...]:
@@ -304,3 +360,7 @@ def _flag(config: Mapping[str, Any], name: str) -> bool:
     if not isinstance(value, bool):
         raise ValueError(f"{name} must be true or false; got {json.dumps(value)}")
     return value
+
+
+def _ramp(x: np.ndarray, low: float, high: float) -> np.ndarray:
+    return np.clip((x - low) / (high - low or 1e-3), 0, 1)

@@ -79,6 +79,13 @@ def dense(
     return jax.nn.dot_product_attention(query, key, value, mask=mask[:, None], scale=scale)
 
 
+def rotate(x: Array, cos: Array, sin: Array) -> Array:
+    """Rotates queries or keys [B, T, heads, head_dim]; feature i pairs with i + head_dim / 2."""
+    first, second = jnp.split(x.astype(jnp.float32), 2, axis=-1)
+    rotated = jnp.concatenate([first * cos - second * sin, second * cos + first * sin], axis=-1)
+    return rotated.astype(x.dtype)
+
+
 def _block_for(length: int) -> int:
     """On CPU, smaller blocks pay: they stay in the cache, and leave out more of the masked scores."""
     # A supervisor traces one token for the shapes of the weights, and must create no backend.

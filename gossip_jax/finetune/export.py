@@ -12,9 +12,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from gossip_jax.finetune import adapter, hub, stopping, template, weights
+from gossip_jax.finetune import generation, hub, template, weights
 from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.lora import Lora
+from gossip_jax.finetune.lora import ADAPTER_WEIGHTS, Lora, tensor_name
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
@@ -33,10 +33,9 @@ def write_adapter(
     """Writes a PEFT adapter that refers to its base model, and the tokenizer."""
     stored = _stored_type(base, dtype)
     tensors = {
-        adapter.tensor_name(name): _narrowed(name, value, stored)
-        for name, value in _named(adapters).items()
+        tensor_name(name): _narrowed(name, value, stored) for name, value in _named(adapters).items()
     }
-    weights.save(folder / adapter.WEIGHTS, tensors)
+    weights.save(folder / ADAPTER_WEIGHTS, tensors)
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -120,11 +119,11 @@ def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, fold
             _write_json(path, config | {"chat_template": encoder.template.sources["default"]})
     _copy(base, (hub.GENERATION_CONFIG,), folder)
     path = folder / hub.GENERATION_CONFIG
-    generation = hub.read_json(path) if path.exists() else {}
-    stored = generation.get("eos_token_id")
+    sampling = hub.read_json(path) if path.exists() else {}
+    stored = sampling.get("eos_token_id")
     stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
-    if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *stopping.tokens(encoder)])]:
-        _write_json(path, generation | {"eos_token_id": ends})
+    if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)])]:
+        _write_json(path, sampling | {"eos_token_id": ends})
     for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
         if (path := folder / name).exists() and (
             kept := _without_paths(found := hub.read_json(path))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from gossip_jax.runner.tasks import downloads
+from gossip_jax.runner.tasks.records import hub as downloads
 
 CONFIG = "config.json"
 ADAPTER_CONFIG = "adapter_config.json"

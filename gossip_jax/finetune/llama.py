@@ -21,9 +21,12 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.typing import DTypeLike
 from jaxtyping import PyTree
 
-from gossip_jax.finetune import attention, loops, nf4, rope
+from gossip_jax._base import axis
+from gossip_jax._base.axis import is_on_cpu
+from gossip_jax.finetune import attention, loops, nf4
 from gossip_jax.finetune.architecture import Architecture, LayerType
-from gossip_jax.finetune.linear import times_transpose
+from gossip_jax.runner.util import memory
+from gossip_jax.schedules import traffic
 
 Cache = tuple[Array, Array]
 """Keys and values of earlier positions, each [layers, B, length, key-value heads, head_dim]."""
@@ -35,6 +38,9 @@ _NORMAL = nn.initializers.normal(0.02)
 # What is cheap is always recomputed: norms, activation functions, and weights in the compute type.
 _PRODUCT = "product"
 _STORE_PRODUCTS = jax.checkpoint_policies.save_only_these_names(_PRODUCT, attention.RESULT)
+
+_STATE_COPIES = 8  # of the trained parameters: with gradients, moments, and a protocol's buffers
+_SHARE = 0.5  # of the remaining memory; the rest is for one layer's temporaries and the logits
 
 
 class Places(NamedTuple):
@@ -57,7 +63,7 @@ class Llama(nn.Module):
       dtype: of activations and matrix products. Norms, RoPE, softmax and logits are float32.
       lora_scale: multiplies the output of adapters: alpha / rank.
       remat: whether to recompute each layer in the backward pass instead of storing its matrix
-        products, which `remat.activation_bytes` counts.
+        products, which `activation_bytes` counts.
     """
 
     architecture: Architecture
@@ -241,7 +247,7 @@ def _attend(
     if layer.rope is not None:
         positions = start + jnp.arange(query.shape[1])[None] if places.packed is None else places.packed
         angles = layer.rope.angles(positions, query.shape[-1])
-        query, key = rope.rotate(query, *angles), rope.rotate(key, *angles)
+        query, key = attention.rotate(query, *angles), attention.rotate(key, *angles)
     if cache is not None:
         cache = (
             lax.dynamic_update_slice_in_dim(cache[0], key, start, axis=1),
@@ -321,3 +327,54 @@ class Embedding(nn.Module):
     def __call__(self) -> Array:
         """Returns the table, [vocab_size, features]."""
         return jnp.asarray(self.param("weight", _NORMAL, (self.vocab_size, self.features)))
+
+
+def activation_bytes(shape: Architecture, tokens: int, dtype: DTypeLike) -> int:
+    """What all layers store without rematerialisation: their inputs and their matrix products."""
+    heads = 2 * (shape.num_attention_heads + shape.num_key_value_heads) * shape.head_dim
+    features = heads + (3 if shape.is_gemma else 2) * shape.hidden_size + 2 * shape.intermediate_size
+    return shape.num_hidden_layers * tokens * features * jnp.dtype(dtype).itemsize
+
+
+def needs_remat(activations: int, params: PyTree, frozen: PyTree) -> bool:
+    """Whether storing these bytes for each worker might exhaust the memory. Call it within the step.
+
+    It reads the memory's size and not its present use, so a machine always decides the same.
+    """
+    try:
+        workers = axis.bound("workers")
+    except ValueError:  # asynchronous workers are threads, usually one for each device
+        workers = axis.Axis(None, None, jax.local_device_count(), 1)
+    if jax.default_backend() == "cpu":  # the other processes may be on this host too
+        limit, sharing, copies = memory.host_limit(), workers.size, jax.process_count()
+    else:
+        limit = min((one.memory_stats() or {}).get("bytes_limit", 0) for one in jax.local_devices())
+        sharing, copies = workers.num_replicas, 1
+    held = copies * traffic.num_bytes(frozen) + sharing * _STATE_COPIES * traffic.num_bytes(params)
+    return sharing * activations > _SHARE * (limit - held)
+
+
+def times_transpose(x: Array, weight: Array) -> Array:
+    """From [N, in] and [out, in] to [N, out], with a faster gradient of the weight on CPU."""
+    # A supervisor traces one token for the shapes of the weights, and must create no backend.
+    return (_product_on_cpu if len(x) > 1 and is_on_cpu() else _product)(x, weight)
+
+
+def _product(x: Array, weight: Array) -> Array:
+    return jnp.einsum("ni,oi->no", x, weight)
+
+
+def _product_backward(inputs: tuple[Array, Array], d_output: Array) -> tuple[Array, Array]:
+    # The weight's gradient sums over the rows of two matrices, so one must be transposed. The barriers
+    # make that the narrower one, which for an adapter has only `rank` columns.
+    x, weight = inputs
+    if x.shape[1] < d_output.shape[1]:
+        d_weight = lax.optimization_barrier(lax.optimization_barrier(x.T) @ d_output).T
+    else:
+        d_weight = lax.optimization_barrier(d_output.T) @ x
+    return d_output @ weight, d_weight
+
+
+_product_on_cpu = jax.custom_vjp(_product)
+
+_product_on_cpu.defvjp(lambda *inputs: (_product(*inputs), inputs), _product_backward)

@@ -1,6 +1,9 @@
 """Packs whole examples into sequences of equal length."""
 
 import bisect
+import heapq
+import itertools
+import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
@@ -13,6 +16,8 @@ DTYPE = np.dtype("<u4")
 
 _COUNTS, _STARTS, _PADS = (np.uint32(1 << bit) for bit in (31, 30, 29))
 _WINDOW = 256  # sequences that are filled together
+
+_ONE_IN = 10
 
 
 class Packed(NamedTuple):
@@ -66,3 +71,41 @@ def _best_fit(examples: list[Example], length: int) -> Iterator[np.ndarray]:
             stored[start] |= _STARTS
             start += len(tokens)
         yield stored
+
+
+def pack_with_held_out(
+    examples: Iterable[Example], length: int, most: int, least: int, sizes: list[int]
+) -> Iterator[np.ndarray]:
+    """Yields the packed sequences for training, then those for validation, then those for the test.
+
+    It holds out whole records, from all over data that is read only once.
+
+    Args:
+      examples: at most one in ten is held out, or `least`.
+      length: of a sequence.
+      most: the largest number of sequences in each held-out set.
+      least: the records to hold out of a few, if that leaves one to train on.
+      sizes: gets the number of sequences in both.
+    """
+    held: list[tuple[int, int, Example]] = []  # a heap, in random order
+
+    def for_training(rest: Iterator[Example]) -> Iterator[Example]:
+        tokens = 0
+        groups = iter(lambda: [*itertools.islice(rest, _ONE_IN)], [])
+        first = [*itertools.islice(groups, least)]
+        if is_short := least < len(few := [*itertools.chain(*first)]) < least * _ONE_IN:
+            first = [few[start::least] for start in range(least)]
+        for number, group in enumerate(itertools.chain(first, groups)):
+            if len(group) == _ONE_IN or is_short:
+                rank = zlib.crc32(str(number).encode())
+                heapq.heappush(held, (rank, number, chosen := group.pop(rank % len(group))))
+                tokens += len(chosen.tokens)
+            while tokens > 2 * most * length:
+                group.append(heapq.heappop(held)[2])
+                tokens -= len(group[-1].tokens)
+            yield from group
+
+    yield from pack(for_training(iter(examples)), length)
+    sets = [[*pack((one[2] for one in sorted(held)[half::2]), length)] for half in (0, 1)]
+    sizes += [min(len(sequences), most) for sequences in sets]
+    yield from itertools.chain(*(one[most:] for one in sets), *(one[:most] for one in sets))

@@ -14,15 +14,13 @@ from rich.filesize import decimal
 
 from gossip_jax.finetune import (
     export,
+    generation,
     llama,
     lora,
     loss,
     packing,
     passes,
-    remat,
-    sampling,
     splits,
-    stopping,
     template,
     weights,
 )
@@ -93,7 +91,7 @@ def finetune(
     Raises:
       ValueError: the model is not found or not supported, or a setting is invalid.
     """
-    texts = {
+    texts: dict[str, Any] = {
         "revision": revision,
         "lora_targets": lora_targets,
         "eval_file": eval_file,
@@ -168,7 +166,7 @@ class Finetuning:
         if self.lora is None or not self.has_chats:
             return []
         checkpoint = weights.Checkpoint(self.base.folder, self.base.architecture)
-        found = stopping.indistinct(checkpoint, stopping.tokens(self.encoder))
+        found = generation.indistinct(checkpoint, generation.end_tokens(self.encoder))
         return [self.encoder.tokenizer.decode([token], keep_special=True) for token in found]
 
     def task(self) -> Task:
@@ -277,8 +275,8 @@ class Finetuning:
         dtype, recomputes = numerics.compute_type(self.config.dtype), self.config.remat
         if recomputes is None:
             tokens = batch.tokens if isinstance(batch, Packed) else batch
-            stored = remat.activation_bytes(self.base.architecture, tokens.size, dtype)
-            recomputes = remat.is_needed(stored, params, frozen)
+            stored = llama.activation_bytes(self.base.architecture, tokens.size, dtype)
+            recomputes = llama.needs_remat(stored, params, frozen)
         return loss.mean_loss(self._model(dtype, recomputes), self._variables(params, frozen), batch)
 
     def score(self, params: Any, batch: Array | Packed, frozen: Any) -> dict[str, Array]:
@@ -292,8 +290,12 @@ class Finetuning:
         tokenizer, prompt = self.encoder.tokenizer, self._prompt()
         model, variables = self._model("float32"), self._variables(params, frozen)
         tokens = np.array(prompt, np.int32)
-        new = sampling.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
-        ends = {*tokenizer.end, *self.base.architecture.eos_token_ids, *stopping.tokens(self.encoder)}
+        new = generation.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
+        ends = {
+            *tokenizer.end,
+            *self.base.architecture.eos_token_ids,
+            *generation.end_tokens(self.encoder),
+        }
         length = next((index for index, token in enumerate(new) if token in ends), len(new))
         return tokenizer.decode(prompt + new[:length])
 

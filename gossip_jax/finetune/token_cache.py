@@ -14,7 +14,7 @@ from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
-from gossip_jax.finetune import holdout, packing
+from gossip_jax.finetune import packing
 from gossip_jax.finetune.examples import Encoder, Tally
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import reader
@@ -143,7 +143,7 @@ def _write(source: Source, encoder: Encoder, hold_out: HoldOut | None, file: Bin
         examples = encoder.encode((one for one in records if not isinstance(one, Document)), tally)
         pieces = packing.pack(examples, encoder.context + 1)
         if hold_out:
-            pieces = holdout.pack(examples, encoder.context + 1, *hold_out, held_out)
+            pieces = packing.pack_with_held_out(examples, encoder.context + 1, *hold_out, held_out)
     digest, total, counted, report = hashlib.sha256(), 0, 0, Reporter()
     for piece in pieces:
         digest.update(piece.data)

@@ -17,7 +17,7 @@ import safetensors
 import safetensors.numpy
 from flax import traverse_util
 
-from gossip_jax.finetune import bnb, hub, llama, nf4
+from gossip_jax.finetune import hub, llama, nf4
 from gossip_jax.finetune.architecture import Architecture
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import cache
@@ -68,13 +68,13 @@ class Checkpoint:
         self._packed = {
             name
             for name in self._stored
-            if architecture.is_quantised and name + bnb.STATE in self._stored
+            if architecture.is_quantised and name + nf4.STATE in self._stored
         }
-        parts = {name + suffix for name in self._packed for suffix in bnb.SUFFIXES}
+        parts = {name + suffix for name in self._packed for suffix in nf4.SUFFIXES}
         found = {name: tensor for name, tensor in self._stored.items() if name not in parts}
         for name in sorted(self._packed):
             with self._reading(name):
-                found[name] = Tensor(found[name].file, bnb.shape_of(self._raw(name + bnb.STATE)), "F32")
+                found[name] = Tensor(found[name].file, nf4.shape_of(self._raw(name + nf4.STATE)), "F32")
         self.tensors = self._matching(found)
         if HEAD in found and HEAD not in self.tensors:
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
@@ -198,7 +198,7 @@ class Checkpoint:
         if name not in self._packed:
             return nf4.quantise(self.read(name))
         with self._reading(name):
-            return bnb.read(lambda suffix: self._raw(name + suffix))
+            return nf4.assemble(lambda suffix: self._raw(name + suffix))
 
     def _raw(self, name: str) -> np.ndarray:
         if name not in self._stored:

@@ -16,7 +16,7 @@ import scipy.special
 from gossip_jax.cli import export, finetune
 from gossip_jax.cluster import rendezvous
 from gossip_jax.cluster.messages import Data, Inventory
-from gossip_jax.finetune import llama, loss, passes, stopping, token_cache, weights
+from gossip_jax.finetune import generation, llama, loss, passes, token_cache, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner import load_model
 from gossip_jax.runner.config import portable, resolve
@@ -310,7 +310,7 @@ def test_by_default_every_record_is_used_in_about_three_passes(configured, tmp_p
 def test_an_end_token_that_cannot_be_learnt_is_refused_unless_the_user_chose_it(
     command, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(stopping, "indistinct", lambda checkpoint, tokens: tokens)
+    monkeypatch.setattr(generation, "indistinct", lambda checkpoint, tokens: tokens)
     code, printed, _ = command(*DEFAULTS, "--dry-run")
     assert (code, "warning: answers end with '</s>'" in printed) == (0, True)
     (tmp_path / "template.jinja").rename(tmp_path / "model" / "chat_template.jinja")

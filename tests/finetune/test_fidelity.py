@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import rendering, stopping, summary
+from gossip_jax.finetune import examples, generation, prepare
 from gossip_jax.finetune.examples import Tally
 from gossip_jax.runner.tasks.records import reader
 from tests.finetune.test_examples import counted_parts, encoded, examples_in, finetuning
@@ -17,8 +17,8 @@ from tests.support import chats
 
 KINDS = {
     "S": "text in system turns",
-    "R": rendering.THOUGHTS,
-    "C": rendering.TOOLS,
+    "R": examples.THOUGHTS,
+    "C": examples.TOOLS,
     "O": "text in tool turns",
 }
 STRICT = (
@@ -159,7 +159,7 @@ def test_an_unused_field_and_a_template_without_an_end_token_are_warned_of(tmp_p
     task = finetuning(tmp_path, "{% for m in messages %}{{ m.content }}<|shut|>{% endfor %}")
     rows = [ROW | {"prompt_copy": "the peer?"}] * 20 + [ROW | {"why": "it is due"}] * 3
     texts = task.read(chats.write_lines(tmp_path / "a.jsonl", rows), None, None)
-    field, token = summary.describe(texts, task.split(texts), task.encoder).split("warning: ")[1:]
+    field, token = prepare.describe(texts, task.split(texts), task.encoder).split("warning: ")[1:]
     assert re.match("3 of the 23 .*'why'.*--text-field", field)
     assert "eos_token" in token
 
@@ -267,7 +267,7 @@ def test_an_export_has_the_tokens_the_template_and_the_stop_tokens_of_training(t
 def test_an_end_token_that_lora_cannot_tell_from_another_is_found(tmp_path):
     task = finetuning(tmp_path)
     task.has_chats = True
-    assert (stopping.tokens(task.encoder), task.unlearnable()) == ([321], [])
+    assert (generation.end_tokens(task.encoder), task.unlearnable()) == ([321], [])
     tensors = safetensors.numpy.load_file(tmp_path / "model.safetensors")
     tensors["model.embed_tokens.weight"][321] = tensors["model.embed_tokens.weight"][322]
     safetensors.numpy.save_file(tensors, tmp_path / "model.safetensors")

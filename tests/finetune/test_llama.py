@@ -6,7 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import architecture, attention, llama, loss, sampling
+from gossip_jax.finetune import architecture, attention, generation, llama, loss
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner.util import numerics
@@ -75,7 +75,7 @@ def test_frozen_bfloat16_weights_are_widened_one_layer_at_a_time(tmp_path):
 def test_greedy_decoding_with_a_cache_picks_the_most_likely_tokens(tmp_path, variant):
     base = Pretrained(str(tiny_llama.write(tmp_path, variant, tie_word_embeddings=False)))
     model, variables = llama.Llama(base.architecture), {"params": base.checkpoint.load()}
-    new = sampling.generate(model, variables, TOKENS[0, :5], jax.random.key(0), length=8, top_k=1)
+    new = generation.generate(model, variables, TOKENS[0, :5], jax.random.key(0), length=8, top_k=1)
     logits = logits_of(model, variables, np.concatenate([TOKENS[0, :5], new])[None])
     np.testing.assert_array_equal(new, logits[0, 4:-1].argmax(axis=-1))
 

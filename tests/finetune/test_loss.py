@@ -6,7 +6,7 @@ import numpy as np
 import optax
 import pytest
 
-from gossip_jax.finetune import architecture, linear, llama, loops, loss, remat
+from gossip_jax.finetune import architecture, llama, loops, loss
 from gossip_jax.finetune.lora import Lora
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.packing import Packed
@@ -88,7 +88,7 @@ def test_the_gradients_of_a_linear_layer_are_those_of_a_matrix_product(features)
     x, weight, d_output = (
         rng.random(one, np.float32) for one in ((3, 5), (features, 5), (3, features))
     )
-    d_x, d_weight = jax.jit(lambda: jax.vjp(linear.times_transpose, x, weight)[1](d_output))()
+    d_x, d_weight = jax.jit(lambda: jax.vjp(llama.times_transpose, x, weight)[1](d_output))()
     np.testing.assert_allclose(d_x, d_output @ weight, rtol=1e-5)
     np.testing.assert_allclose(d_weight, d_output.T @ x, rtol=1e-5)
 
@@ -110,7 +110,7 @@ def stored_bytes(folder, setting):
 @pytest.mark.parametrize("variant", ["llama", "gemma3"])
 def test_the_estimate_of_activations_is_what_the_backward_pass_keeps(tmp_path, variant):
     folder = tiny_llama.write(tmp_path, variant, num_hidden_layers=24, layer_types=None)
-    estimate = remat.activation_bytes(architecture.read(folder), 4096, jnp.float32)
+    estimate = llama.activation_bytes(architecture.read(folder), 4096, jnp.float32)
     assert stored_bytes(folder, False) == pytest.approx(estimate, rel=0.1)
 
 
@@ -132,5 +132,7 @@ def test_workers_and_weights_share_a_gpus_memory(monkeypatch, limit, workers, fr
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(jax, "local_devices", lambda: [device])
     weights = np.zeros(frozen, np.uint8)
-    decide = jax.vmap(lambda: remat.is_needed(100, {}, weights), axis_name="workers", axis_size=workers)
+    decide = jax.vmap(
+        lambda: llama.needs_remat(100, {}, weights), axis_name="workers", axis_size=workers
+    )
     assert decide()[0] == expected

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from gossip_jax.finetune import bnb, nf4
+from gossip_jax.finetune import nf4
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig
 from gossip_jax.finetune.task import Finetuning
@@ -29,7 +29,7 @@ def partly_quantised(folder, changes=()):
     """A model of which only `UP` is in 4 bits."""
     tensors = tiny_llama.tensors(tiny_llama.LLAMA)
     codes, scales = nf4.quantise(tensors[UP])
-    parts = {"": codes[:, None], ".absmax": scales, ".quant_map": nf4.LEVELS, bnb.STATE: state()}
+    parts = {"": codes[:, None], ".absmax": scales, ".quant_map": nf4.LEVELS, nf4.STATE: state()}
     tensors |= {UP + suffix: one for suffix, one in (parts | dict(changes)).items() if one is not None}
     tiny_llama.write(folder, quantization_config=NF4)
     safetensors.numpy.save_file(tensors, folder / "model.safetensors")
@@ -135,9 +135,9 @@ def test_the_gradient_holds_no_widened_stack_of_layers(remat, tmp_path):
         ({".absmax": np.full(24, np.nan, "f4")}, "NaN"),
         ({".quant_map": np.ones(16, "f4")}, "not that of NF4"),
         ({"": np.ones(5, "u1")}, "5 bytes"),
-        ({bnb.STATE: state()[:-1]}, "quant_state is invalid"),
-        ({bnb.STATE: state(blocksize=32)}, "blocksize 32"),
-        ({bnb.STATE: state(shape=[32, 48])}, "has shape"),
+        ({nf4.STATE: state()[:-1]}, "quant_state is invalid"),
+        ({nf4.STATE: state(blocksize=32)}, "blocksize 32"),
+        ({nf4.STATE: state(shape=[32, 48])}, "has shape"),
     ],
 )
 def test_a_damaged_weight_is_named(changes, expected, tmp_path):

@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from gossip_jax.finetune import adapter, export, hub, llama, lora, nf4, weights
+from gossip_jax.finetune import export, hub, llama, lora, nf4, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.finetune.settings import FinetuneConfig
 from tests.finetune.test_export import random_adapters, with_head
@@ -82,7 +82,7 @@ def assert_as_in_peft(folder, tokens, tmp_path):
     ours = weights.unstack(jax.device_get(jax.jit(jax.grad(task.loss))(adapters, tokens, frozen)))
     assert len(ours) == len(gradients)
     for name, gradient in ours.items():
-        theirs = gradients[adapter.tensor_name(name)]
+        theirs = gradients[lora.tensor_name(name)]
         np.testing.assert_allclose(gradient, theirs, atol=1e-3 * abs(theirs).max(), err_msg=name)
 
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gossip_jax.finetune import passes
-from gossip_jax.finetune.stream import TokenStream
+from gossip_jax.finetune.splits import TokenStream
 
 TEXTS = {name: passes.Text(name, size) for name, size in zip("abc", (101, 37, 60), strict=True)}
 

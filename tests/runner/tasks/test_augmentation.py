@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from gossip_jax.runner.tasks.images.augmentation import draw, random_crop_and_flip
+from gossip_jax.runner.tasks.images.classification import draw, random_crop_and_flip
 
 KEY = jax.random.key(7)
 

@@ -4,7 +4,7 @@ import flax.linen as nn
 import jax
 import numpy as np
 
-from gossip_jax.runner.tasks.images.batch_norm import BatchNorm
+from gossip_jax.runner.tasks.images.models import BatchNorm
 
 
 def test_outputs_gradients_and_statistics_are_those_of_flax(rng):

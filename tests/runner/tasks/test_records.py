@@ -16,7 +16,7 @@ import pyarrow.parquet
 import pytest
 from huggingface_hub import constants
 
-from gossip_jax.runner.tasks.records import card, delimited, hub, json_lines, layout, reader
+from gossip_jax.runner.tasks.records import delimited, hub, json_lines, layout, reader
 from gossip_jax.runner.tasks.records.formats import Completion, Document
 from gossip_jax.runner.tasks.text import corpus
 from tests.support import chats
@@ -316,10 +316,10 @@ def test_a_card_and_a_named_split_select_files(tmp_path, configs, folder, chosen
     expected = {
         f"{one}.jsonl": use for use, of in (("train", train), ("test", test)) for one in of.split()
     }
-    assert card.splits(tmp_path / folder, names, chosen) == expected
+    assert layout.card_splits(tmp_path / folder, names, chosen) == expected
     if chosen.startswith("train_"):
         with pytest.raises(ValueError, match="--split; the dataset has train_sft"):
-            card.splits(tmp_path / folder, names, "")
+            layout.card_splits(tmp_path / folder, names, "")
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from xopen import xopen
 
 from gossip_jax.runner.tasks.records import containers, json_lines
 from gossip_jax.runner.tasks.records import reader as record_reader
-from gossip_jax.runner.tasks.text import reader
+from gossip_jax.runner.tasks.text import corpus
 
 TEXT = "".join(f"Line {n}: “Müller's café” costs {n} € – naïve, señor.\n" for n in range(120))
 PLAIN = TEXT.encode()
@@ -85,7 +85,7 @@ VARIANTS = {
 def read(tmp_path):
     def read(name, content, **options):
         (tmp_path / name).write_bytes(content)
-        return b"".join(reader.read(tmp_path / name, **options))
+        return b"".join(corpus.read(tmp_path / name, **options))
 
     return read
 
@@ -95,7 +95,7 @@ def read(tmp_path):
 def test_each_variant_gives_the_plain_text(name, chunk_bytes, read, monkeypatch, tmp_path):
     monkeypatch.setattr(containers, "CHUNK_BYTES", chunk_bytes)
     assert read(name, VARIANTS[name]) == PLAIN
-    assert reader.is_plain(tmp_path / name) == (VARIANTS[name] == PLAIN)
+    assert corpus.is_plain(tmp_path / name) == (VARIANTS[name] == PLAIN)
 
 
 def test_a_folder_is_read_in_natural_order_without_hidden_and_binary_files(tmp_path, capsys):
@@ -103,7 +103,7 @@ def test_a_folder_is_read_in_natural_order_without_hidden_and_binary_files(tmp_p
         (tmp_path / name).write_bytes(content)
     (tmp_path / "part2.txt").write_bytes(gzip.compress(PARTS["part2.txt"].decode().encode("utf-16")))
     (tmp_path / "loop").symlink_to(tmp_path)
-    assert b"".join(reader.read(tmp_path)) == PLAIN
+    assert b"".join(corpus.read(tmp_path)) == PLAIN
     assert "logo.png" in capsys.readouterr().err
 
 
@@ -141,6 +141,12 @@ def test_a_legacy_encoding_is_never_misread_and_can_be_named(encoding, read):
 def test_a_legacy_encoding_is_found_after_a_long_ascii_start(read, monkeypatch):
     monkeypatch.setattr(containers, "CHUNK_BYTES", 600)
     assert read("a.txt", b"ascii\n" * 999 + TEXT.encode("cp1252")) == b"ascii\n" * 999 + PLAIN
+
+
+def test_utf8_is_found_after_an_ascii_start_with_a_stray_zero(read, monkeypatch):
+    monkeypatch.setattr(containers, "CHUNK_BYTES", 600)
+    content = (b"ascii\n" * 150 + b"\0") * 3 + PLAIN
+    assert read("a.txt", content) == content
 
 
 def test_a_broken_utf8_character_is_replaced_with_a_warning(read, capsys):

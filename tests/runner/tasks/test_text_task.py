@@ -21,9 +21,9 @@ from gossip_jax.runner.config.stored import to_stored
 from gossip_jax.runner.run import frontend
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.tasks.records import containers
-from gossip_jax.runner.tasks.text import corpus, reader, windows
+from gossip_jax.runner.tasks.text import corpus, language
 from gossip_jax.runner.tasks.text import language as text
-from gossip_jax.runner.tasks.text.transformer import Transformer
+from gossip_jax.runner.tasks.text.language import Transformer
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import memory
 from tests.support.prepared import write_tfds
@@ -50,7 +50,7 @@ def file(tmp_path) -> Path:
 
 def test_windows_are_distinct_pieces_of_the_text():
     content = np.random.default_rng(0).integers(0, 256, 60_000, dtype=np.uint8).tobytes()
-    found = windows.to_dataset(corpus.from_bytes("noise", content), 10**9, context=16)
+    found = language.to_dataset(corpus.from_bytes("noise", content), 10**9, context=16)
     sets = (found.train, found.validation, found.test)
     begins = [content.index(window.tobytes()) for of in sets for window in of.text]
     assert len(begins) == len(set(begins))
@@ -94,13 +94,13 @@ def test_a_text_that_does_not_fit_is_refused_before_its_end(name, tmp_path, monk
 
 
 def test_a_part_of_a_text_is_spread_over_all_of_it():
-    found = windows.to_dataset(ALPHABET, 26_000, context=16)
+    found = language.to_dataset(ALPHABET, 26_000, context=16)
     assert set(found.train.part) == set(range(10))
     assert len(found.train.text) * 16 < 26_000
 
 
 def test_the_data_is_identified_by_its_hash():
-    found = windows.to_dataset(ALPHABET, 10**9, context=16).about
+    found = language.to_dataset(ALPHABET, 10**9, context=16).about
     expected = hashlib.sha256(LETTERS).hexdigest()
     assert found == {"text": "alphabet", "bytes": 52_000, "sha256": expected}
 
@@ -143,7 +143,7 @@ def test_a_plain_text_gives_the_windows_of_version_0_2_0(tmp_path):
 def test_variants_give_the_dataset_of_the_plain_text_at_any_size(
     max_whole_bytes, tmp_path, monkeypatch
 ):
-    expected = windows.to_dataset(corpus.from_bytes("a", NUMBERED), 20_000, 16)
+    expected = language.to_dataset(corpus.from_bytes("a", NUMBERED), 20_000, 16)
     monkeypatch.setattr(corpus, "MAX_WHOLE_BYTES", max_whole_bytes)
     monkeypatch.setattr(containers, "CHUNK_BYTES", 700)
     variants = {
@@ -169,14 +169,14 @@ def test_a_long_plain_file_is_never_streamed(tmp_path, monkeypatch):
     with (tmp_path / "a.txt").open("wb") as stream:
         stream.write(NUMBERED)
         stream.truncate(2**27)
-    monkeypatch.delattr(reader, "read")
+    monkeypatch.delattr(corpus, "read")
     assert load(tmp_path / "a.txt").about["bytes"] == 2**27
 
 
 def test_more_text_than_fits_in_memory_is_refused():
     huge = ALPHABET._replace(size=10**15)
     with pytest.raises(ValueError, match="--text-bytes must be at most"):
-        windows.to_dataset(huge, 10**15, context=16)
+        language.to_dataset(huge, 10**15, context=16)
 
 
 def test_a_run_of_version_0_2_0_keeps_the_bytes_of_its_file(tmp_path):
@@ -199,7 +199,7 @@ def test_a_text_that_is_too_short_is_refused():
     with pytest.raises(
         ValueError, match=r"alphabet has 52,000 bytes.*with --context 100, at least 64,001"
     ):
-        windows.to_dataset(ALPHABET, 10**9, context=100)
+        language.to_dataset(ALPHABET, 10**9, context=100)
 
 
 def test_a_missing_file_is_named(tmp_path):
@@ -221,7 +221,7 @@ def test_the_transformer_is_causal():
 
 @pytest.mark.slow
 def test_a_uniform_model_needs_eight_bits_per_byte():
-    data = windows.to_dataset(ALPHABET, 10**9, context=16)
+    data = language.to_dataset(ALPHABET, 10**9, context=16)
     learner = text.language(data, context=16, layers=1, features=32)
     params, _ = jax.eval_shape(learner.init, keys.run_key(0))
     params = jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), params)

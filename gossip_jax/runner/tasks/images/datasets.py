@@ -15,7 +15,7 @@ import numpy as np
 from gossip_jax._base import keys
 from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
-from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, npz, prepared
+from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, prepared
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util.files import exists, reason
 from gossip_jax.runner.util.messages import progress
@@ -193,7 +193,7 @@ def load_own(
     with _errors_named(dataset):
         if not splits and path.is_dir():
             splits = folder.read(path, image_size, is_partial)
-        return arrays.to_dataset(path.name, splits or npz.read(path, is_partial), is_partial)
+        return arrays.to_dataset(path.name, splits or arrays.read_npz(path, is_partial), is_partial)
 
 
 def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> str:

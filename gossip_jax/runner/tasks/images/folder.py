@@ -17,9 +17,8 @@ from PIL import ExifTags, Image, ImageOps
 
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, deep, layout, pixels, shades
-from gossip_jax.runner.tasks.images.pixels import Picture
-from gossip_jax.runner.tasks.images.shades import Shades
+from gossip_jax.runner.tasks.images import arrays, layout, pixels
+from gossip_jax.runner.tasks.images.pixels import Picture, Shades
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import counted
@@ -71,10 +70,10 @@ class _Header(NamedTuple):
 
 def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.ndarray:
     def upright(image: Image.Image) -> Picture:
-        if deep.is_coloured(image) and not is_partial:
-            return deep.colours(image)
+        if pixels.is_deep_coloured(image) and not is_partial:
+            return pixels.deep_colours(image)
         ImageOps.exif_transpose(image, in_place=True)
-        return np.asarray(image)[..., None] if deep.is_grey(image) else image
+        return np.asarray(image)[..., None] if pixels.is_deep_grey(image) else image
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of broken metadata, and of sizes that `_opened` checks
@@ -89,7 +88,7 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         largest = max(width * height for width, height in sizes)
         threads = min(os.cpu_count() or 1, 8, MAX_PIXELS // largest) if largest > 2**14 else 1
         surveyed = list(itertools.compress(files, to_survey))
-        tones = Shades.of(_each(lambda one: shades.survey(upright(one)), surveyed, threads), is_partial)
+        tones = Shades.of(_each(lambda one: pixels.survey(upright(one)), surveyed, threads), is_partial)
         shape = len(files), size[1], size[0], channels
         arrays.check_size(
             math.prod(shape) * tones.dtype.itemsize, (f"use a smaller {flag('image_size')}")
@@ -124,7 +123,9 @@ def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int)
 
 def _header(file: Path) -> _Header:
     with _opened(file) as image:
-        needs_survey = deep.is_grey(image) or deep.is_coloured(image) or image.has_transparency_data
+        needs_survey = (
+            pixels.is_deep_grey(image) or pixels.is_deep_coloured(image) or image.has_transparency_data
+        )
         # Without the first test, Pillow would decode every PNG to look for the tag.
         orientation = "exif" in image.info and image.getexif().get(ExifTags.Base.Orientation)
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size

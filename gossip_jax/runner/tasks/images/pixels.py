@@ -1,13 +1,20 @@
-"""Brings images of mixed sizes and colour modes into one array."""
+"""Brings images of mixed sizes and colour modes into one array.
+
+A deep image has more than 8 bits a channel. Deep and transparent images become opaque shades, in the
+same way for a whole dataset.
+"""
 
 import collections
+import dataclasses
+import io
 import statistics
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, ImageColor, ImageOps, ImageStat
 
-from gossip_jax.runner.tasks.images import deep
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
@@ -23,6 +30,12 @@ Size = tuple[int, int]  # width, height
 
 Picture = Image.Image | np.ndarray
 """An image of 8 bits, or the values [height, width, grey or RGB or RGBA] of a deeper one."""
+
+_FULL_SCALES = (1, 255, 65_535)
+_LIGHT, _DARK = 208, 47  # mean values of content that vanishes on white, and on black
+_RESOLUTION = 2**-20  # of the range: float32 keeps 16 shades of an image that spans this much
+
+_SWAPPED = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
 
 
 def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
@@ -42,7 +55,7 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
 
 def is_grey(image: Image.Image) -> bool:
     """Whether an image's mode has no colours."""
-    return image.mode in ("1", "L", "LA") or deep.is_grey(image)
+    return image.mode in ("1", "L", "LA") or is_deep_grey(image)
 
 
 def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
@@ -63,3 +76,151 @@ def without_equal_channels(images: np.ndarray) -> np.ndarray:
     """Returns one channel if all images are grey, although some were saved in colour."""
     is_coloured = images.shape[-1] == 1 or any((image != image[..., :1]).any() for image in images)
     return images if is_coloured else images[..., :1].copy()
+
+
+class Survey(NamedTuple):
+    """What an image needs in order to keep its content."""
+
+    kind: str | None = None  # "integer" or "float" if it has more than 8 bits
+    low: float = 0.0
+    high: float = 0.0
+    is_light: bool = False  # what is drawn on its transparent background
+    is_dark: bool = False
+
+
+def survey(image: Picture) -> Survey:
+    """Returns the range of a deep image, or the brightness of a transparent one."""
+    if isinstance(image, np.ndarray):
+        values = image[..., :3][np.isfinite(image[..., :3])]
+        if not values.size:
+            return Survey()
+        return Survey(_kind(image), float(values.min()), float(values.max()))
+    rgba = image.convert("RGBA")
+    alpha = rgba.getchannel("A")
+    if alpha.getextrema() in ((0, 0), (255, 255)):
+        return Survey()
+    colour = ImageStat.Stat(rgba, mask=alpha).mean[:3]
+    return Survey(is_light=min(colour) >= _LIGHT, is_dark=max(colour) <= _DARK)
+
+
+@dataclasses.dataclass(frozen=True)
+class Shades:
+    """How the images of a dataset become opaque, and get one scale."""
+
+    ranges: dict[str, tuple[float, float]]
+    """The values that become 0 and 255, for each kind of deep image."""
+    background: str
+    rounds: bool
+    """Whether deep images are rounded to bytes, as by `Reader.PARTIAL`."""
+
+    @classmethod
+    def of(cls, surveys: Iterable[Survey], rounds: bool) -> "Shades":
+        """Chooses ranges and a background that keep the content of all surveyed images.
+
+        Raises:
+          ValueError: no range does.
+        """
+        found, ranges = list(surveys), {}
+        for kind in ("integer", "float"):
+            if spans := [(one.low, one.high) for one in found if one.kind == kind]:
+                ranges[kind] = _range(kind, spans, 0 if rounds else _RESOLUTION)
+        background = "white"
+        if any(one.is_light for one in found):
+            background = "grey" if any(one.is_dark for one in found) else "black"
+            progress.info(f"transparent pixels become {background}, since some images are light")
+        return cls(ranges, background, rounds)
+
+    @property
+    def dtype(self) -> np.dtype:
+        """The type that holds all shades of the dataset."""
+        return np.dtype(np.float32 if self.ranges and not self.rounds else np.uint8)
+
+    def apply(self, image: Picture) -> Picture:
+        """Returns an opaque image with values from 0 to 255, which have fractions if it is deep."""
+        if isinstance(image, np.ndarray):
+            low, high = self.ranges.get(_kind(image), (0, 1))
+            values = np.nan_to_num(image[..., :3].astype(np.float64), nan=low).clip(low, high)
+            values = (values - low) * (255 / (high - low))
+            if self.rounds:
+                return Image.fromarray(np.rint(values[..., 0]).astype(np.uint8))
+            if (alpha := image[..., 3:]).any():  # it too may use only some of its bits
+                opacity, behind = alpha / alpha.max(), ImageColor.getrgb(self.background)[0]
+                values = values * opacity + behind * (1 - opacity)
+            return values.astype(np.float32)
+        if image.has_transparency_data:
+            behind = Image.new("RGBA", image.size, self.background)
+            return Image.alpha_composite(behind, image.convert("RGBA"))
+        return image
+
+
+def _kind(values: np.ndarray) -> str:
+    return "float" if values.dtype.kind == "f" else "integer"
+
+
+def _range(kind: str, spans: list[tuple[float, float]], resolution: float) -> tuple[float, float]:
+    """Returns a usual full scale if the values fill half of it, and otherwise their own range."""
+    lows, highs = np.array(spans).T
+    low, high = float(lows.min()), float(highs.max())
+    fitting = [scale for scale in _FULL_SCALES if low >= 0 and scale / 2 < high - low and high <= scale]
+    if kind == "integer" and 0 <= low <= high <= 255:
+        return 0, 255
+    if fitting or low == high:
+        low, high = (0, fitting[0]) if fitting else (low, low + max(abs(low), 1))
+    else:
+        progress.info(f"pixel values from {low:g} to {high:g} are scaled to the range 0 to 255")
+    if flat := np.count_nonzero((highs > lows) & (highs - lows < (high - low) * resolution)):
+        raise ValueError(
+            f"its pixels range from {low:g} to {high:g}, beside which the content of {flat} image(s) "
+            f"vanishes; if such a value marks missing data, replace it by NaN"
+        )
+    return low, high
+
+
+def is_deep_grey(image: Image.Image) -> bool:
+    """Whether an image is deep and grey, which Pillow reads in full."""
+    return image.mode == "F" or image.mode.startswith("I")
+
+
+def is_deep_coloured(image: Any) -> bool:
+    """Whether an image that is not decoded yet is deep, and has colours or an alpha channel."""
+    if is_deep_grey(image):
+        return False
+    if image.format == "TIFF":
+        return 16 in image.tag_v2.get(ExifTags.Base.BitsPerSample, ())
+    if image.format == "PPM":
+        return isinstance(layout := image.tile[0].args, tuple) and layout[-1] > 255
+    return image.format == "PNG" and any(tile.args.endswith(";16B") for tile in image.tile)
+
+
+def deep_colours(image: Any) -> np.ndarray:
+    """Returns an image that `is_deep_coloured`, upright, as uint16 [height, width, RGB or RGBA].
+
+    Pillow has no mode for deep colours, and keeps only the upper byte of each value. So the file is
+    decoded twice, the second time in the other byte order, which gives the lower bytes.
+
+    Raises:
+      ValueError: its layout is not supported.
+    """
+    first = image.tile[0]
+    rawmode = first.args if isinstance(first.args, str) else first.args[0]
+    bands, _, order = ("RGB;16B" if first.codec_name == "ppm" else rawmode).partition(";")
+    has_planes = image.format == "TIFF" and image.tag_v2.get(ExifTags.Base.PlanarConfiguration) == 2
+    if bands not in ("RGB", "RGBX", "RGBA", "LA") or order not in _SWAPPED or has_planes:
+        raise ValueError("16-bit colours are read only as interleaved, binary RGB or RGBA")
+    image.fp.seek(0)
+    content = image.fp.read()
+
+    def decoded(rawmode: str) -> np.ndarray:
+        copy: Any = Image.open(io.BytesIO(content), formats=[image.format])
+        if first.codec_name == "ppm":  # which would scale to 8 bits
+            copy.tile = [first._replace(codec_name="raw", args=rawmode)]
+        copy.tile = [
+            tile._replace(args=rawmode if isinstance(tile.args, str) else (rawmode, *tile.args[1:]))
+            for tile in copy.tile
+        ]
+        ImageOps.exif_transpose(copy, in_place=True)
+        return np.asarray(copy)
+
+    if bands == "LA":  # its two values are four bytes
+        return decoded("RGBA").view(">u2").astype(np.uint16)[..., [0, 0, 0, 1]]
+    return decoded(f"{bands};{order}").astype(np.uint16) << 8 | decoded(f"{bands};{_SWAPPED[order]}")

@@ -12,9 +12,8 @@ from PIL import Image
 
 from gossip_jax.runner.tasks import paths, tfds
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, layout, pixels, shades
-from gossip_jax.runner.tasks.images.pixels import Picture
-from gossip_jax.runner.tasks.images.shades import Shades
+from gossip_jax.runner.tasks.images import arrays, layout, pixels
+from gossip_jax.runner.tasks.images.pixels import Picture, Shades
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.messages import counted, progress
 from gossip_jax.runner.util.spelling import flag
@@ -136,7 +135,7 @@ def _input_type(builder: Any, inputs: str, image_size: int | None) -> tuple[tupl
 
 def _surveys(
     builder: Any, splits: Iterable[str], inputs: str, shape: tuple[int, ...]
-) -> Iterator[shades.Survey]:
+) -> Iterator[pixels.Survey]:
     """Surveys the images if they must be converted, and may be deep or transparent."""
     feature = builder.info.features[inputs]
     if feature.shape == shape or (feature.np_dtype == np.uint8 and feature.shape[-1] in (1, 3)):
@@ -144,7 +143,7 @@ def _surveys(
     for split in splits:
         total = builder.info.splits[split].num_examples
         for example in counted(tfds.examples(builder, split), total):
-            yield shades.survey(_picture(np.asarray(example[inputs])))
+            yield pixels.survey(_picture(np.asarray(example[inputs])))
 
 
 def _picture(values: np.ndarray) -> Picture:

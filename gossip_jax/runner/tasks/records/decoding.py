@@ -19,6 +19,7 @@ _WESTERN_LETTERS = "àáâãäåæçèéêëìíîïñòóôõöøœùúûüÿß
 _WESTERN_SYMBOLS = "€‚„…†‡‰‹›‘’“”•–—™\xa0¡¢£¥§©ª«\xad®°±²³´µ¶·º»¼½¾¿×÷"  # noqa: RUF001
 # A symbol between two letters, or many accented letters in a row, is another code page's text.
 _NOT_WESTERN = re.compile(r"[a-zA-Z][¡¢£¥§©ª®±²³µ¶º¼½¾¿‡‰†™][a-z]|[À-ÿ]{4,}|[a-z][À-Þ]")
+_WIDE, _PDF = ("utf-16", "utf-32"), b"%PDF-"
 _CONFIDENT = 0.2  # chardet's own threshold
 
 
@@ -53,8 +54,10 @@ def decode(chunks: Iterator[bytes], name: str, encoding: str | None) -> Iterator
 
 def is_plain(sample: bytes) -> bool:
     """Whether a piece of a file is UTF-8 with LF line endings, but for stray bytes."""
-    has_few_returns = 2 * sample.count(b"\r") <= sample.count(b"\n")
-    return _is_utf8(sample) and has_few_returns and not sample.startswith(tuple(_BOMS))
+    if sample.startswith((*_BOMS, _PDF)) or not _is_utf8(sample):
+        return False
+    is_wide = b"\0" in sample and _detected(sample)[0].startswith(_WIDE)
+    return not is_wide and 2 * sample.count(b"\r") <= sample.count(b"\n")
 
 
 def check_encoding(encoding: str) -> None:
@@ -70,12 +73,12 @@ def check_encoding(encoding: str) -> None:
 
 def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterator[str]:
     chunk, offset = next(chunks, b""), 0
-    if given is None:
-        while chunk and chunk.isascii() and _is_utf8(chunk):  # the same in every remaining encoding
+    if (encoding := _from_start(chunk, name, given)) is None:
+        while chunk and chunk.isascii():  # the same in every remaining encoding
             yield chunk.decode("ascii")
             chunk, offset = next(chunks, b""), offset + len(chunk)
         chunk += next(chunks, b"")  # the first chunk may end within its only non-ASCII character
-    encoding = _encoding(chunk, name, given, is_start=offset == 0)
+        encoding = "utf-8" if _is_utf8(chunk) else _code_page(chunk, name)
     decoder = codecs.getincrementaldecoder(encoding)()
     for piece in itertools.chain([chunk], chunks, [b""]):
         state = decoder.getstate()
@@ -95,42 +98,47 @@ def _characters(chunks: Iterator[bytes], name: str, given: str | None) -> Iterat
         offset += len(piece)
 
 
-def _encoding(sample: bytes, name: str, given: str | None, is_start: bool) -> str:
-    """Returns the encoding of a piece of a file. Raises like `decode`."""
+def _from_start(head: bytes, name: str, given: str | None) -> str | None:
+    """Returns the encoding if the start of a file settles it. Raises `NotTextError`."""
     for mark, encoding in _BOMS.items():
-        if is_start and sample.startswith(mark):
+        if head.startswith(mark):
             return encoding
-    if _is_utf8(sample):
-        return given or "utf-8"
-    import chardet
-
-    guess = chardet.detect(sample, max_bytes=len(sample), prefer_superset=True, compat_names=False)
-    found = guess["encoding"]
-    if given and (wide := codecs.lookup(given).name).startswith(("utf-16", "utf-32")):
-        order = "-be" if str(found).endswith("-be") else "-le"
-        return wide if wide.endswith("e") else wide + order
-    if found is None and is_start:
+    is_utf8 = _is_utf8(head) and not head.startswith(_PDF)
+    found = "utf-8" if is_utf8 and b"\0" not in head else _detected(head)[0]
+    if given and (wide := codecs.lookup(given).name).startswith(_WIDE):
+        return wide + ("-be" if found.endswith("-be") else "-le") if wide in _WIDE else wide
+    if not (found or is_utf8):
         raise NotTextError(f"{name} is a binary file, not a text")
-    if given or found is None or found.startswith("utf"):
-        return given or found or "utf-8"
+    return found if found.startswith(_WIDE) else given
+
+
+def _code_page(sample: bytes, name: str) -> str:
     if _is_western(sample):
         return "cp1252"
-    if guess["confidence"] < _CONFIDENT:
+    found, confidence = _detected(sample)
+    if not found or confidence < _CONFIDENT:
+        guess = f" (it may be {found})" * bool(found)
         raise ValueError(
-            f"{name} is not UTF-8, and its encoding is ambiguous (it may be {found}); save "
-            f"it as UTF-8, or name the encoding with {flag('text_encoding')}"
+            f"{name} is not UTF-8, and its encoding is ambiguous{guess}; save it as UTF-8, or name "
+            f"the encoding with {flag('text_encoding')}"
         )
     progress.warning(f"{name} is read as {found}; if that is wrong, give {flag('text_encoding')}")
     return found
 
 
+def _detected(sample: bytes) -> tuple[str, float]:
+    """Returns chardet's encoding, which is empty for a binary file, and its confidence."""
+    import chardet
+
+    guess = chardet.detect(sample, max_bytes=len(sample), prefer_superset=True, compat_names=False)
+    return guess["encoding"] or "", guess["confidence"]
+
+
 def _is_utf8(sample: bytes) -> bool:
-    """Whether this is text in which most non-ASCII bytes form valid UTF-8.
+    """Whether most non-ASCII bytes form valid UTF-8.
 
     chardet takes UTF-8 with one broken character for a code page, which would garble all others.
     """
-    if b"\0" in sample or sample.startswith(b"%PDF-"):
-        return False
     text = codecs.getincrementaldecoder("utf-8")("replace").decode(sample)
     invalid = text.count("\ufffd") - sample.count("\ufffd".encode())
     valid = len(text) - len(text.encode("ascii", "ignore")) - invalid

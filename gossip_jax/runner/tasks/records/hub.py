@@ -1,21 +1,26 @@
-"""Finds a dataset: on this machine, or by name on the Hugging Face Hub."""
+"""Finds datasets by name on the Hugging Face Hub, and downloads from it, which needs the extra."""
 
 import contextlib
 import os
 import re
+import sys
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Literal
 
 from rich.filesize import decimal
 
-from gossip_jax.runner.tasks import downloads
-from gossip_jax.runner.tasks.records import card, layout
+from gossip_jax.runner.tasks.records import layout
 from gossip_jax.runner.util import extras
+from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import progress
 
 _NAME = re.compile(
     r"(?P<scheme>hf:/+datasets/)?(?P<repo>\w[\w.-]*/\w[\w.-]*)(@(?P<revision>[^/]+))?(/(?P<part>.+))?"
 )
 _SUFFIXES = (*layout.RECORD_SUFFIXES, *layout.TEXT_SUFFIXES, *layout.PACKED_SUFFIXES)
+
+Kind = Literal["model", "dataset"]
 
 
 def is_name(path: Path) -> bool:
@@ -31,7 +36,7 @@ def pinned(path: Path) -> Path:
     found = _NAME.fullmatch(path.as_posix())
     if found is None or not is_name(path):
         return path
-    commit = downloads.fetch("dataset", found["repo"], found["revision"], [card.NAME]).name
+    commit = fetch("dataset", found["repo"], found["revision"], [layout.CARD]).name
     return Path(f"{found['scheme'] or ''}{found['repo']}@{commit}", found["part"] or "")
 
 
@@ -54,11 +59,11 @@ def locate(path: Path, train_split: str | None = None) -> Path:
         return path
     extras.require("huggingface_hub", "finetune", f"{path} does not exist, and a Hub dataset")
     repo, part = found["repo"], found["part"]
-    folder = downloads.fetch("dataset", repo, found["revision"], [card.NAME])
+    folder = fetch("dataset", repo, found["revision"], [layout.CARD])
     if part:
         patterns = [part, f"{part}/*"]
     else:
-        within, declared, _ = card.default(folder, repo)
+        within, declared, _ = layout.default_configuration(folder, repo)
         used = [split for split, _ in declared]
         used = layout.roles(used, train_split) if used and train_split is not None else used
         patterns = [
@@ -67,7 +72,7 @@ def locate(path: Path, train_split: str | None = None) -> Path:
         within = "" if train_split is None else within
         patterns = patterns or [f"{within}*.{suffix}" for suffix in _SUFFIXES]
     _announce_size(repo, folder.name, patterns)
-    downloads.fetch("dataset", repo, folder.name, patterns)
+    fetch("dataset", repo, folder.name, patterns)
     if not (local := folder / (part or "")).exists():
         raise ValueError(f"the dataset {repo} has no {part or 'data files'}")
     return local
@@ -83,3 +88,54 @@ def _announce_size(repo: str, revision: str | None, patterns: list[str]) -> None
         )
         if sizes := [file.file_size or 0 for file in files if file.will_download]:
             progress.info(f"downloading {len(sizes):,} file(s) of {repo}: {decimal(sum(sizes))}")
+
+
+def fetch(
+    kind: Kind, name: str, revision: str | None, patterns: Sequence[str], shows_progress: bool = True
+) -> Path:
+    """Downloads the matching files that are not cached, and returns their folder, named by the commit.
+
+    Raises:
+      ValueError: there is no such repository, or it cannot be downloaded.
+    """
+    from huggingface_hub import constants, snapshot_download
+    from huggingface_hub.utils.tqdm import disable_progress_bars
+
+    is_set_by_user = constants.HF_HUB_DISABLE_PROGRESS_BARS is not None
+    keeps_bars = is_set_by_user or (shows_progress and sys.stderr.isatty())
+    try:
+        with contextlib.nullcontext() if keeps_bars else disable_progress_bars():
+            found = snapshot_download(
+                name, repo_type=kind, revision=revision, allow_patterns=[*patterns]
+            )
+    except Exception as error:  # the client passes on the errors of its HTTP and Xet libraries
+        raise ValueError(f"{kind} {_explain_failure(error, name, revision)}") from error
+    return Path(found)
+
+
+def _explain_failure(error: BaseException, name: str, revision: str | None) -> str:
+    """One line for a failed download."""
+    from huggingface_hub import errors
+
+    if isinstance(error, errors.LocalEntryNotFoundError) and error.__cause__ is not None:
+        error = error.__cause__
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    if isinstance(error, errors.HFValidationError):
+        return f"{name!r} is neither a folder nor a Hugging Face name such as OWNER/NAME"
+    if isinstance(error, errors.GatedRepoError):
+        return f"{name} is gated: accept its terms on Hugging Face, then run `hf auth login`"
+    if isinstance(error, errors.RevisionNotFoundError):
+        return f"{name} has no revision {revision!r}"
+    if status in (401, 403, 404):
+        return (
+            f"{name} is not a folder and was not found on Hugging Face (HTTP {status}); check "
+            f"the name, or run `hf auth login` if it is private"
+        )
+    if isinstance(error, OSError) and error.filename is not None:
+        return f"{name} cannot be stored: {error.filename}: {error.strerror}"
+    is_offline = isinstance(error, errors.OfflineModeIsEnabled)
+    reason = "HF_HUB_OFFLINE is set" if is_offline else brief(error)
+    return (
+        f"{name} is not a folder or in the cache, and cannot be downloaded ({reason}); check the "
+        f"network connection, or give a local folder"
+    )

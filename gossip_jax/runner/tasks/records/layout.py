@@ -1,10 +1,18 @@
-"""Decides from their names which files of a folder or archive hold data, and of which split."""
+"""Decides which files of a folder or archive hold data, and of which split.
+
+Their names tell, or a dataset's card: the YAML at the top of README.md.
+"""
 
 import fnmatch
+import glob
 import re
 from collections.abc import Callable, Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
+import yaml
+
+from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.spelling import flag
 
 TRAIN, VALIDATION, TEST = "train", "validation", "test"
@@ -31,6 +39,11 @@ _METADATA = re.compile(  # of `datasets`, Kaggle, Croissant and Frictionless
     r"(dataset_(infos?|dict)|state|(dataset-)?metadata|croissant|datapackage|config|manifest)\.json"
     r"|metadata\.(jsonl|csv|parquet)|cache-\w+\.arrow"
 )
+
+CARD = "README.md"
+
+_MAX_CARD_BYTES = 2**20
+_MAX_DEPTH = 3  # of a configuration's folder below the card
 
 
 def suffix(name: str) -> str:
@@ -155,3 +168,98 @@ def _named_split(name: str) -> str | None:
         if split := next((one for one in (TEST, VALIDATION, TRAIN) if one in found), None):
             return split
     return None
+
+
+class Configuration(NamedTuple):
+    """One of the datasets that a card describes."""
+
+    folder: str = ""  # relative to the card, with a final slash
+    patterns: Sequence[tuple[str, str]] = ()  # (split, glob pattern relative to the card)
+    is_default: bool = False
+
+    def holds(self, name: str) -> bool:
+        """Whether a file, relative to the card, belongs to it."""
+        patterns = [pattern for _, pattern in self.patterns] or [f"{glob.escape(self.folder)}**"]
+        return any(matches(name, pattern) for pattern in patterns)
+
+    def splits(self, names: Sequence[str], train: str) -> dict[str, str]:
+        """Returns the use of each of its files among `names`. Raises like `roles`."""
+        names = [*filter(self.holds, names)]
+        if not self.patterns:
+            within = splits([name.removeprefix(self.folder) for name in names], train)
+            return {self.folder + name: role for name, role in within.items()}
+        uses = roles([split for split, _ in self.patterns], train)
+        used = [(uses[split], pattern) for split, pattern in self.patterns if split in uses]
+        return declared_splits(names, used, matches)
+
+
+def default_configuration(folder: Path, dataset: str) -> Configuration:
+    """Returns the default configuration of the card in a folder; without one, that of all files.
+
+    Raises:
+      ValueError: the card is damaged, or has several configurations and no default.
+    """
+    return _chosen(_read_card(folder), dataset)
+
+
+def card_splits(folder: Path, names: Sequence[str], train: str) -> dict[str, str]:
+    """Returns the use of each data file of a dataset, or of one of its folders.
+
+    Args:
+      folder: where the files are.
+      names: their paths, relative to it.
+      train: the split to train on; "" for the usual one.
+    """
+    if own := _read_card(folder):
+        return _chosen(own, str(folder)).splits(names, train)
+    for root in folder.absolute().parents[:_MAX_DEPTH]:
+        prefix = f"{folder.absolute().relative_to(root).as_posix()}/"
+        paths = [prefix + name for name in names]
+        if here := [one for one in _read_card(root) if one.patterns and any(map(one.holds, paths))]:
+            found = _chosen(here, str(folder)).splits(paths, train)
+            if TRAIN in found.values():  # else the user has named the folder of another split
+                return {path.removeprefix(prefix): role for path, role in found.items()}
+    return splits(names, train)
+
+
+def _chosen(configurations: list[Configuration], dataset: str) -> Configuration:
+    found = [one for one in configurations if one.is_default][:1] or configurations
+    if len(found) > 1:
+        places = ", ".join(one.patterns[0][1] if one.patterns else one.folder for one in found[:10])
+        raise ValueError(
+            f"{dataset} has {len(found)} configurations ({places}); give the folder or file of "
+            f"one, as in {dataset}/FOLDER"
+        )
+    return found[0] if found else Configuration()
+
+
+def _read_card(folder: Path) -> list[Configuration]:
+    path = folder / CARD
+    if not path.is_file():
+        return []
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
+        text = file.read(_MAX_CARD_BYTES)
+    header = text.partition("\n---")[0]
+    if not text.startswith("---\n") or "\nconfigs:" not in header:
+        return []
+    try:
+        return [_configuration(one) for one in yaml.safe_load(header)["configs"] or []]
+    except (yaml.YAMLError, RecursionError, TypeError, KeyError, AttributeError) as error:
+        raise ValueError(f"{path} is damaged: its configs cannot be read ({brief(error)})") from error
+
+
+def _configuration(config: dict[str, object]) -> Configuration:
+    prefix = f"{Path(str(config.get('data_dir') or '')).as_posix()}/".removeprefix("./")
+    pairs = []
+    for entry in _as_list(config.get("data_files", [])):
+        split, paths = (entry["split"], entry["path"]) if isinstance(entry, dict) else (TRAIN, entry)
+        if not isinstance(split, str) or not all(isinstance(path, str) for path in _as_list(paths)):
+            raise TypeError("a split and its paths must be text")
+        pairs += [(split, f"{prefix}{path}") for path in _as_list(paths)]
+    return Configuration(
+        prefix, pairs, bool(config.get("default")) or config["config_name"] == "default"
+    )
+
+
+def _as_list(value: object) -> list[object]:
+    return value if isinstance(value, list) else [value]

@@ -3,20 +3,21 @@
 import contextlib
 import dataclasses
 import itertools
-from collections.abc import Iterator, Sequence
+import math
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.records import (
-    card,
     containers,
     decoding,
     delimited,
     formats,
     json_lines,
     layout,
-    repair,
+    turns,
 )
 from gossip_jax.runner.tasks.records.containers import Member
 from gossip_jax.runner.tasks.records.formats import Document, Record
@@ -33,6 +34,10 @@ _COLUMNAR_MAGIC = (b"PAR1\x15", b"ARROW1\0")
 _COLUMNAR_SUFFIXES = ("parquet", "pq", "arrow", "feather")
 _MAX_IGNORED = 20  # fields that are reported
 _DELIMITED_SUFFIXES = ("csv", "tsv")
+
+_WANTED = ("train", "training", "trainable", "loss", "loss_mask", "loss_weight", "loss_scale", "weight")
+_UNWANTED = ("mask", "masked", "deleted", "rejected")
+_PRINTED_TURNS = re.compile(r"""\s*\[\s*\{\s*(["'])(role|content|from|value)\1\s*:""")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,12 +170,12 @@ def _members(source: Source, reading: Reading) -> Iterator[Member]:
         if folder is None:
             chosen = layout.splits(names, "" if source.path.is_dir() else source.train_split)
         elif source.is_literal:
-            patterns = card.default(folder, place).patterns
+            patterns = layout.default_configuration(folder, place).patterns
             chosen = layout.declared_splits(names, patterns, layout.matches_loosely) or layout.splits(
                 names
             )
         else:
-            chosen = card.splits(folder, names, source.train_split)
+            chosen = layout.card_splits(folder, names, source.train_split)
         reading.left_out += [f"{place}/{name}" for name in names if name not in chosen]
         return chosen
 
@@ -223,7 +228,7 @@ def _open(
         else:
             return formats.TEXT if head else None, "plain text", iter([Document(pieces, False)])
     if repairs:
-        rows = ((place, repair.row(row, place, source.field)) for place, row in rows)
+        rows = ((place, _repaired(row, place, source.field)) for place, row in rows)
     if not (sample := formats.sample(rows)):
         return None, "", iter(())
     format = formats.detect(sample, source.field, source.only_text or source.is_json_or_text)
@@ -233,7 +238,7 @@ def _open(
     def convert(place: str, row: object) -> Record | None:
         if repairs and isinstance(row, dict):
             others = format.unused(row)
-            if format.name != formats.TEXT and repair.is_unwanted(others):
+            if format.name != formats.TEXT and _is_unwanted(others):
                 reading.unwanted += 1
                 return None
             for key in formats.with_other_prose(row, others) if source.field is None else ():
@@ -257,3 +262,92 @@ def _is_columnar(name: str, head: bytes) -> bool:
 def _with_errors_named(items: Iterator[T]) -> Iterator[T]:
     with errors_named():
         yield from items
+
+
+def _repaired(value: object, place: str, field: str | None) -> object:
+    """Rewrites a row, as some tool has saved it, in the form that `formats` and `turns` read.
+
+    Its meaning stays the same. `field` is the value of `--text-field`.
+
+    Raises:
+      ValueError: it holds turns that cannot be parsed.
+    """
+    if value == [] or turns.has_known_role(value):
+        value = {"messages": value}
+    if not isinstance(value, dict):
+        return value
+    named = None if field is None else {"system", *formats.known_fields(field)}
+    found = {
+        key: _field(one, f"{place}: the field {key!r:.40}")
+        if named is None or key.lower() in named
+        else one
+        for key, one in value.items()
+    }
+    if isinstance(functions := turns.parsed(found.get("functions")), list) and not found.get("tools"):
+        del found["functions"]
+        found["tools"] = [{"type": "function", "function": one} for one in functions]
+    return found
+
+
+def _is_unwanted(marked: Mapping[str, object]) -> bool:
+    """Whether a turn, or a record with an answer, says that it is not to be learnt."""
+    said = {key: str(marked.get(key)).lower() for key in (*_WANTED, *_UNWANTED, "label")}
+    return (
+        any(said[key] in ("false", "0", "0.0") for key in _WANTED)
+        or any(said[key] == "true" for key in _UNWANTED)
+        or said["label"] == "false"  # a number may be a class
+    )
+
+
+def _is_missing(value: object) -> bool:
+    """Whether this is a data frame's missing value, or that as `str` writes it."""
+    return value == "nan" or (isinstance(value, float) and math.isnan(value))
+
+
+def _field(value: object, place: str) -> object:
+    if isinstance(value, str) and (printed := _PRINTED_TURNS.match(value)) and not turns.is_chat(value):
+        with_commas = turns.parsed(re.sub(r"\}\n \{", "}, {", value))  # NumPy prints none
+        if turns.is_chat(with_commas):
+            value = with_commas
+        elif isinstance(with_commas, str) and re.search(f"{printed[1]}(role|from){printed[1]}", value):
+            raise ValueError(f"{place} holds turns that cannot be parsed; save the chats as JSON Lines")
+    if turns.has_known_role(value) and isinstance(listed := turns.parsed(value), list):
+        return [_turn(turns.parsed(turn)) for turn in listed]
+    return None if _is_missing(value) else value
+
+
+def _turn(given: object) -> object:
+    if not isinstance(given, dict):
+        return given
+    turn = {key: one for key, one in given.items() if not _is_missing(one)}
+    key = "content" if "role" in turn else "value"
+    if _is_missing(given.get(key)):
+        turn[key] = ""
+    calls = turns.parsed(turn.pop("tool_calls", None)) or []
+    calls = [*calls] if isinstance(calls, list) else [calls]
+    if call := turn.pop("function_call", None):
+        calls.append(call)
+    if isinstance(parts := turn.get(key), list):
+        turn[key] = []
+        for part in parts:
+            kind = str(part.get("type")) if isinstance(part, dict) else ""
+            text = kind and next(filter(None, map(part.get, ("text", "value", "content", kind))), "")
+            if kind in turns.REASONING and isinstance(text, str):
+                turn[turns.REASONING[0]] = f"{turn.get(turns.REASONING[0]) or ''}{text}"
+            elif kind == "tool_call" and text:
+                calls.append(text)
+            else:
+                turn[key].append({"text": text} if kind == "text" else part)
+    if calls:
+        turn["tool_calls"] = [_call(turns.parsed(call)) for call in calls]
+    if _is_unwanted(turn) or (_is_missing(given.get(key)) and not calls):
+        turn["weight"] = 0
+    return turn
+
+
+def _call(call: object) -> object:
+    if isinstance(call, dict) and "function" not in call and "name" in call:
+        outer = {key: one for key, one in call.items() if key in ("id", "type")}
+        function = {key: one for key, one in call.items() if key not in outer}
+        return {"type": "function", **outer, "function": function}
+    return call

@@ -7,6 +7,9 @@ from collections.abc import Iterator, Mapping
 
 Message = dict[str, object]
 
+REASONING = ("reasoning_content", "thinking", "reasoning", "thought")
+"""The keys under which files and templates keep a turn's reasoning."""
+
 _MAX_LITERAL = 2**20  # characters; Python's parser takes far more memory than JSON's
 _SPEAKERS = (("role", "content"), ("from", "value"))
 _ROLES = {
