@@ -244,7 +244,7 @@ def configured(command, monkeypatch):
 @pytest.mark.slow
 def test_epochs_are_passes_of_all_workers_together(configured):
     config, printed = configured(*CHATS, "--epochs", 2.5, "--batch-size", 4)
-    num_sequences = config.load().train.num_sequences
+    num_sequences = resolve(config).load().train.num_sequences
     assert config.training.steps == math.ceil(2.5 * num_sequences / 4)
     assert re.search(
         rf"sequences: {num_sequences} .*steps: {config.training.steps} ", printed, re.DOTALL
@@ -275,7 +275,11 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
 
     monkeypatch.setattr(rendezvous, "_ask", ask)
     config, printed = configured(*ONE_PASS, *SECOND_OF_TWO)
-    stream, steps, workers = config.load().train, config["steps"], [2, 3] if other else range(4)
+    stream, steps, workers = (
+        resolve(config).load().train,
+        config["steps"],
+        [2, 3] if other else range(4),
+    )
     size, numbers = stream.num_sequences, dataclasses.replace(stream, read=lambda numbers: numbers)
     read = np.ravel([numbers.batches(worker, 4, 1, steps, 1, 0) for worker in workers])
     assert steps == math.ceil(max(factor, 1) * size / len(workers))
@@ -342,7 +346,7 @@ def test_the_same_command_continues_or_joins_a_run_with_the_defaults_of_its_rele
     )
     names = ("task", "task_args", "steps", "eval_every", "warmup")
     assert portable(resolve(config).select(names)) == portable(resolve(begun).select(names))
-    assert config.load().about == begun.load().about
+    assert resolve(config).load().about == resolve(begun).load().about
     assert resume.located(resolve(config), config)["shuffle_intervals"] == is_stored
 
 
@@ -395,11 +399,13 @@ def test_two_machines_with_different_records_agree_on_the_context_and_the_length
 @pytest.mark.slow
 def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes(configured, tmp_path):
     config, _ = configured(*ONE_PASS)
-    checksums = dict(enumerate(["other"] * 2 + [config.load().about["sha256"]] * 2))
+    checksums = dict(enumerate(["other"] * 2 + [resolve(config).load().about["sha256"]] * 2))
     store(config, tmp_path / "run", data={"by_worker": checksums})
     resumed, printed = configured("--resume", "run", "--epochs", 1)
     assert resumed["steps"] == config["steps"]
-    assert passes_in(printed) == round(2 * config["steps"] / config.load().train.num_sequences, 2)
+    assert passes_in(printed) == round(
+        2 * config["steps"] / resolve(config).load().train.num_sequences, 2
+    )
     assert passes_in(configured("--resume", "run", "--epochs", 2)[1]) == 2
 
 
@@ -419,7 +425,7 @@ def test_poor_settings_are_warned_of_and_good_ones_stored(configured, tmp_path):
     config, printed = configured(*given)
     assert "warning" not in printed
     assert "context=64" in config.data.task_args
-    dataset = config.load()
+    dataset = resolve(config).load()
     assert sum(one.segments.max(axis=1).sum() for one in (dataset.validation, dataset.test)) == 99
 
 
@@ -442,8 +448,11 @@ def test_a_pipe_that_was_shown_can_still_be_trained_on(configured):
         with open(input, "w") as stream:
             stream.write(tiny_llama.text(100))
         config, _ = configured("model", "--text-file", f"/dev/fd/{output}")
-        piped = config.load().about["sha256"]
-    assert piped == configured("model", "--text-file", "text.txt", *SMALL)[0].load().about["sha256"]
+        piped = resolve(config).load().about["sha256"]
+    assert (
+        piped
+        == resolve(configured("model", "--text-file", "text.txt", *SMALL)[0]).load().about["sha256"]
+    )
 
 
 @pytest.mark.slow
@@ -564,5 +573,5 @@ def test_a_padded_csv_gives_the_clean_tokens_but_a_run_of_0_5_0_keeps_its_own(co
     released = [one.replace("reader=5", "reader=3") for one in configs[1]["task_args"]]
     store(configs[1].replace(task_args=tuple(released)), tmp_path / "run")
     configs.append(configured("--resume", "run")[0])
-    clean, padded, resumed = (config.load().about["sha256"] for config in configs)
+    clean, padded, resumed = (resolve(config).load().about["sha256"] for config in configs)
     assert clean == padded != resumed

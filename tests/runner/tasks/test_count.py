@@ -32,7 +32,7 @@ TASK = Task(
     defaults={"learning_rate": 0.05, "momentum": 0.5},
     eval_batch_size=4,
 )
-LEARNER = make_learner(Config(task="task", task_object=TASK), None)
+LEARNER = make_learner(resolve(Config(task="task", task_object=TASK)), None)
 PARAMS = np.ones(5, np.float32)
 
 
