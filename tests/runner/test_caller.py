@@ -16,10 +16,9 @@ import numpy as np
 import optax
 import pytest
 
-import gossip_jax as gj
 from gossip_jax import runner
 from gossip_jax.runner.run import resume
-from gossip_jax.runner.util import cli, spelling, xla
+from gossip_jax.runner.util import cli, spelling
 from tests.support.regression import TASK, configured
 
 pytestmark = pytest.mark.frees_memory
@@ -77,8 +76,7 @@ def wide(size):
 
 @slow
 @pytest.mark.parametrize("settings", [{"backend": "pmap"}, {"steps_per_launch": 4}])
-def test_finished_and_failed_runs_leave_no_arrays_and_no_programs(settings, tmp_path, monkeypatch):
-    monkeypatch.setattr(xla, "_PROGRAMS_KEPT", 0)
+def test_finished_and_failed_runs_leave_no_arrays_and_no_programs(settings, tmp_path):
     double = jax.jit(lambda x: 2 * x)
     double(1)
     train(tmp_path / "first", wide(10_000), **settings)
@@ -90,18 +88,12 @@ def test_finished_and_failed_runs_leave_no_arrays_and_no_programs(settings, tmp_
             train(tmp_path / "third", wide(10_000), callback=lambda _: 1 / 0, **settings)
         with pytest.raises(KeyboardInterrupt) as also_kept:
             train(tmp_path / "fourth", wide(10_000), callback=clicks(1), epochs=9, **settings)
-        assert not held() - before, (kept, also_kept)
+        left = held() - before
+        del left["jit__fun"]  # `jax.pmap` keeps the program of each function that it has seen
+        assert not left, (kept, also_kept)
     finally:
         gc.enable()
     assert double._cache_size() == 1
-
-
-def test_the_packages_own_functions_do_not_collect_a_program_for_each_shape():
-    before = held()
-    for size in range(1, 5):
-        gj.metrics.mean_replica(np.zeros((2, size), np.float32))
-    xla.forget_programs()
-    assert not held() - before
 
 
 def test_default_folders_differ_within_one_second(monkeypatch):

@@ -88,7 +88,7 @@ class LocalTraining(NamedTuple):
         stream, used = parts.stream or ShardStream(parts.shards), GRADIENTS_ONLY
         if config.data.task is not None:
             settings = config.training
-            size = settings.batch_size // settings.workers // settings.accumulate
+            size = settings.micro_batch
             batch = batch_shapes(read_stream(stream, settings, 0, range(1, 2)), size)
 
             def shapes(frozen: Any, batch: Any, key: Array) -> tuple[Any, Array]:

@@ -233,6 +233,16 @@ class TrainingConfig:
     """The number of workers of each process, such as 4 1. Default: equally many; but by their devices
     with --workers auto, or if W is no multiple of --num-processes."""
 
+    @property
+    def local_batch(self) -> int:
+        """The number of examples that a worker takes in a step."""
+        return self.batch_size // self.workers
+
+    @property
+    def micro_batch(self) -> int:
+        """The number of examples that the loss gets at once."""
+        return self.local_batch // self.accumulate
+
 
 @dataclasses.dataclass(frozen=True)
 class OptimizerConfig:

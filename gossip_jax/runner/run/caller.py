@@ -15,7 +15,7 @@ from gossip_jax.runner.config import own
 from gossip_jax.runner.run.display import Cell
 from gossip_jax.runner.tasks import hashing, loading
 from gossip_jax.runner.tasks.sources import is_library
-from gossip_jax.runner.util import memory, xla
+from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 from gossip_jax.runner.util.spelling import in_python
 
@@ -62,7 +62,6 @@ def call(quiet: bool) -> Iterator[Console]:
 
 def free_memory() -> None:
     """Frees the compiled programs of finished runs, and returns their memory to the system."""
-    xla.forget_programs()
     gc.collect()  # programs are in reference cycles, and the collector does not know their size
     memory.trim()
 

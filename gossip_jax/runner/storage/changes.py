@@ -61,7 +61,8 @@ class Changes(NamedTuple):
 
 def described(identity: Identity) -> dict[str, Any]:
     """Returns an identity as it stands in a provenance entry's list of them."""
-    return {"batch_size": identity.batch_size, "parts": identity.parts(identity.batch_size)}
+    size = identity.config.training.micro_batch
+    return {"batch_size": size, "parts": identity.parts(size)}
 
 
 def since(

@@ -29,6 +29,10 @@ from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import threads, xla
 from gossip_jax.runner.util.spelling import flag
 
+T = TypeVar("T")
+
+_IN_MEMORY = 2**24  # bytes of one worker's epoch; a larger one waits in temporary files
+
 
 class Batches:
     """The batches of a run whose examples are arrays. Steps are a worker's own, counted from 1."""
@@ -36,7 +40,7 @@ class Batches:
     def __init__(self, setup: Setup):
         self._setup = setup
         self._orders: dict[tuple[int, int], np.ndarray] = {}  # int [T, B], by worker and epoch
-        self._size = setup.config.training.batch_size // setup.config.training.workers
+        self._size = setup.config.training.local_batch
         # A stream has its own order, which does not depend on where the run is evaluated.
         self._shuffles = setup.stream is None or setup.config.training.shuffle_intervals
 
@@ -112,30 +116,26 @@ def permutations(key: Array, first_step: int, workers: Sequence[int], size: int)
     )  # few compilations
     order = np.tile(np.arange(size), (len(workers), 1))
     places = np.arange(size, dtype=np.uint64)
-    for numbers in jax.device_get(_sort_keys(key, first_step, padded, size)):
+    for numbers in jax.device_get(_sort_keys(size, len(padded))(key, first_step, padded)):
         for own, row in zip(order, numbers, strict=False):
             # With its place in the low half, each number is unique, and the sort is stable.
             own[:] = own.take(np.sort(row.astype(np.uint64) << 32 | places).astype(np.uint32))
     return order
 
 
-def _draw_sort_keys(key: Array, first_step: int, workers: Array, size: int) -> list[Array]:
-    def of_worker(worker: Array) -> list[Array]:
+@functools.lru_cache(maxsize=8)
+def _sort_keys(size: int, num_workers: int) -> Callable[[Array, int, np.ndarray], list[Array]]:
+    """Returns the program that draws the random numbers, for one shape."""
+
+    def of_worker(key: Array, first_step: int, worker: Array) -> list[Array]:
         own, found = keys.derive(key, Purpose.SHUFFLE, first_step, worker), list[Array]()
         for _ in range(math.ceil(3 * math.log(size) / math.log(2**32 - 1))):
             own, used = jax.random.split(own)
             found.append(jax.random.bits(used, (size,), np.uint32))
         return found
 
-    return jax.vmap(of_worker)(workers)
-
-
-_sort_keys = xla.quick_jit(_draw_sort_keys, "size", level=1)  # level 0 runs fifteen times as long
-
-
-T = TypeVar("T")
-
-_IN_MEMORY = 2**24  # bytes of one worker's epoch; a larger one waits in temporary files
+    of_all = jax.vmap(of_worker, (None, None, 0), axis_size=num_workers)
+    return jax.jit(of_all, compiler_options=xla.quick_to_compile(1))  # 0 runs fifteen times as long
 
 
 class Reader:

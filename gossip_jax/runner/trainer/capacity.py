@@ -191,7 +191,7 @@ def require_steps_fit(
     # Micro-batches shrink the activations, but not the gradients, their sum or an exchange's buffers.
     fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
-    examples = settings.batch_size // settings.workers // settings.devices_per_worker
+    examples = settings.local_batch // settings.devices_per_worker
     counts = (count for count in range(settings.accumulate + 1, examples + 1) if examples % count == 0)
     count = next((one for one in counts if held + fixed + activations / one <= available), None)
     if count:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import gossip_jax as gj
 from gossip_jax._base import axis
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.trainer import capacity, evaluation
 from gossip_jax.runner.trainer.blocks import Blocks, Form
 from gossip_jax.runner.trainer.program import Program, signature
@@ -36,9 +36,9 @@ class Way(NamedTuple):
     length: int | None = 1  # see `Looped`
 
 
-def stays_on_devices(config: Resolved) -> bool:
+def stays_on_devices(settings: TrainingConfig) -> bool:
     """Returns whether a run leaves to its devices all that it can: the loop, and the data."""
-    wanted = config.training.steps_per_launch
+    wanted = settings.steps_per_launch
     return not axis.is_on_cpu() if wanted == "auto" else wanted > 1
 
 
@@ -60,16 +60,14 @@ def choose(
     elif not axis.is_on_cpu():
         is_whole = updates == ["exchange"] and config.training.accumulate == 1 and not has_seeds
         plain = Way(compiled.Single if can_fuse and is_whole else compiled.Split, _SHORT)
-    elif placement.workers_per_device > 1 and workload.has_convolution:
-        plain = Way(cpu.SideBySide, _SHORT)
-    elif placement.workers_per_device > 1 and program.frozen is not None:
+    elif placement.workers_per_device > 1 and (workload.has_convolution or program.frozen is not None):
         plain = Way(cpu.ByRow, _SHORT)  # the activations of a language model are much of the memory
     else:
         plain = Way(cpu.InPlace, _SHORT)
 
     # Several processes would time their launches differently.
     is_declined = wanted == "auto" and (workload.is_large or program.placement.has_several_processes)
-    if is_declined or not (can_loop and stays_on_devices(config)):
+    if is_declined or not (can_loop and stays_on_devices(config.training)):
         return [plain]
     length = None if wanted == "auto" else wanted
     size = max(_LONG_BYTES // placement.workers_per_device, _SHORT.size)
@@ -137,7 +135,7 @@ class Compiler:
             raise AssertionError("the last way is taken or refused")
         if self._is_first:
             self._warn_if_ignored(way, ways)
-            if self._evaluates and stays_on_devices(config):
+            if self._evaluates and stays_on_devices(config.training):
                 evaluation.place_validation(self._setups)
         self._is_first = False
         return steps
@@ -182,8 +180,7 @@ class Compiler:
             host = host._replace(needed=host.needed + exchange.on_host)
         with capacity.with_task_remedy(config.data.task, program.frozen):
             capacity.require_steps_fit(needed, state, program.stepping, config, host)
-            more = steps.use_memory((host.available - host.needed - sum(needed)) / 2)
-            temporary = needed.temporary + more
+            temporary = needed.temporary
             if self._evaluates:
                 temporary = max(temporary, evaluation.require_fit(self._setup, needed.held, host))
         needed = needed._replace(temporary=temporary)

@@ -21,7 +21,6 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base import _groups, axis, keys
-from gossip_jax._base._typing import jitted
 from gossip_jax._base.keys import Purpose
 from gossip_jax._training import metrics
 from gossip_jax._training.absence import restrict_to
@@ -401,7 +400,8 @@ def _row_of(setup: Setup, stacked: PyTree, row: int) -> PyTree:
     """Returns a copy of one row of stacked values, which are this process's or on its host."""
     if _uses_host(setup):
         return jax.tree.map(lambda leaf: _on_host(setup, leaf)[row, ...].copy(), stacked)
-    return _row(stacked, row) if jax.tree.leaves(stacked) else stacked
+    of_row = setup.program.jit(_row, static_argnums=1)
+    return of_row(stacked, row) if jax.tree.leaves(stacked) else stacked
 
 
 def _averaged(
@@ -433,15 +433,15 @@ def _common(setup: Setup, progress: Progress) -> tuple[PyTree, bool]:
     """Returns the active workers' parameters if all are equal, and whether their model states are."""
     state, rows = progress.state, (*setup.rows(progress.workers),)
     is_active = np.isin(np.arange(len(setup.workers)), rows)
+    are_equal = setup.program.jit(_are_equal, static_argnums=2)
     params, model_state = jax.device_get(
-        _are_equal((state.params, state.model_state), is_active, rows[0])
+        are_equal((state.params, state.model_state), is_active, rows[0])
     )
     if not params:
         return None, False
-    return _placed(setup, setup.program.local, _row(state.params, rows[0])), bool(model_state)
+    return _placed(setup, setup.program.local, _row_of(setup, state.params, rows[0])), bool(model_state)
 
 
-@jitted("first")
 def _are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: int) -> list[Array]:
     """Like `_equal_rows`, for each tree."""
 
@@ -457,7 +457,6 @@ def _are_equal(trees: tuple[PyTree, ...], is_active: Array | np.ndarray, first: 
     return [(is_equal | ~is_active).all() for is_equal in found]
 
 
-@jitted("row")
 def _row(stacked: PyTree, row: int) -> PyTree:
     return jax.tree.map(lambda leaf: leaf[row], stacked)
 

@@ -1,6 +1,5 @@
 """Carries out the transitions of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
 
-import functools
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import jax
@@ -40,6 +39,8 @@ class Exchanges:
         self._state = layout.move(apart.state, placement, self._place)
         self._correction = apart.correction
         self._flight: Future[Params] | None = None
+        self._copy_into = setup.program.jit(_copy_into, donate_argnums=0, keep_unused=True)
+        self._add = setup.program.jit(optax.apply_updates, donate_argnums=0)
         self.ran: list[int] = []
         traced = {name: value for name, value in setup.traced.items() if name != FROZEN}
         self._constants = self._place.share((setup.key, traced))
@@ -53,13 +54,13 @@ class Exchanges:
         """Returns the stacked parameters after an action that follows a step. They are donated."""
         match action:
             case Action.START:
-                snapshot = jax.block_until_ready(_copy_into(self._correction, params))
+                snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
                 run = threads.as_here(lambda: self._run(snapshot, step, shares, is_at_once=False))
                 thread = ThreadPoolExecutor(1)
                 self._flight = thread.submit(run)
                 thread.shutdown(wait=False)
             case Action.APPLY:
-                params = _add(params, self._arrived())
+                params = self._add(params, self._arrived())
             case Action.RUN:
                 params = self._run(params, step, shares, is_at_once=True)
         return self._program.placement.scatter(params)
@@ -105,8 +106,8 @@ class Exchanges:
 
     def _compile(self, params: PyTree, shared: tuple[PyTree, ...]) -> jax.stages.Compiled:
         if self._delay:  # ahead of the steps, or --balance would take the time for their speed
-            _copy_into.lower(self._correction, params).compile()
-            _add.lower(params, self._correction).compile()
+            self._copy_into.lower(self._correction, params).compile()
+            self._add.lower(params, self._correction).compile()
         place = self._place
         own = place.scatter(
             (layout.move(params, self._program.placement, place, keep=True), self._state)
@@ -189,7 +190,7 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
     exchange, actions = exchange_state.at_end(progress.exchange, planned.communicates_at(step))
     apart, scatter = progress.state.opt_state[1], setup.program.placement.scatter
-    params, protocol_state = scatter(_copy((progress.state.params, apart.state)))
+    params, protocol_state = scatter(setup.program.jit(_copy)((progress.state.params, apart.state)))
     exchanges = Exchanges(setup, planned, params, apart._replace(state=protocol_state), progress.shares)
     setup.group.barrier("the last exchange")
     began = awake.seconds()
@@ -206,14 +207,9 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     )
 
 
-@jax.jit
 def _copy(tree: PyTree) -> PyTree:
     return jax.tree.map(jnp.copy, tree)
 
 
-@functools.partial(jax.jit, donate_argnums=0, keep_unused=True)
 def _copy_into(buffers: PyTree, params: PyTree) -> PyTree:
     return jax.tree.map(jnp.copy, params)
-
-
-_add = jax.jit(optax.apply_updates, donate_argnums=0)

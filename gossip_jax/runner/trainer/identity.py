@@ -87,12 +87,6 @@ class Identity:
         if own.is_own(config["protocol"]) or config.has_own_compressor:
             self._params = self._once(self._parameter_shapes, dataset, key=config.compiled())
 
-    @property
-    def batch_size(self) -> int:
-        """The number of examples that the loss gets at once."""
-        settings = self.config.training
-        return settings.batch_size // settings.workers // settings.accumulate
-
     def parts(self, batch_size: int) -> Parts:
         """Returns all parts, with the loss on batches of that size."""
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}

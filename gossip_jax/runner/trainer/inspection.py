@@ -21,6 +21,8 @@ from gossip_jax.runner.trainer.steps.workload import equations
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 
+_passed = set[object]()  # the built-in protocols that have taken a step, with options and rounds
+
 
 class Findings(NamedTuple):
     """What tracing tells about a task."""
@@ -167,8 +169,10 @@ def check_options(config: Resolved, key: Array) -> None:
     """Raises ValueError if the protocol refuses its options or its rounds."""
     round = jax.eval_shape(config.draw, key, 1)
     config.spec.check(round, **config.protocol_options)  # in the program, α is traced
-    if not own_flags(config):
+    traced = config.spec.name, repr(config.protocol_options), _types(round)
+    if not (own_flags(config) or traced in _passed):
         _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
+        _passed.add(traced)
 
 
 def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:

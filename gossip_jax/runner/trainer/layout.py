@@ -20,7 +20,6 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._training.training import Loss
 from gossip_jax._training.workers import Mapped
-from gossip_jax.runner.trainer import layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util.spelling import flag
 
@@ -229,9 +228,7 @@ def place_sharded(
 ) -> ShardedPlacement:
     """Gives each worker devices of one process; raises ValueError if there are too few."""
     counts, devices = group.worker_counts(num_workers), []
-    for process, local, count in zip(
-        group.hosts or [0], layout.devices_by_rank(group), counts, strict=True
-    ):
+    for process, local, count in zip(group.hosts or [0], devices_by_rank(group), counts, strict=True):
         if len(local) < (needed := count * devices_per_worker):
             remedy = f"; set JAX_NUM_CPU_DEVICES={needed} there" * (local[0].platform == "cpu")
             raise ValueError(

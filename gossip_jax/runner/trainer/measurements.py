@@ -12,11 +12,11 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._base import axis
 from gossip_jax._base._mesh import on_own_mesh
-from gossip_jax._base._typing import jitted
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.tasks import checks
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer.optimizer import nodes_of
+from gossip_jax.runner.util import xla
 
 
 @jax.tree_util.register_static
@@ -47,10 +47,12 @@ def is_healthy(state: WorkerState, infinite: Infinite) -> Array:
     return jnp.stack(found).all()
 
 
-def healthy_workers(local: gj.Placement, stacked: WorkerState, infinite: Infinite) -> np.ndarray:
+def healthy_workers(
+    local: gj.Placement, stacked: WorkerState, infinite: Infinite, jit: xla.Jits
+) -> np.ndarray:
     """Returns `is_healthy` for each of this process's workers."""
     if not axis.is_on_cpu():
-        return np.asarray(_are_healthy(stacked, infinite))
+        return np.asarray(on_own_mesh(jit(_are_healthy))(stacked, infinite))
     found = np.ones(local.num_workers, bool)  # NumPy reads the same memory, and compiles nothing
     for name, leaf in _leaves(stacked):
         if _is_float(leaf):
@@ -61,8 +63,6 @@ def healthy_workers(local: gj.Placement, stacked: WorkerState, infinite: Infinit
     return found
 
 
-@on_own_mesh
-@jitted()
 def _are_healthy(stacked: WorkerState, infinite: Infinite) -> Array:
     return jax.vmap(is_healthy, (0, None))(stacked, infinite)
 

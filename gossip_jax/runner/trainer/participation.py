@@ -19,6 +19,7 @@ import gossip_jax as gj
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs, Steps, Wrapper
+from gossip_jax.runner.util import xla
 
 Send = Callable[[range, np.ndarray, np.ndarray], Inputs]
 
@@ -51,6 +52,7 @@ class Cohorts:
 
     whole: gj.Placement
     share: float
+    _jit: xla.Jits = dataclasses.field(default_factory=xla.Jits)
 
     @functools.cached_property
     def placement(self) -> gj.Placement:
@@ -74,13 +76,14 @@ class Cohorts:
         """Returns a cohort's rows."""
         if self.placement is self.whole:
             return stacked
-        return self.placement.scatter(_take(stacked, self._within_devices(rows)))
+        return self.placement.scatter(self._jit(_take)(stacked, self._within_devices(rows)))
 
     def put(self, stacked: PyTree, rows: np.ndarray, cohort: PyTree) -> PyTree:
         """Writes a cohort's rows back, in place."""
         if self.placement is self.whole:
             return cohort
-        return self.whole.scatter(_put(stacked, self._within_devices(rows), cohort))
+        put = self._jit(_put, donate_argnums=0)
+        return self.whole.scatter(put(stacked, self._within_devices(rows), cohort))
 
     def _within_devices(self, rows: np.ndarray) -> np.ndarray:
         return rows.reshape(len(self.whole.devices), -1) % self.whole.workers_per_device
@@ -117,7 +120,6 @@ def _by_device(leaf: Array, rows: Array) -> Array:
     return leaf.reshape(len(rows), len(leaf) // len(rows), *leaf.shape[1:])
 
 
-@jax.jit
 def _take(stacked: PyTree, rows: Array) -> PyTree:
     take = jax.vmap(lambda own, rows: own[rows])
     return jax.tree.map(
@@ -125,7 +127,6 @@ def _take(stacked: PyTree, rows: Array) -> PyTree:
     )
 
 
-@functools.partial(jax.jit, donate_argnums=0)
 def _put(stacked: PyTree, rows: Array, cohort: PyTree) -> PyTree:
     put = jax.vmap(lambda own, rows, new: own.at[rows].set(new, unique_indices=True))
     return jax.tree.map(

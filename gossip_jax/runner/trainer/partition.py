@@ -69,7 +69,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     )
     if settings.batch_size > total:
         raise ValueError(
-            f"{flag('batch_size', settings.batch_size)} takes {settings.batch_size // workers} "
+            f"{flag('batch_size', settings.batch_size)} takes {settings.local_batch} "
             "examples from each worker, whose shard has "
             f"{total // workers}{' on average' * (not is_equal)}: at most {total} can be taken in all"
         )
@@ -152,7 +152,7 @@ class ShardStream:
 
 def read_stream(stream: Stream, settings: TrainingConfig, worker: int, steps: range) -> Any:
     """Returns one worker's examples for these steps: arrays [len(steps) * batch size, ...]."""
-    shape = len(steps), settings.batch_size // settings.workers
+    shape = len(steps), settings.local_batch
     with user_code("the task's stream"):
         batches = stream.batches(worker, settings.workers, steps.start, *shape, settings.seed)
         batches = jax.tree.map(np.asarray, batches)

@@ -24,6 +24,7 @@ from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
+from gossip_jax.runner.util import xla
 
 
 class Programs:
@@ -100,6 +101,7 @@ class Program:
         # Where the steps run. If processes take different ones, none of those communicates.
         share = compiled.communication.participation
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
+        self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
         self.cohorts = Cohorts(self.stepping, share)
         self._learner = make_learner(compiled, dataset, frozen)
         self.step = Step(compiled, self._data_parallel, updates_per_epoch, usage, values)

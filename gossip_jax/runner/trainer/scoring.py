@@ -15,13 +15,13 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from gossip_jax._base import axis
-from gossip_jax._base._typing import jitted
 from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, layout
 from gossip_jax.runner.trainer.resident import Rows
+from gossip_jax.runner.util import xla
 
 Model = tuple[PyTree, PyTree]
 """The parameters and the model's state."""
@@ -132,6 +132,7 @@ class Scorer:
             return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
 
         self._is_vmapped = local.mesh is None
+        self._row_of_each_device = xla.Jits()(_row_of_each_device, static_argnums=2)
         self._score, self._score_chosen = self._mapped(score, 2), self._mapped(score_chosen, 3)
         self._copy = self._devices.map(lambda model: model, in_axes=None)
 
@@ -144,7 +145,7 @@ class Scorer:
         count, batches = self._devices.num_workers, range(len(self._sizes(examples)))
         found = []
         for row in range(self._rows):
-            chosen = models if self._rows == 1 else _row_of_each_device(models, row, self._rows)
+            chosen = models if self._rows == 1 else self._row_of_each_device(models, row, self._rows)
             found.append(self._sums(chosen, examples, [[batch] * count for batch in batches]))
         return np.stack(found, axis=1).reshape(count * self._rows, -1)
 
@@ -232,7 +233,6 @@ class Scorer:
         return [min(size, total - start) for start in range(0, total, size)]
 
 
-@jitted("rows")
 def _row_of_each_device(stacked: PyTree, row: int, rows: int) -> PyTree:
     return jax.tree.map(
         lambda leaf: leaf.reshape(len(leaf) // rows, rows, *leaf.shape[1:])[:, row], stacked

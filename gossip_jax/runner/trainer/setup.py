@@ -82,11 +82,7 @@ class Setup(NamedTuple):
     @property
     def micro_batch(self) -> PyTree:
         """The shapes of what the loss gets in training."""
-        parts = self.config.training.accumulate
-        return jax.tree.map(
-            lambda leaf: jax.ShapeDtypeStruct((len(leaf) // parts, *leaf.shape[1:]), leaf.dtype),
-            self.batch,
-        )
+        return batch_shapes(self.batch, self.config.training.micro_batch)
 
     @property
     def are_all_there(self) -> bool:
@@ -311,7 +307,7 @@ def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> An
     else:
         assert parts.stream is not None
         examples = read_stream(parts.stream, settings, worker, range(1, 2))
-    return batch_shapes(examples, settings.batch_size // settings.workers)
+    return batch_shapes(examples, settings.local_batch)
 
 
 def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:

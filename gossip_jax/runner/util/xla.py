@@ -10,21 +10,16 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import FunctionType
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jaxlib.version
 
 Options = dict[str, Any]  # JAX declares no integer values, but XLA takes them
-_T = TypeVar("_T")
 
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _SCHEDULER = "xla_cpu_scheduler_type"
 _KNOWS_ALL_FLAGS = (0, 12, 1)  # the latest jaxlib with which they were tested
-_PROGRAMS_KEPT = 2  # of one function, by `forget_programs`
-
-_quick_jits: list[Any] = []
 
 
 def cores() -> int | None:
@@ -75,32 +70,20 @@ def quick_to_compile(level: int = 0) -> Options:
     return _option(_OPTIMIZATION_LEVEL, level)
 
 
-def quick_jit(function: Callable[..., _T], *static: str, level: int = 0) -> Callable[..., _T]:
-    """`jax.jit` with those options, and these static arguments. XLA is asked at the first call."""
+class Jits:
+    """Jitted functions whose programs are freed with this object.
 
-    @functools.cache
-    def jitted() -> Callable[..., _T]:
-        made = jax.jit(function, static_argnames=static, compiler_options=quick_to_compile(level))
-        _quick_jits.append(made)
-        return made
-
-    return lambda *arguments: jitted()(*arguments)
-
-
-def forget_programs() -> None:
-    """Frees the programs of this package's module-level functions, which keep one for each shape.
-
-    A function with only a few keeps them, since the next run is likely to have the same shapes.
-    `jax.clear_caches` would also free those of the caller.
+    Those of a module-level `jax.jit` stay, one for each shape, as long as the process lives.
     """
-    modules = [one for name, one in [*sys.modules.items()] if name.startswith("gossip_jax.")]
-    found = [*_quick_jits, *(value for module in modules for value in [*vars(module).values()])]
-    jitted: Any = type(jax.jit(forget_programs))
-    for function in found:
-        while type(function) is FunctionType and hasattr(function, "__wrapped__"):
-            function = vars(function)["__wrapped__"]
-        if type(function) is jitted and jitted._cache_size(function) > _PROGRAMS_KEPT:
-            jitted.clear_cache(function)
+
+    def __init__(self) -> None:
+        self._jitted: dict[object, Any] = {}
+
+    def __call__(self, function: Callable[..., Any], **options: Any) -> Any:
+        """Returns `jax.jit(function, **options)`. The options of the first call hold."""
+        if function not in self._jitted:  # JAX keeps programs for as long as the function lives
+            self._jitted[function] = jax.jit(functools.partial(function), **options)
+        return self._jitted[function]
 
 
 def _option(name: str, value: str | int) -> Options:

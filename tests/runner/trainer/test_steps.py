@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-import math
 import signal
 from types import SimpleNamespace
 
@@ -24,9 +23,8 @@ from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.loop import Hooks, Loop
 from gossip_jax.runner.trainer.optimizer import make_optimizer
 from gossip_jax.runner.trainer.setup import initial_progress
-from gossip_jax.runner.trainer.steps import cpu, workload
+from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.workload import Workload
-from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.interrupts import Interrupts
 from tests.support import hlo
 from tests.support.regression import TASK, X, assert_close, configured, set_up, trained
@@ -130,24 +128,6 @@ def test_a_workers_gradient_does_not_pass_over_the_other_rows_of_its_device(monk
 
     assert on_all_rows("gradient") == {"parameter"}
     assert on_all_rows("stack") == {"parameter", "fusion", "dynamic-update-slice"}
-
-
-@pytest.mark.slow
-def test_gradients_run_side_by_side_as_far_as_memory_allows_with_the_same_result(monkeypatch):
-    monkeypatch.setattr(workload, "of", lambda *_: Workload(False, has_convolution=True))
-    monkeypatch.setattr(cpu, "_LEAST_BYTES", 0)
-    states, at_once = [], []
-    for cores in (1, 3):
-        monkeypatch.setattr(xla, "cores", lambda cores=cores: cores)
-        setup = set_up(workers=8, batch_size=32, accumulate=2, p=0.25, backend="vmap")
-        states.append(trained(setup).progress.state)
-        (steps,) = setup.program.steps.values()
-        at_once.append(steps.at_once)
-    assert at_once == [1, 3]
-    jax.tree.map(np.testing.assert_array_equal, *states)
-
-    each = steps.use_memory(math.inf) // 2
-    assert [steps.use_memory(room) for room in (each - 1, each)] == [0, each]
 
 
 @pytest.mark.slow

@@ -46,7 +46,7 @@ def test_options_and_flags_that_xla_does_not_know_are_left_out(monkeypatch):
     monkeypatch.setenv("XLA_FLAGS", "")
     monkeypatch.setattr(xla, "_OPTIMIZATION_LEVEL", "xla_removed_option")
     assert xla.compiler_options("cpu") == {}
-    assert xla.quick_jit(lambda x, count: count * x, "count")(2, 3) == 6
+    assert xla.quick_to_compile() == {}
     assert xla.least_memory("cpu")
     monkeypatch.setattr(jaxlib.version, "__version_info__", (99, 0, 0))
     xla.add_flag("xla_removed_option", 1)

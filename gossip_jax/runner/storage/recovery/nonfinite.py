@@ -145,7 +145,8 @@ def _nonfinite_workers(setup: Setup, progress: Progress) -> list[int]:
 def _unhealthy(setup: Setup, progress: Progress, expected: measurements.Infinite) -> list[int]:
     local, state = setup.program.local, setup.program.to_local(progress.state)
     every = setup.group.barrier(
-        "the check for NaN", measurements.healthy_workers(local, state, expected).tolist()
+        "the check for NaN",
+        measurements.healthy_workers(local, state, expected, setup.program.jit).tolist(),
     )
     rows = np.flatnonzero(~np.concatenate(every))
     return [worker for row in rows if (worker := setup.workers[row]) not in progress.isolated]

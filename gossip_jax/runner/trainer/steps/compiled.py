@@ -86,10 +86,6 @@ class Compiled(abc.ABC):
         is_tpu = self._placement.devices[0].platform == "tpu"
         return not (is_tpu and self._placement.has_several_processes)
 
-    def use_memory(self, room: float) -> int:
-        """Offers so many more bytes for speed, and returns how many of them the steps take."""
-        return 0
-
     def _compile(
         self,
         name: str,
@@ -106,8 +102,10 @@ class Compiled(abc.ABC):
         if self._has_seeds:
             function = jax.vmap(function, (*first, OVER_SEEDS, *last))
         over_workers = placement.pmap if placement.supports_pmap else placement.map
-        mapped = over_workers(function, (*first, None, *last), 0)
+        held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
+        mapped = over_workers(lambda *arguments: held[0](*arguments), (*first, None, *last), 0)
         lowered = mapped.lower(*stacked, shared, *[self._index] * num_indices)
+        held.clear()
         options = xla.compiler_options(placement.devices[0].platform)
         compiled = self.programs[name] = lowered.compile(compiler_options=options)
         return jax.tree.map(self._placed, compiled.out_info)

@@ -1,9 +1,7 @@
 """What split steps need on CPUs, and on no other device."""
 
 import functools
-import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 
 import jax
 import jax.numpy as jnp
@@ -20,9 +18,9 @@ from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Tally, trained_params
 from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
-from gossip_jax.runner.util import threads, xla
+from gossip_jax.runner.util import xla
 
-_LEAST_BYTES = 2**20  # of a gradient's memory; a smaller one takes less time than a change of threads
+_LEAST_BYTES = 2**20  # of a gradient's memory; smaller ones may wait in the queue together
 
 
 class InPlace(Split):
@@ -113,12 +111,7 @@ class ByRow(InPlace):
 
     A convolution that is batched over workers takes twice as long or more, and adapters gain nothing.
     No program passes over the other workers' rows, so a step takes time linear in their number.
-
-    Attributes:
-      at_once: how many gradients are computed at the same time.
     """
-
-    at_once = 1
 
     @override
     def _compile_gradient(self, state: WorkerState, inputs: Inputs) -> Gradient:
@@ -149,48 +142,25 @@ class ByRow(InPlace):
 
     @override
     def _gradient(self, state: WorkerState, inputs: Inputs, index: Array) -> Gradient:
-        lock, model_state = threading.Lock(), state.model_state
+        model_state = state.model_state
         total = self._take_spare(self._shapes._replace(model_state=model_state))
-
-        def add(micro_batch: Array, row: Array) -> None:
-            nonlocal total
+        for number in range(self._step.config.training.accumulate):
+            if number:
+                model_state = self._placement.scatter(jax.tree.map(jnp.copy, total.model_state))
             own = trained_params(state), model_state, inputs.batches, self._positions
-            found = self.programs["gradient"](own, row, inputs.shared, index, micro_batch)
-            if self._bytes_each >= _LEAST_BYTES:
-                jax.block_until_ready(found)
-            with lock:
+            micro_batch = self._number(number)
+            for row in map(self._number, range(self._placement.workers_per_device)):
+                found = self.programs["gradient"](own, row, inputs.shared, index, micro_batch)
+                if self._bytes_each >= _LEAST_BYTES:
+                    jax.block_until_ready(found)
                 total = self.programs["stack"](total, found, row, micro_batch)
-
-        rows = [*map(self._number, range(self._placement.workers_per_device))]
-        with ThreadPoolExecutor(self.at_once) as pool:
-            for_each = pool.map if self.at_once > 1 else map
-            for micro_batch in range(self._step.config.training.accumulate):
-                if micro_batch:
-                    model_state = self._placement.scatter(jax.tree.map(jnp.copy, total.model_state))
-                of_row = functools.partial(add, self._number(micro_batch))
-                list(for_each(threads.as_here(of_row), rows))
+                del found  # before the next one is allocated
         self._spare = total
         return total
 
     @override
     def _runs_beside_gradient(self, name: str) -> bool:
         return True
-
-
-class SideBySide(ByRow):
-    """Like `ByRow`, on several cores at once.
-
-    XLA divides each operation among the cores, which gains little for small ones: a core is better used
-    for a gradient of its own.
-    """
-
-    @override
-    def use_memory(self, room: float) -> int:
-        each = self._bytes_each
-        if each < _LEAST_BYTES or self._placement.mesh is not None:  # its devices share the cores
-            return 0
-        self.at_once = int(min(self._placement.workers_per_device, xla.cores() or 1, 1 + room / each))
-        return (self.at_once - 1) * each
 
 
 def _put(total: Gradient, found: Gradient, row: Array, micro_batch: Array, adds: bool) -> Gradient:
