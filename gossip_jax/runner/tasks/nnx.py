@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import jax
+import jax.core
 import jax.numpy as jnp
 from jax import Array
 from jaxtyping import PyTree
@@ -63,7 +64,7 @@ def parts(
     @functools.cache  # not before it is needed, since using JAX fixes the number of CPU devices
     def shapes() -> _Split:
         # Not traced: NNX would take a plain array for a static attribute, and keep its tracer.
-        with jax.ensure_compile_time_eval():
+        with jax.core.eval_context():  # ensure_compile_time_eval would also fold within JAX's lowering
             split = _Split(*nnx.split(make(0), nnx.RngState, trained, nnx.Param, ...))
         if not split.params:
             raise ValueError(f"the model has no variable to train: none matches wrt={trained!r}")
