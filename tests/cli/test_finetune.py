@@ -87,7 +87,9 @@ def loss_of(folder, tokens):
 
 
 @pytest.mark.slow
-def test_lora_lowers_the_held_out_loss_which_the_merged_export_reproduces(trained, exported):
+def test_lora_lowers_the_loss_which_the_export_and_a_run_that_is_resumed_in_a_period_reproduce(
+    trained, exported, command, monkeypatch
+):
     run, printed = trained("run", *LORA, "--steps", 6, "--prompt", "the [peer]", "--sample-tokens", 3)
     scores, tokens = scores_of(run), held_out_of(run)
     before, after = scores["aggregate_initial_loss"], scores["aggregate_loss"]
@@ -102,19 +104,22 @@ def test_lora_lowers_the_held_out_loss_which_the_merged_export_reproduces(traine
     assert f"perplexity: {math.exp(before):.2f} before, {math.exp(after):.2f} after" in printed
     assert "\nthe [peer]" in printed
 
+    # The pretrained weights are loaded and exported in their own dtype.
+    expected = safetensors.numpy.load_file("model/model.safetensors")["model.norm.weight"]
+    in_file = safetensors.numpy.load_file(exported(run, "model.safetensors"))["frozen.norm.weight"]
+    for found in (load_model(run)["frozen"]["norm"]["weight"], in_file):
+        assert found.dtype == expected.dtype == jax.numpy.bfloat16
+        assert found.tobytes() == expected.tobytes()
 
-@pytest.mark.slow
-def test_resuming_in_the_middle_of_a_period_is_bit_exact(trained, command, monkeypatch):
-    whole, _ = trained("whole", *LORA, "--steps", 6, "--sample-tokens", 0)
     part, _ = trained("part", *LORA, "--steps", 4, "--sample-tokens", 0)
-    monkeypatch.chdir(whole)
+    monkeypatch.chdir(run)
     code, _, error = command("--resume", part, "--steps", 8, "--lora-rank", 4)
     assert code == 2
     assert "--lora-rank is 4, but 2" in error
     code, _, error = command("--resume", part, "--steps", 6)
     assert code == 0, error
     for worker in (0, 1):
-        expected, actual = (load_model(run, worker=worker, frozen=False) for run in (whole, part))
+        expected, actual = (load_model(one, worker=worker, frozen=False) for one in (run, part))
         np.testing.assert_equal(actual, expected)
 
 
@@ -192,16 +197,6 @@ def test_transformers_and_peft_give_the_held_out_loss_of_the_exports(trained, ex
         logits = transformers_oracle.ask(transformers_oracle.logits, folder, tokens[:, :-1])
         chosen = np.take_along_axis(scipy.special.log_softmax(logits, -1), tokens[:, 1:, None], -1)
         assert -chosen.mean() == pytest.approx(scores_of(run)["aggregate_loss"], abs=1e-4)
-
-
-@pytest.mark.slow
-def test_pretrained_weights_are_loaded_and_exported_in_their_own_dtype(trained, exported):
-    run, _ = trained("run", *LORA, "--steps", 2, "--sample-tokens", 0)
-    expected = safetensors.numpy.load_file("model/model.safetensors")["model.norm.weight"]
-    in_file = safetensors.numpy.load_file(exported(run, "model.safetensors"))["frozen.norm.weight"]
-    for found in (load_model(run)["frozen"]["norm"]["weight"], in_file):
-        assert found.dtype == expected.dtype == jax.numpy.bfloat16
-        assert found.tobytes() == expected.tobytes()
 
 
 def test_a_dry_run_shows_what_was_read_and_needs_no_weights(command, tmp_path):
@@ -377,23 +372,25 @@ def test_the_common_context_suits_every_text_unless_a_user_gave_one(reports, exp
 
 
 @pytest.mark.slow
-def test_two_machines_with_different_records_agree_on_the_context_and_the_length(
+def test_two_machines_with_their_own_records_and_remat_agree_on_a_run_and_export_it(
     command, fork, tmp_path
 ):
     chats.write_lines(tmp_path / "long.jsonl", [*chats.questions(30, 100), long_chat(90)])
     flags = [tmp_path / "model", "--chat-template", tmp_path / "template.jinja", "--lora-rank", 2]
     flags += ["--sample-tokens", 0, "--out", tmp_path / "run", "--peer-timeout", 300]
     flags += ["--coordinator", f"localhost:{free_port()}", "--num-processes", 2]
+    flags += ["--export", tmp_path / "adapter"]
     processes = [
         fork(
             finetune.main,
-            [*map(str, flags), f"--text-file={tmp_path / name}", f"--process-id={number}"],
+            [*map(str, flags), f"--text-file={tmp_path / name}", f"--process-id={number}", remat],
         )
-        for number, name in enumerate(["chats.jsonl", "long.jsonl"])
+        for number, name, remat in [(0, "chats.jsonl", "--remat"), (1, "long.jsonl", "--no-remat")]
     ]
     assert [one.wait() for one in processes] == [0, 0], [one.output for one in processes]
     assert "context=128" in resume.stored_config(tmp_path / "run")["task_args"]
     assert "31 used" in processes[1].output
+    assert (tmp_path / "adapter" / "adapter_model.safetensors").exists()
 
 
 @pytest.mark.slow
@@ -427,19 +424,6 @@ def test_poor_settings_are_warned_of_and_good_ones_stored(configured, tmp_path):
     assert "context=64" in config.data.task_args
     dataset = resolve(config).load()
     assert sum(one.segments.max(axis=1).sum() for one in (dataset.validation, dataset.test)) == 99
-
-
-@pytest.mark.slow
-def test_two_processes_train_a_local_model_with_their_own_remat_and_export_it(command, fork, tmp_path):
-    flags = [tmp_path / "model", "--text-file", tmp_path / "text.txt", *LORA, "--steps", 2]
-    flags += ["--sample-tokens", 0, "--out", tmp_path / "run", "--export", tmp_path / "adapter"]
-    flags += ["--coordinator", f"localhost:{free_port()}", "--num-processes", 2, "--peer-timeout", 300]
-    processes = [
-        fork(finetune.main, [*map(str, flags), remat, f"--process-id={number}"])
-        for number, remat in enumerate(["--remat", "--no-remat"])
-    ]
-    assert [one.wait() for one in processes] == [0, 0], [one.output for one in processes]
-    assert (tmp_path / "adapter" / "adapter_model.safetensors").exists()
 
 
 def test_a_pipe_that_was_shown_can_still_be_trained_on(configured):

@@ -184,7 +184,8 @@ def test_a_run_of_version_0_2_0_keeps_the_bytes_of_its_file(tmp_path):
     (tmp_path / "a.txt").write_bytes(content)
     settings = to_stored(resolve(Config(dataset="text", text_file=tmp_path / "a.txt")))
     assert from_stored(settings).load().about["sha256"] == hashlib.sha256(NUMBERED).hexdigest()
-    del settings["text_encoding"], settings["text_field"]
+    for later in ("text_encoding", "text_field", "reader", "shuffle_intervals"):
+        del settings[later]
     assert from_stored(settings).load().about["sha256"] == hashlib.sha256(content).hexdigest()
 
 

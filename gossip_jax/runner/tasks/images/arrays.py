@@ -17,7 +17,6 @@ import numpy as np
 
 from gossip_jax.runner.tasks import data, paths
 from gossip_jax.runner.tasks.data import Examples, Images
-from gossip_jax.runner.tasks.images import layout
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import progress
@@ -28,18 +27,35 @@ MAX_BYTES = 2**35
 
 MAX_CLASSES = 100_000
 
+SPLIT_WORDS = {
+    "train": ("train", "training"),
+    "validation": ("val", "valid", "validation"),
+    "test": ("test", "testing"),
+}
+_SPLIT_NAMES = SPLIT_WORDS | {
+    "validation": (*SPLIT_WORDS["validation"], "dev", "eval", "evaluation"),
+    "test": (*SPLIT_WORDS["test"], "holdout", "heldout"),
+}
+"""The names of each split, with those that are no sign of one within a longer name."""
+
 _TEST_SHARE = 5  # without a test set, one example in five is held out
 _BLOCK = 2**20  # numbers converted at once, which bounds temporary memory
 
 _INPUTS = ("x", "images", "image", "inputs", "features", "data")
 _LABELS = ("y", "labels", "label", "targets", "target")
-_NPZ_SPLITS = layout.SPLIT_NAMES | {"train": ("train", "", "training")}
+_NPZ_SPLITS = _SPLIT_NAMES | {"train": ("train", "", "training")}
 _PARTIAL_SPLITS = {
     "train": ("train", ""),
     "validation": ("val", "valid", "validation"),
     "test": ("test",),
 }
 _BLOCK_BYTES = 2**22
+
+
+def split_named(name: str) -> str | None:
+    """Returns the split of which this is a usual name, such as "validation" for dev."""
+    word = re.sub(r"[^a-z0-9]", "", name.lower())
+    return next((split for split, names in _SPLIT_NAMES.items() if word in names), None)
 
 
 def check_size(num_bytes: int, remedy: str) -> None:

@@ -12,7 +12,7 @@ from PIL import Image
 
 from gossip_jax.runner.tasks import paths, tfds
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import arrays, layout, pixels
+from gossip_jax.runner.tasks.images import arrays, pixels
 from gossip_jax.runner.tasks.images.pixels import Picture, Shades
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.messages import counted, progress
@@ -95,7 +95,7 @@ def _decode(
 
 def _stored_names(names: list[str], is_partial: bool) -> dict[str, str]:
     """The dataset's name of each split, such as dev for validation."""
-    found = {} if is_partial else {layout.split_named(name): name for name in names}
+    found = {} if is_partial else {arrays.split_named(name): name for name in names}
     found |= {split: split for split in _SPLITS if split in names}
     return {split: found[split] for split in _SPLITS if split in found}
 
