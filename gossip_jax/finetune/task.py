@@ -32,6 +32,7 @@ from gossip_jax.finetune.settings import (
     DEFAULT_WARMUP,
     TRAITS,
     FinetuneConfig,
+    from_task_args,
 )
 from gossip_jax.finetune.token_cache import HoldOut
 from gossip_jax.finetune.tokenizer import Tokenizer
@@ -40,7 +41,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.records.reader import Source
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util import memory, numerics
+from gossip_jax.runner.util import keywords, memory, numerics
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
@@ -55,56 +56,20 @@ _PIPED_CONTEXT = 256  # a pipe can be read only once
 _PROMPT_TOKENS = 16  # of the held-out text, if there is no prompt
 
 
-def finetune(
-    model: str,
-    *,
-    revision: str = "",
-    lora_targets: str = FinetuneConfig.lora_targets,
-    eval_file: str = "",
-    prompt: str = "",
-    adapter: str = "",
-    chat_template: str = "",
-    chat_template_text: str = "",
-    chat_date: str = "",
-    split: str = "",
-    worker_texts: str = "",
-    **settings: Any,
-) -> Task:
+def finetune(model: str, **settings: keywords.Verbatim) -> Task:
     """Returns the task of fine-tuning a pretrained model on the run's `text_file`.
-
-    The named settings are those that `--task-args` must pass as text, even if they look like numbers.
 
     Args:
       model: a Hugging Face name or a local folder.
-      revision: see `FinetuneConfig`.
-      lora_targets: see `FinetuneConfig`.
-      eval_file: see `FinetuneConfig`.
-      prompt: see `FinetuneConfig`.
-      adapter: see `FinetuneConfig`.
-      chat_template: see `FinetuneConfig`.
-      chat_template_text: see `FinetuneConfig`.
-      chat_date: see `FinetuneConfig`.
-      split: see `FinetuneConfig`.
-      worker_texts: see `FinetuneConfig`.
-      settings: the other fields of `FinetuneConfig`.
+      settings: fields of `FinetuneConfig`, as `--task-args` spells them.
 
     Raises:
       ValueError: the model is not found or not supported, or a setting is invalid.
     """
-    texts: dict[str, Any] = {
-        "revision": revision,
-        "lora_targets": lora_targets,
-        "eval_file": eval_file,
-        "prompt": prompt,
-        "adapter": adapter,
-        "chat_template": chat_template,
-        "chat_template_text": chat_template_text,
-        "chat_date": chat_date,
-        "split": split,
-        "worker_texts": worker_texts,
-    }
-    config = FinetuneConfig(**texts | settings)
-    return Finetuning(Pretrained(model, revision or None), config).task()
+    if unknown := settings.keys() - vars(FinetuneConfig()).keys():
+        raise ValueError(f"fine-tuning has no setting {min(unknown)}")
+    _, config = from_task_args([f"{name}={value}" for name, value in settings.items()])
+    return Finetuning(Pretrained(model, config.revision or None), config).task()
 
 
 class Finetuning:

@@ -248,15 +248,16 @@ def parse_arguments(
     setting: str, parameters: Mapping[str, inspect.Parameter], arguments: Sequence[str], reference: str
 ) -> dict[str, Any]:
     """Converts NAME=VALUE to the keyword arguments of a user's function, or raises ValueError."""
-    takes_any = any(one.kind is one.VAR_KEYWORD for one in parameters.values())
+    rest = [one.annotation for one in parameters.values() if one.kind is one.VAR_KEYWORD]
     settings: dict[str, Any] = {}
     for argument in arguments:
         name, equals, text = argument.partition("=")
-        if not equals or not (takes_any or name in parameters):
+        if not equals or not (rest or name in parameters):
             names = f"takes {', '.join(parameters)}" if parameters else "takes none"
             raise ValueError(f"{setting} must be NAME=VALUE, and {reference} {names}; got {argument}")
         one = parameters.get(name)
-        if one and (one.annotation in (str, "str") or isinstance(one.default, str)):
+        is_text = one and (one.annotation in (str, "str") or isinstance(one.default, str))
+        if is_text or keywords.Verbatim in rest:
             settings[name] = text
             continue
         settings[name] = keywords.parse_value(text)

@@ -4,7 +4,10 @@ import ast
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any
+from typing import Annotated, Any
+
+Verbatim = Annotated[Any, "verbatim"]
+"""Annotates the `**arguments` of a function that parses their values itself."""
 
 
 def parse_value(text: str) -> Any:
