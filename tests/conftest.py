@@ -109,7 +109,7 @@ _LONGEST = (
     "test_distributed_runs.py",
     "test_site.py",
     "test_types.py",
-    "test_wire_dtype.py",
+    "test_distributions.py",
 )
 
 

@@ -134,9 +134,8 @@ def test_an_epoch_without_inactive_workers_equals_a_plain_epoch():
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-6), found, want)
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.slow
-def test_dropout_conserves_the_sum_over_workers(backend, rng):
+def test_dropout_conserves_the_sum_over_workers(rng):
     """Without local updates, only Elastic Gossip's exchanges between active workers remain."""
 
     def no_loss(params, model_state, batch, key):
@@ -151,7 +150,7 @@ def test_dropout_conserves_the_sum_over_workers(backend, rng):
         toy.init_params(),
     )
     state = training.WorkerState(params, jax.vmap(optimizer.init)(params), {})
-    moved = jax.device_get(epoch(backend, optimizer, rounds, absent, no_loss, state)[0].params)
+    moved = jax.device_get(epoch("pmap", optimizer, rounds, absent, no_loss, state)[0].params)
     for name, before in params.items():
         assert (moved[name] != before).any()
         np.testing.assert_allclose(moved[name].sum(axis=0), before.sum(axis=0), rtol=0, atol=1e-5)

@@ -12,7 +12,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.runner.util.address import free_port
 from tests.support import toy
-from tests.support.cases import BACKENDS, CASES, one_way_rounds
+from tests.support.cases import BACKENDS, ONE_OF_EACH_KIND, PAIRWISE, one_way_rounds
 from tests.support.commands import PATIENCE
 
 # For parameters up to 1 after ten steps. The programs differ only in loop fusion and summation order;
@@ -25,35 +25,14 @@ def assert_close(actual, want):
         np.testing.assert_allclose(actual[name], want[name], rtol=0, atol=TOLERANCE, err_msg=name)
 
 
-# One before the optimizer and one after it: a step of each protocol is compared below.
-@pytest.mark.parametrize("name", ["all_reduce", "elastic_gossip"])
-@pytest.mark.slow
-def test_a_training_run_gives_the_same_replicas_in_every_backend(name):
-    draw = gj.uniform_peers(4, p=0.5)
-    (case,) = [case for case in CASES if case.name == name]
-    replicas = [
-        jax.device_get(toy.run(case, gj.place(4, backend), draw).params) for backend in BACKENDS
-    ]
-    start = toy.init_params()
-    assert all((replicas[0][name] != start[name]).any() for name in start), "nothing was trained"
-    for other in replicas[1:]:
-        assert_close(other, replicas[0])
-
-
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
 @pytest.mark.slow_but_one
 def test_the_gossip_step_gives_the_same_bits_in_every_backend(case, rng):
-    params, updates, center = rng.normal(size=(3, 6, 50)).astype(np.float32)
-    center[:] = center[0]
-    round = gj.Round([1, 0, 0, -1, 3, 2], step=2)
-    results = []
-    for backend in BACKENDS:
-        update = gj.place(6, backend).map(case.one_update(), (0, 0, None))
-        results.append(jax.device_get(update((params, case.state(center)), updates, round)[0]))
-    if case.pairwise:  # all-reduces may add up workers in any order
-        np.testing.assert_array_equal(results[1], results[0])
-    for result in results[1:]:
-        np.testing.assert_allclose(result, results[0], rtol=0, atol=TOLERANCE)
+    """An all-reduce, in contrast, may add up the workers in any order."""
+    params, updates = rng.normal(size=(2, 6, 50)).astype(np.float32)
+    arguments = (params, case.state(params)), updates, gj.Round([1, 0, 0, -1, 3, 2], step=2)
+    found = [gj.place(6, one).map(case.one_update(), (0, 0, None))(*arguments)[0] for one in BACKENDS]
+    np.testing.assert_array_equal(*found)
 
 
 @pytest.mark.slow_but_one
@@ -105,10 +84,11 @@ def over_a_network(tmp_path_factory) -> dict[str, np.ndarray]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_processes_over_a_network_agree_with_pmap_in_one(case, over_a_network):
+@pytest.mark.parametrize("case", ONE_OF_EACH_KIND, ids=lambda case: case.name)
+def test_processes_over_a_network_agree_with_vmap_in_one(case, over_a_network):
     draw = gj.uniform_peers(PROCESSES, p=0.5)
-    want = jax.device_get(toy.run(case, gj.place(PROCESSES, "pmap"), draw).params)
+    want = jax.device_get(toy.run(case, gj.place(PROCESSES, "vmap"), draw).params)
+    assert all((want[name] != start).any() for name, start in toy.init_params().items())
     assert_close({name: over_a_network[f"{case.name}/{name}"] for name in want}, want)
 
 

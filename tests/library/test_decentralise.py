@@ -214,13 +214,8 @@ def test_it_draws_its_rounds_under_a_bare_shard_map(check_vma, params, grads):
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize(
-    "further",
-    [pytest.param({}, marks=pytest.mark.slow), {"model": 2}],
-    ids=["workers", "workers and model"],
-)
 @pytest.mark.parametrize("case", TRAJECTORIES, ids=lambda case: case.name)
-def test_every_protocol_runs_under_a_bare_shard_map(case, further):
+def test_every_protocol_runs_under_a_bare_shard_map(case):
     """shard_map requires both branches of a conditional to vary over the same axes.
 
     This must hold for parameters that are sharded over another axis, and for those that are not.
@@ -234,12 +229,10 @@ def test_every_protocol_runs_under_a_bare_shard_map(case, further):
         return jax.tree.map(lambda x: x[None], optimizer.update(own[0], own[1], own[0], round=round))
 
     def spec(leaf):
-        return jax.P("workers", *further) if leaf.shape[1:] == (6,) else jax.P("workers")
+        return jax.P("workers", "model") if leaf.shape[1:] == (6,) else jax.P("workers")
 
     specs = jax.tree.map(spec, (params, state))
-    sizes = {"workers": W} | further
-    kinds = (jax.sharding.AxisType.Auto,) * len(sizes)
-    mesh = jax.make_mesh(tuple(sizes.values()), tuple(sizes), axis_types=kinds)
+    mesh = jax.make_mesh((W, 2), ("workers", "model"), axis_types=(jax.sharding.AxisType.Auto,) * 2)
     step = jax.shard_map(one, mesh=mesh, in_specs=specs, out_specs=specs)
     assert jax.eval_shape(step, params, state)
 

@@ -56,9 +56,9 @@ def assert_close(found, expected):
 
 @pytest.mark.slow_but_one
 @pytest.mark.parametrize("name", SPECS)
-@pytest.mark.parametrize("num_workers", [2, pytest.param(4, marks=pytest.mark.slow)])
-def test_every_protocol_traces_on_explicit_axes_and_keeps_the_shardings(name, num_workers):
-    mesh = mesh_2x2()
+def test_every_protocol_traces_on_explicit_axes_and_keeps_the_shardings(name):
+    """With two workers on each row of the mesh. The next test has one."""
+    mesh, num_workers = mesh_2x2(), 4
     with jax.set_mesh(mesh):
         optimizer = gj.stacked(optimizer_of(name, num_workers))
         params = sharded(stacked_values(num_workers, 0), mesh)
@@ -75,7 +75,9 @@ def test_place_and_stacked_give_the_updates_of_vmap(name):
         optimizer, workers = optimizer_of(name, 2), gj.place(mesh=mesh)
         params, grads = (sharded(stacked_values(2, seed), mesh) for seed in (0, 1))
         state = gj.stacked(optimizer).init(params)
-        for update in (workers.map(optimizer.update), gj.stacked(optimizer).update):
+        # `map` would fall back on Auto axes, so `stacked` asks more of a protocol.
+        mapped = [workers.map(optimizer.update)] * (name in ("elastic_gossip", "diloco", "choco"))
+        for update in (gj.stacked(optimizer).update, *mapped):
             updates, _ = update(grads, state, params)
             assert_close(updates, expected)
             assert updates["w"].sharding.is_equivalent_to(params["w"].sharding, 3)
@@ -159,8 +161,8 @@ def test_protocol_options_and_schedules_lower_on_explicit_axes(variant, shape):
         )
         one = jax.device_put(np.ones((6, 8), "f"), P(None, *mesh.axis_names[1:]))
         params, state = workers.replicate((one, optimizer.init(one)))
-        for update in (workers.map(optimizer.update), jax.jit(gj.stacked(optimizer).update)):
-            assert update.lower(params, state, params).out_info[0].shape == (4, 6, 8)
+        update = jax.jit(gj.stacked(optimizer).update) if shape[1:] else workers.map(optimizer.update)
+        assert update.lower(params, state, params).out_info[0].shape == (4, 6, 8)
 
 
 @pytest.mark.parametrize("shape", [(2,), (2, 2)])

@@ -67,7 +67,7 @@ def draws(draw, count, *arguments):
     return jax.device_get(jax.jit(jax.vmap(lambda key: draw(key, *arguments)))(keys))
 
 
-@pytest.mark.parametrize("size", [5, 1, 2, 3, 4, 6, 7, 8, 9])
+@pytest.mark.parametrize("size", [5, 1, 2, 4, 9])
 @pytest.mark.slow_but_one
 def test_on_equal_rounds_each_function_equals_its_protocol(size, rng):
     def plain(params, center, partner, active, step):

@@ -15,7 +15,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.cluster import transport
 from gossip_jax.exchange import _transport
-from tests.support.cases import AXES, PAIRWISE, possible_exchanges, telling_peers
+from tests.support.cases import AXES, PAIRWISE, in_turn, name_of, possible_exchanges, telling_peers
 from tests.support.hlo import collectives, computations
 
 
@@ -30,12 +30,7 @@ def moved(case, num_workers, params, updates, peers):
     return [jax.device_get(update((params, state), updates, gj.Round(peer))[0]) for peer in peers]
 
 
-# Every protocol, and every kind of W: two, even and odd.
-@pytest.mark.parametrize(
-    ("case", "num_workers"),
-    [*((case, 5) for case in PAIRWISE), (PAIRWISE[0], 2), (PAIRWISE[0], 4)],
-    ids=lambda value: getattr(value, "name", value),
-)
+@pytest.mark.parametrize(("case", "num_workers"), in_turn(PAIRWISE[:3], [5, 2, 4]), ids=name_of)
 @pytest.mark.slow
 def test_a_pairwise_sum_swaps_replicas_bit_exactly(case, num_workers, rng, request):
     """Including values that a floating-point sum would change: inf, NaN, very different magnitudes."""

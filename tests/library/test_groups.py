@@ -44,8 +44,11 @@ def leaves_of(rng, shapes):
     return [rng.standard_normal((W, *shape), np.float32) / 4**i for i, shape in enumerate(shapes)]
 
 
-@pytest.mark.parametrize("platform", ["cpu", "gpu"])
-@pytest.mark.parametrize("name", PROTOCOLS)
+# A mean is traced alike for both platforms.
+ON_PLATFORMS = [(name, one) for name in PROTOCOLS for one in ("cpu", "gpu")[name == "16-bit mean" :]]
+
+
+@pytest.mark.parametrize(("name", "platform"), ON_PLATFORMS)
 @pytest.mark.slow
 def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkeypatch):
     monkeypatch.setattr(axis, "_platform", lambda: platform)
@@ -56,26 +59,26 @@ def test_a_deeper_model_adds_no_collectives_and_no_coders(name, platform, monkey
         lowered = gj.place(W, "pmap").map(first_step(PROTOCOLS[name])).lower(params, params)
         return re.findall(r"stablehlo\.(\w+)", lowered.as_text())
 
-    shallow, deep = operations(2), operations(12)
+    shallow, deep = operations(2), operations(6)
     for costly in ("collective_permute", "all_gather", "dot_general", "reduce", "scatter", "while"):
         assert deep.count(costly) == shallow.count(costly), costly
-    assert len(deep) - len(shallow) < 20 * 100  # elementwise work and slices, for 20 more arrays
+    assert len(deep) - len(shallow) < 8 * 100  # elementwise work and slices, for 8 more arrays
 
 
-@pytest.mark.parametrize("platform", ["cpu", "gpu"])
 @pytest.mark.parametrize("name", PROTOCOLS)
 @pytest.mark.slow
-def test_grouped_arrays_give_the_results_of_separate_ones(name, platform, monkeypatch, rng):
+def test_grouped_arrays_give_the_results_of_separate_ones(name, monkeypatch, rng):
     updates, params = (leaves_of(rng, [(65, 70), (5,), (0,), ()] * 2) for _ in range(2))
     with monkeypatch.context() as patch:
         for module in (_groups, _grouped):
             patch.setattr(module, "kind_of", lambda *_: None)
         expected = gj.place(W, "pmap").map(first_step(PROTOCOLS[name]))(updates, params)
-    monkeypatch.setattr(axis, "_platform", lambda: platform)
     specs = {"in_specs": jax.P("workers"), "out_specs": jax.P("workers")}  # with check_vma
-    step = jax.shard_map(first_step(PROTOCOLS[name]), mesh=gj.place(W, "pmap").mesh, **specs)
-    found = jax.jit(step)(updates, params)
-    jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), found, expected)
+    for platform in [platform for one, platform in ON_PLATFORMS if one == name]:
+        monkeypatch.setattr(axis, "_platform", lambda platform=platform: platform)
+        step = jax.shard_map(first_step(PROTOCOLS[name]), mesh=gj.place(W, "pmap").mesh, **specs)
+        found = jax.jit(step)(updates, params)
+        jax.tree.map(functools.partial(np.testing.assert_allclose, atol=1e-5), found, expected)
 
 
 @pytest.mark.slow

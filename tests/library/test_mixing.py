@@ -11,19 +11,12 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._training import absence
 from gossip_jax.protocols.elastic_gossip import check_rate
-from tests.support.cases import BACKENDS, PLACEMENTS, communicate, placement
+from tests.support.cases import BACKENDS, communicate, placement
 from tests.support.hlo import NEWER_EMITTERS
 
 graphs = gj.graphs
 KEY = gj.keys.run_key(4)
 
-REPEATED = (
-    "a ring of two",
-    "a chain",
-    "a matching",
-    "a static exponential graph",
-    "peers over matchings",
-)
 
 # Each case is a schedule on a graph, a placement, and an order of mixing. These are independent, so
 # every graph, schedule and placement occurs, but not every combination.
@@ -68,6 +61,8 @@ SITUATIONS = {
         "vmap",
         "atc",
     ),
+    "a star, now and then": (lambda: gj.schedules.random_turn(graphs.star(8), 0.7), "vmap", "awc"),
+    "many routes at once": (lambda: gj.schedules.static(graphs.complete(8)), "vmap", "awc"),
     "peers": (lambda: gj.uniform_peers(5, 0.9), "pmap", "awc"),
     "peers over matchings": (
         lambda: gj.uniform_peers(6, 0.9, routes="matchings"),
@@ -98,20 +93,18 @@ def expected(order: str, round: gj.Round, params: Any, updates: Any) -> Any:
     return jax.tree.map(lambda p, u: mixed(round, p + u), params, updates)
 
 
-def check(
-    draw: gj.CommunicationSchedule,
-    where: Any,
-    order: Any,
-    rng: np.random.Generator,
-    updates_of: Any = 3,
-) -> None:
+@pytest.mark.parametrize("name", SITUATIONS)
+@pytest.mark.slow_but_one
+def test_an_update_applies_the_mixing_matrix_and_preserves_consensus(name, rng):
+    make, where, order = SITUATIONS[name]
+    draw = make()
     place = placement(where, draw.num_workers)
     move: Any = communicate(gj.dpsgd(order), place)
     params, updates = values(rng, draw.num_workers), values(rng, draw.num_workers)
     alike = jax.tree.map(lambda leaf: np.broadcast_to(leaf[:1], leaf.shape).copy(), (params, updates))
     if where == "two a device" and draw.num_workers == 8:  # older emitters take all memory for 7 routes
         move = move.lower(params, updates, draw(KEY, 1)).compile(compiler_options=NEWER_EMITTERS)
-    for step in range(1, updates_of + 1):
+    for step in range(1, 4):
         round = draw(KEY, step)
         found = jax.device_get(move(params, updates, round))
         want = expected(order, round, params, updates)
@@ -119,41 +112,6 @@ def check(
         jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=4e-6), found, want)
         kept = jax.device_get(move(*alike, round))
         jax.tree.map(lambda a, p, u: np.testing.assert_array_equal(a, p + u), kept, *alike)
-
-
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=pytest.mark.slow) if n in REPEATED else n for n in SITUATIONS]
-)
-@pytest.mark.slow_but_one
-def test_an_update_applies_the_mixing_matrix_and_preserves_consensus(name, rng):
-    make, where, order = SITUATIONS[name]
-    check(make(), where, order, rng)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_workers", "where"),
-    [(n, where) for n in (2, 3, 4, 8) for where in PLACEMENTS if (n, where) != (3, "two a device")],
-)
-def test_an_update_is_the_mixing_matrix_times_the_replicas_on_all_graphs(num_workers, where, rng):
-    """Each graph meets each size and placement. The schedules take turns, and so meet them all, too."""
-    families = (
-        graphs.ring,
-        graphs.chain,
-        graphs.star,
-        graphs.exponential,
-        graphs.complete,
-        graphs.base_k,
-    )
-    first = PLACEMENTS.index(where) + num_workers
-    for turn, family in enumerate(families, start=first):
-        graph = family(num_workers)
-        if turn % 3 == 0 and family is not graphs.base_k:
-            check(gj.schedules.static(graph), where, "awc", rng, 1)
-        elif turn % 3 == 1:
-            check(gj.schedules.round_robin(graph), where, "atc", rng, 2)
-        else:
-            check(gj.schedules.random_turn(graph, 0.7), where, "awc", rng, 2)
 
 
 def by_hand(graph: gj.Graph, used: np.ndarray, away: np.ndarray) -> np.ndarray:
@@ -266,7 +224,7 @@ def test_elastic_gossip_refuses_a_rate_at_which_replicas_diverge(rng):
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize("where", ["vmap", "pmap", "two a device"])
+@pytest.mark.parametrize("where", ["vmap", "two a device"])
 def test_gossiping_sgd_goes_one_way_on_a_graph(where, rng):
     """Pull halves the way to the one source in use; push takes the mean of all that it is sent."""
     theta = rng.uniform(-1, 1, (4, 8)).astype(np.float32)

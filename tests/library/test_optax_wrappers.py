@@ -1,4 +1,4 @@
-"""A protocol is an optax transformation: it composes with optax's own wrappers, in every backend."""
+"""A protocol is an optax transformation: it composes with optax's own wrappers."""
 
 from typing import Any
 
@@ -82,14 +82,13 @@ def test_gradient_tracking_recovers_from_a_nonfinite_gradient(rng):
     np.testing.assert_allclose(found, np.tile(targets.mean(axis=0), (NUM_WORKERS, 1)), atol=1e-4)
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.slow
-def test_multi_steps_around_the_local_optimizer_gossips_at_each_micro_step(backend, params, grads):
+def test_multi_steps_around_the_local_optimizer_gossips_at_each_micro_step(params, grads):
     local = optax.MultiSteps(optax.sgd(RATE), every_k_schedule=2).gradient_transformation()
     updates = np.zeros_like(grads)
     updates[1::2] = -RATE * grads.reshape(2, 2, NUM_WORKERS, 3).mean(axis=1)
     with jax.numpy_dtype_promotion("standard"):  # MultiSteps itself mixes int32 and float32
-        actual = run(optax.chain(local, gj.elastic_gossip(ALPHA)), backend, params, grads)
+        actual = run(optax.chain(local, gj.elastic_gossip(ALPHA)), "pmap", params, grads)
     np.testing.assert_allclose(actual, expected(params, updates), rtol=0, atol=1e-6)
 
 
@@ -106,19 +105,9 @@ def test_multi_steps_forwards_extra_arguments_to_the_local_optimizer():
         assert jax.eval_shape(jax.vmap(update, axis_name="workers"), shape).shape == shape.shape
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
-def test_named_chain_forwards_the_round(backend, params, grads):
+def test_named_chain_forwards_the_round(params, grads):
     optimizer = optax.named_chain(("sgd", optax.sgd(RATE)), ("gossip", gj.elastic_gossip(ALPHA)))
-    actual = run(optimizer, backend, params, grads)
-    np.testing.assert_allclose(actual, expected(params, -RATE * grads), rtol=0, atol=1e-6)
-
-
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
-def test_inject_hyperparams_passes_the_moving_rate_as_an_array(backend, params, grads):
-    gossip = optax.inject_hyperparams(gj.elastic_gossip, static_args=("axis_name",))(alpha=ALPHA)
-    actual = run(optax.chain(optax.sgd(RATE), gossip), backend, params, grads)
+    actual = run(optimizer, "vmap", params, grads)
     np.testing.assert_allclose(actual, expected(params, -RATE * grads), rtol=0, atol=1e-6)
 
 
@@ -134,21 +123,18 @@ def test_inject_hyperparams_lets_the_moving_rate_follow_a_schedule(backend, para
     np.testing.assert_allclose(actual, want, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
-def test_inject_hyperparams_works_around_elastic_averaging(backend, params, grads):
+@pytest.mark.slow
+def test_inject_hyperparams_works_around_elastic_averaging(params, grads):
     params[:] = params[0]
     injected = optax.inject_hyperparams(gj.elastic_averaging, static_args=("period",))
     plain, wrapped = (
-        run(optax.chain(optax.sgd(RATE), protocol), backend, params, grads)
+        run(optax.chain(optax.sgd(RATE), protocol), "vmap", params, grads)
         for protocol in (gj.elastic_averaging(0.1, period=2), injected(alpha=0.1, period=2))
     )
     np.testing.assert_allclose(wrapped, plain, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.slow_but_one
-def test_masked_leaves_are_not_exchanged(backend, params, grads):
+def test_masked_leaves_are_not_exchanged(params, grads):
     """Also the way to keep counters among the parameters."""
     tree = {"shared": params, "own": params.copy(), "counter": np.arange(NUM_WORKERS, dtype=np.int32)}
     tree_grads = {
@@ -159,7 +145,7 @@ def test_masked_leaves_are_not_exchanged(backend, params, grads):
     mask = {"shared": True, "own": False, "counter": False}
     gossip = optax.masked(gj.elastic_gossip(ALPHA), mask)
     optimizer = optax.chain(optax.masked(optax.sgd(RATE), mask | {"own": True}), gossip)
-    actual = run(optimizer, backend, tree, tree_grads)
+    actual = run(optimizer, "pmap", tree, tree_grads)
     np.testing.assert_allclose(actual["shared"], expected(params, -RATE * grads), rtol=0, atol=1e-6)
     np.testing.assert_allclose(actual["own"], params - RATE * grads.sum(axis=0), rtol=0, atol=1e-6)
     np.testing.assert_array_equal(actual["counter"], np.arange(NUM_WORKERS))

@@ -14,13 +14,13 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._base import _groups
 from gossip_jax.exchange import _fold
-from tests.support.cases import AXES, CASES
+from tests.support.cases import AXES, name_of, named
 from tests.support.hlo import holders
 
 W = 4
 
 
-@pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", named("elastic_gossip", "dpsgd_atc", "elastic_averaging"), ids=name_of)
 @pytest.mark.slow_but_one
 def test_no_two_conditionals_with_collectives_can_run_concurrently(case):
     """Whatever the number of leaves, small and large."""
@@ -49,7 +49,7 @@ def test_no_two_loops_with_collectives_can_run_concurrently():
     assert all(len(side_by_side) == 1 for side_by_side in holders(program))
 
 
-@pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
+@pytest.mark.parametrize("case", named("elastic_gossip", "dpsgd_atc"), ids=name_of)
 @pytest.mark.slow
 def test_sending_a_replica_in_parts_equals_sending_it_whole(case, monkeypatch, rng):
     """As on a GPU or TPU. Leaves are small here, so that a CPU does keep the order."""

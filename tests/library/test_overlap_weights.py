@@ -22,17 +22,18 @@ def exchanged(protocol, replicas, weights, devices=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("dtype", "precision"), [("bfloat16", 2**-8), ("float16", 2**-11)])
-@pytest.mark.parametrize(("weights", "devices"), [((4, 1), 1), ((7, 3, 1), 3), ((9, 5, 4, 3, 2, 1), 2)])
-def test_narrow_local_sgd_takes_the_weighted_mean_and_keeps_equal_entries(
-    dtype, precision, weights, devices, rng
-):
+@pytest.mark.parametrize(
+    ("dtype", "weights", "devices"),
+    [("bfloat16", (4, 1), 1), ("float16", (7, 3, 1), 3), ("bfloat16", (9, 5, 4, 3, 2, 1), 2)],
+)
+def test_narrow_local_sgd_takes_the_weighted_mean_and_keeps_equal_entries(dtype, weights, devices, rng):
     equal = np.tile(np.float32([*rng.normal(size=5000), *MASKS]), (len(weights), 1))
     different = rng.uniform(-1, 1, (len(weights), 100))
     found = exchanged(
         gj.local_sgd(1, wire_dtype=dtype), np.hstack([different, equal]), weights, devices
     )
     np.testing.assert_array_equal(found[:, 100:], equal)
+    precision = 2**-8 if dtype == "bfloat16" else 2**-11
     for replica in found[:, :100]:
         np.testing.assert_allclose(replica, np.average(different, 0, weights), atol=3 * precision)
 

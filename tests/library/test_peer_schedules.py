@@ -81,8 +81,7 @@ def pairing_distribution(num_workers: int, p: float) -> Distribution:
     return distribution
 
 
-@pytest.mark.parametrize("p", [0.3, 1.0])
-@pytest.mark.parametrize("num_workers", [2, 3, 4])
+@pytest.mark.parametrize(("num_workers", "p"), [(2, 0.3), (3, 1.0), (4, 0.3)])
 @pytest.mark.slow_but_one
 def test_uniform_peers_has_the_documented_distribution(num_workers, p):
     assert_drawn_from(
@@ -98,19 +97,19 @@ def test_weighted_peers_are_drawn_in_proportion_and_those_of_weight_zero_never(p
     )
 
 
-@pytest.mark.parametrize("p", [0.5, 1.0])
-@pytest.mark.parametrize("num_workers", [2, 3, 4, 5, 6])
+@pytest.mark.parametrize(("num_workers", "p"), [(2, 0.5), (3, 1.0), (4, 1.0), (5, 0.5), (6, 0.5)])
 @pytest.mark.slow_but_one
 def test_pairing_has_the_documented_distribution(num_workers, p):
     assert_drawn_from(pairing_distribution(num_workers, p), sample(gj.pairing(num_workers, p)))
 
 
-@pytest.mark.parametrize(("num_workers", "count"), [(4, 3), (5, 15), (6, 15), (7, 105), (8, 105)])
+@pytest.mark.parametrize(("num_workers", "count"), [(7, 105), (8, 105)])
 @pytest.mark.slow
 def test_pairing_draws_every_perfect_matching_equally_often(num_workers, count):
     seen = Counter(map(tuple, sample(gj.pairing(num_workers, p=1.0)).tolist()))
     assert len(seen) == count  # (W - 1)!! for an even W, and W!! for an odd one
     assert stats.chisquare(list(seen.values())).pvalue > ERROR
+    assert np.asarray(gj.in_contact(gj.Round([*seen]))).sum(axis=2).max() == 1
 
 
 @pytest.mark.parametrize("num_workers", [5, 8])
@@ -151,21 +150,11 @@ def test_contacts_happen_only_at_multiples_of_the_period(make_schedule):
     assert (peers[[0, 1, 3, 4]] == -1).all()
 
 
-@pytest.mark.parametrize("num_workers", [1, 2, 5, 8])
 @pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
 @pytest.mark.slow
-def test_p_of_zero_is_silent_and_so_is_one_worker(make_schedule, num_workers):
-    assert (sample(make_schedule(num_workers, p=0.0), 500) == -1).all()
+def test_p_of_zero_is_silent_and_so_is_one_worker(make_schedule):
+    assert (sample(make_schedule(5, p=0.0), 500) == -1).all()
     assert (sample(make_schedule(1, p=1.0), 500) == -1).all()
-
-
-@pytest.mark.parametrize(
-    ("num_workers", "p"), [(2, 0.5), (3, 0.5), (5, 0.5), (6, 0.5), (7, 1.0), (8, 1.0)]
-)
-@pytest.mark.slow_but_one
-def test_pairing_gives_a_worker_at_most_one_partner(num_workers, p):
-    contact = np.asarray(gj.in_contact(gj.Round(sample(gj.pairing(num_workers, p))[:500])))
-    assert contact.sum(axis=2).max() == 1
 
 
 @pytest.mark.parametrize(

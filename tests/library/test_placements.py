@@ -16,7 +16,7 @@ import gossip_jax as gj
 from gossip_jax import exchange
 from gossip_jax._training import workers
 from gossip_jax.schedules import rounds, traffic
-from tests.support.cases import AXES, CASES, communicate
+from tests.support.cases import AXES, CASES, ONE_OF_EACH_KIND, communicate, name_of
 from tests.support.hlo import collectives, computations
 
 
@@ -34,11 +34,7 @@ def sent(program: str) -> list[Any]:
     return [i for i in everything if not i.opcode.endswith("-done")]
 
 
-@pytest.mark.parametrize(
-    "case",
-    CASES,
-    ids=lambda case: case.name,
-)
+@pytest.mark.parametrize("case", ONE_OF_EACH_KIND, ids=name_of)
 @pytest.mark.slow
 def test_eight_workers_on_four_devices_match_one_device(case, rng):
     params, updates, center = (values(rng, 8) for _ in range(3))
@@ -54,11 +50,10 @@ def test_eight_workers_on_four_devices_match_one_device(case, rng):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=0, atol=1e-6), *results)
 
 
-@pytest.mark.parametrize("case", [c for c in CASES if c.pairwise], ids=lambda case: case.name)
 @pytest.mark.slow
-def test_only_workers_on_different_devices_send_replicas(case):
+def test_only_workers_on_different_devices_send_replicas():
     """Checked in the compiled program, so that the counted bytes are right."""
-    place = gj.place(8, devices=jax.devices()[:4])
+    case, place = CASES[0], gj.place(8, devices=jax.devices()[:4])
     replicas = jnp.zeros((8, 200, 201))
     for pair, num_bytes in (((0, 1), 0), ((6, 7), 0), ((1, 2), 200 * 201 * 4), ((0, 7), 200 * 201 * 4)):
         edge = gj.graphs.from_edges(8, [pair])

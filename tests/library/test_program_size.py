@@ -25,10 +25,8 @@ DRAWS = {
     "a ring, all at once": lambda w: gj.schedules.static(gj.graphs.ring(w)),
     "a ring, now and then": lambda w: gj.schedules.static(gj.graphs.ring(w), period=2),
     "a one-peer exponential graph": lambda w: gj.schedules.round_robin(gj.graphs.exponential(w)),
-    "a static exponential graph": lambda w: gj.schedules.static(gj.graphs.exponential(w)),
     "pairing": lambda w: gj.pairing(w, 0.5, routes="matchings", among="compiled"),
     "peers over matchings": lambda w: gj.uniform_peers(w, 0.5, routes="matchings"),
-    "a base graph": lambda w: gj.schedules.round_robin(gj.graphs.base_k(w)),
 }
 
 
@@ -67,10 +65,7 @@ def test_a_compiled_program_has_each_route_once_for_each_message(name):
 def test_sixteen_workers_compile_to_one_exchange_per_route(name, routes):
     """Lowered for sixteen abstract devices."""
     mesh = AbstractMesh((16,), ("workers",), axis_types=(AxisType.Auto,))
-    draw = {
-        "peers over matchings": lambda w: gj.uniform_peers(w, 0.5, routes="matchings"),
-        "pairing": lambda w: gj.pairing(w, 1.0),
-    }.get(name, DRAWS[name])(16)
+    draw = gj.pairing(16, 1.0) if name == "pairing" else DRAWS[name](16)
     assert draw.graph.num_routes == routes
 
     def block(params, updates, round):

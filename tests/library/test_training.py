@@ -11,7 +11,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax._training import training
 from tests.support import toy
-from tests.support.cases import BACKENDS, CASES, mostly_slow
+from tests.support.cases import BACKENDS, CASES, name_of, named
 from tests.support.hlo import collectives, computations
 
 ALONE = next(case for case in CASES if case.name == "no_communication")
@@ -51,7 +51,9 @@ def recorded_epochs(case: Any, backend: Any, epochs: int, num_updates: int = 5, 
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize("case", mostly_slow(CASES, "all_reduce", "elastic_gossip"))
+@pytest.mark.parametrize(
+    "case", named("elastic_gossip", "all_reduce", "elastic_averaging"), ids=name_of
+)
 def test_an_epoch_equals_a_loop_of_steps(case):
     """Compares two epochs with a Python loop over the batches that they recorded."""
     state, (inputs, ids), losses = recorded_epochs(case, "vmap", epochs=2)

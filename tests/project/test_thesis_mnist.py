@@ -1,10 +1,8 @@
 """The plain MNIST script learns through gossip, from either source of data, and refuses wrong data."""
 
 import gzip
-import os
 import re
 import struct
-import subprocess
 import sys
 from pathlib import Path
 
@@ -14,6 +12,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 SCRIPT = (ROOT / "examples" / "thesis_mnist.py").read_text(encoding="utf-8")
 TUTORIAL = (ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8")
+FLAGS = "--epochs", "2", "--workers", "2", "--p", "0.5"
 PLAIN, OPTAX, *_ = re.findall(r"```python\n(.*?)```", TUTORIAL, re.DOTALL)
 
 
@@ -41,17 +40,25 @@ def write_idx(folder, splits=SPLITS):
             (folder / f"{prefix}-{kind}-idx{array.ndim}-ubyte{ending}").write_bytes(data)
 
 
-def run(script, data_dir):
-    flags = "--data-dir", str(data_dir), "--epochs", "2", "--workers", "2", "--p", "0.5"
-    command = [sys.executable, "-c", script, *flags]
-    environment = os.environ | {"PYTHONPATH": str(ROOT)}
-    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600)
+def as_main(script, *flags):
+    sys.argv = ["thesis_mnist.py", *flags]
+    exec(script, {"__name__": "__main__"})
+
+
+@pytest.fixture
+def run(fork):
+    """Runs a script in a process that has imported JAX already. Returns its exit code and output."""
+
+    def run(script, data_dir):
+        process = fork(as_main, script, "--data-dir", str(data_dir), *FLAGS)
+        return process.wait(), process.output
+
+    return run
 
 
 def accuracies(done):
-    assert done.returncode == 0, done.stderr
-    found = re.findall(r"worker 0 (\d\.\d{4}), mean replica (\d\.\d{4})\n", done.stdout)
-    return np.array(found, float)
+    assert done[0] == 0, done[1]
+    return np.array(re.findall(r"worker 0 (\d\.\d{4}), mean replica (\d\.\d{4})\n", done[1]), float)
 
 
 def test_the_tutorial_quotes_the_step_of_the_script():
@@ -61,7 +68,7 @@ def test_the_tutorial_quotes_the_step_of_the_script():
 
 
 @pytest.mark.slow
-def test_the_script_learns_the_same_from_idx_files_and_from_a_prepared_folder(tmp_path):
+def test_the_script_reads_the_same_from_idx_files_and_from_a_prepared_folder(run, tmp_path):
     import tensorflow_datasets as tfds
 
     from tests.support.prepared import write_tfds
@@ -75,22 +82,28 @@ def test_the_script_learns_the_same_from_idx_files_and_from_a_prepared_folder(tm
         for split, arrays in SPLITS.items()
     }
     write_tfds(tmp_path / "tfds", "mnist", features, splits)
-    from_idx, prepared = (accuracies(run(SCRIPT, tmp_path / name)) for name in ("idx", "tfds"))
-    assert from_idx.shape == (2, 2)
-    assert from_idx[-1].min() > 0.9
-    np.testing.assert_array_equal(from_idx, prepared)
+    saving = "np.savez(args.data_dir / 'read.npz', images, labels, *test)"
+    for name in ("idx", "tfds"):
+        code, output = run(SCRIPT.partition("all_workers = ")[0] + saving, tmp_path / name)
+        assert code == 0, output
+        with np.load(tmp_path / name / "read.npz") as read:
+            for found, right in zip(read.values(), (*SPLITS["train"], *SPLITS["test"]), strict=True):
+                np.testing.assert_array_equal(found.reshape(right.shape), right)
 
 
 @pytest.mark.slow
-def test_the_script_learns_with_the_optax_form_of_the_tutorial(tmp_path):
+def test_the_script_learns_also_with_the_optax_form_of_the_tutorial(run, tmp_path):
     write_idx(tmp_path)
     changed = SCRIPT.replace("def accuracy(", f"{OPTAX}\ndef accuracy(")
     assert changed != SCRIPT
-    assert accuracies(run(changed, tmp_path))[-1].min() > 0.9
+    for script in (SCRIPT, changed):
+        found = accuracies(run(script, tmp_path))
+        assert found.shape == (2, 2)
+        assert found[-1].min() > 0.9
 
 
 @pytest.mark.slow
-def test_without_the_exchange_a_worker_learns_only_its_own_classes(tmp_path):
+def test_without_the_exchange_a_worker_learns_only_its_own_classes(run, tmp_path):
     write_idx(tmp_path)
     changed, count = re.subn(r"    params = elastic_exchange\(.*\n", "", SCRIPT)
     assert count == 1
@@ -107,16 +120,15 @@ def test_without_the_exchange_a_worker_learns_only_its_own_classes(tmp_path):
         ("test", np.zeros(0), "the test set has 0 images, and needs at least 1"),
     ],
 )
-def test_wrong_labels_and_too_few_images_are_refused_in_one_line(split, labels, message, tmp_path):
+def test_wrong_labels_and_too_few_images_are_refused_in_one_line(split, labels, message, run, tmp_path):
     write_idx(tmp_path, SPLITS | {split: digits(labels)})
-    done = run(SCRIPT, tmp_path)
-    assert (done.returncode, done.stderr) == (1, f"cannot read MNIST from {tmp_path}: {message}\n")
+    assert run(SCRIPT, tmp_path) == (1, f"cannot read MNIST from {tmp_path}: {message}\n")
 
 
 @pytest.mark.slow
-def test_a_missing_file_is_named_in_one_line(tmp_path):
+def test_a_missing_file_is_named_in_one_line(run, tmp_path):
     write_idx(tmp_path)
     (tmp_path / "t10k-labels-idx1-ubyte").unlink()
-    done = run(SCRIPT, tmp_path)
-    assert done.returncode == 1
-    assert re.fullmatch(r"cannot read MNIST from .* t10k-labels\n", done.stderr)
+    code, output = run(SCRIPT, tmp_path)
+    assert code == 1
+    assert re.fullmatch(r"cannot read MNIST from .* t10k-labels\n", output)

@@ -33,9 +33,14 @@ def test_apply_gradients_equals_update(variant, rng, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "variant", ["diloco", "local_sgd", "diloco, compressed", "noloco", "sparse_loco"]
+    ("variant", "apply"),
+    [
+        ("diloco", False),
+        *cases.in_turn(
+            ["diloco", "local_sgd", "diloco, compressed", "noloco", "sparse_loco"], [True, False]
+        ),
+    ],
 )
-@pytest.mark.parametrize("apply", [True, False])
 @pytest.mark.slow
 @pytest.mark.every_platform
 def test_synchronising_in_parts_gives_the_same_result(variant, apply, rng, monkeypatch):
@@ -150,22 +155,17 @@ def bare_passes(backend):
 
 
 # The other protocols change their own state at every step, so they have no step that is only local.
+SOMETIMES_LOCAL = ["diloco", "elastic_gossip", "local_sgd", "streaming_diloco", "sparse_loco", "slowmo"]
+SOMETIMES_LOCAL += ["noloco", "post_local_sgd", "elastic_averaging", "gossip_pga", "dpsgd", "choco"]
+
+
 @pytest.mark.parametrize(
-    "name",
+    ("name", "looped_size"),
     [
-        *(
-            "diloco",
-            "elastic_gossip",
-            "local_sgd",
-            "streaming_diloco",
-            "sparse_loco",
-            "slowmo",
-            "noloco",
-        ),
-        *("post_local_sgd", "elastic_averaging", "gossip_pga", "dpsgd", "gosgd", "choco"),
+        *cases.in_turn(SOMETIMES_LOCAL, [0]),
+        *cases.in_turn(["elastic_gossip", "gosgd", "choco"], [2**30]),
     ],
 )
-@pytest.mark.parametrize("looped_size", [0, 2**30], ids=["with loops", "without"])
 @pytest.mark.slow
 def test_a_silent_step_writes_no_more_arrays_than_the_bare_optimizer(name, looped_size, monkeypatch):
     monkeypatch.setattr(_optimizer, "_MIN_LOOPED_SIZE", looped_size)

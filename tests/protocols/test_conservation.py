@@ -11,6 +11,7 @@ from gossip_jax.exchange import mix
 from tests.support.cases import (
     BACKENDS,
     communicate,
+    in_turn,
     telling_peers,
 )
 
@@ -46,10 +47,10 @@ def test_the_sum_is_conserved_with_more_routes_than_workers(rng):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_mix_adds_the_weighted_differences_for_any_weights(backend, rng):
+def test_mix_adds_the_weighted_differences_for_any_weights(rng):
     """The primitive behind the protocols, against one line of NumPy; also on directed routes."""
-    for graph in (gj.graphs.complete(2), gj.graphs.complete(5), gj.graphs.exponential(5)):
+    graphs = gj.graphs.complete(2), gj.graphs.complete(5), gj.graphs.exponential(5)
+    for graph, backend in in_turn(graphs, BACKENDS[::-1]):
         num_routes, num_workers = graph.sources.shape
         weights = rng.uniform(-1, 1, graph.sources.shape).astype(np.float32)
         weights *= rng.random(weights.shape) < 0.7

@@ -35,8 +35,15 @@ def test_frozen_masks_stay_unchanged(variant):
     assert_masks_survive(variant, gj.place(3, "vmap"), apply=False)
 
 
-@pytest.mark.parametrize("variant", ["local_sgd", "elastic_averaging", "local_sgd, bfloat16 wire"])
-@pytest.mark.parametrize(("where", "num_workers"), [("pmap", 3), ("two a device", 6)])
+@pytest.mark.parametrize(
+    ("variant", "where", "num_workers"),
+    [
+        ("local_sgd", "two a device", 6),
+        ("elastic_averaging", "pmap", 3),
+        ("local_sgd, bfloat16 wire", "pmap", 3),
+        ("local_sgd, bfloat16 wire", "two a device", 6),
+    ],
+)
 @pytest.mark.slow
 def test_frozen_masks_stay_unchanged_across_devices(variant, where, num_workers):
     assert_masks_survive(variant, cases.placement(where, num_workers), apply=True)
@@ -63,8 +70,10 @@ def test_a_mean_neither_overflows_nor_underflows(where, num_workers):
         )
 
 
-@pytest.mark.parametrize("protocol", [gj.elastic_gossip(0.5), gj.push_sum(), gj.local_sgd(1)])
-@pytest.mark.parametrize("backend", cases.BACKENDS)
+@pytest.mark.parametrize(
+    ("protocol", "backend"),
+    cases.in_turn([gj.elastic_gossip(0.5), gj.push_sum(), gj.local_sgd(1)], cases.BACKENDS),
+)
 @pytest.mark.slow_but_one
 def test_opposite_extremes_average_to_zero(protocol, backend):
     params = {d: np.array([[jnp.finfo(d).max], [jnp.finfo(d).min]], jnp.dtype(d)) for d in DTYPES}

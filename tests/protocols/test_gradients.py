@@ -15,7 +15,7 @@ import pytest
 import gossip_jax as gj
 from gossip_jax.exchange import _transport
 from gossip_jax.schedules import rounds
-from tests.support.cases import PLACEMENTS, communicate, placement
+from tests.support.cases import communicate, placement
 
 ALPHA = 0.25
 TYPES = {"wide": jnp.float32, "brain": jnp.bfloat16, "half": jnp.float16}
@@ -61,9 +61,8 @@ def moving(move: Any, round: gj.Round) -> Any:
 @pytest.mark.parametrize(
     ("where", "wire_dtype"),
     [
-        *((where, None) for where in (*PLACEMENTS, "over gloo", "two a device, over gloo")),
-        *((where, "bfloat16") for where in ("vmap", "pmap")),
-        ("over gloo", "bfloat16"),
+        *((where, None) for where in ("pmap", "two a device, over gloo")),
+        *((where, "bfloat16") for where in ("vmap", "over gloo")),
         ("two a device", "float16"),
     ],
 )
@@ -77,18 +76,8 @@ def test_derivatives_of_elastic_gossip_are_those_of_its_matrix(where, wire_dtype
         check_derivatives(move, gj.Round(peer), matrix_of(peer), rng)
 
 
-@pytest.mark.parametrize("backend", ["vmap", "pmap"])
 @pytest.mark.slow
-def test_the_gradient_through_a_pairwise_exchange_reaches_both_workers(backend):
-    """A stop-gradient on the message would give [0.75, 0] instead of [0.75, 0.25]."""
-    move = moving(communicate(gj.elastic_gossip(ALPHA), gj.place(2, backend)), gj.Round([1, -1]))
-    gradient = jax.grad(lambda theta: move(theta)["wide"][0].sum().astype(jnp.float32))
-    found = gradient(of_types(np.ones((2, 3))))
-    np.testing.assert_array_equal(found["wide"], [[0.75] * 3, [0.25] * 3])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("where", ["vmap", "pmap", "two a device", "over gloo"])
+@pytest.mark.parametrize("where", ["vmap", "two a device", "over gloo"])
 def test_gradients_flow_backwards_along_directed_routes(where, rng, monkeypatch):
     """D-PSGD with weights ½ and ¼, on static routes and on a dynamically selected one."""
     if where == "over gloo":

@@ -20,6 +20,7 @@ from tests.support.cases import (
     as_matrices,
     drawn,
     joined,
+    name_of,
     of_type,
     peers,
     ring,
@@ -81,10 +82,12 @@ def test_choco_pulls_towards_the_neighbours_public_copies(rng):
 
 
 @pytest.mark.parametrize(
-    "case", {case.protocol: case for case in TRAJECTORIES}.values(), ids=lambda case: case.name
+    "case", [case for case in TRAJECTORIES if SPECS[case.protocol].follows_learning_rate], ids=name_of
 )
 @pytest.mark.slow
 def test_an_initial_learning_rate_of_zero_is_harmless(case, rng):
+    """test_finite_values.py gives updates of zero to the protocols that do not know the rate."""
+
     def warm_up(count):
         return jnp.where(count < 5, 0.0, 0.1)
 

@@ -19,8 +19,13 @@ READS_THE_BATCH = {
 }
 
 
-@pytest.mark.parametrize("local", READS_THE_BATCH)
-@pytest.mark.parametrize("protocol", [gj.all_reduce(), gj.post_local_sgd(start=8, period=100)])
+@pytest.mark.parametrize(
+    ("local", "protocol"),
+    [
+        *cases.in_turn(READS_THE_BATCH, [gj.all_reduce()]),
+        *cases.in_turn(["accumulated polyak_sgd", "sophia"], [gj.post_local_sgd(start=8, period=100)]),
+    ],
+)
 @pytest.mark.slow_but_one
 def test_averaged_gradients_equal_one_worker_on_the_whole_batch(local, protocol, rng):
     def train(optimizer, batches):
@@ -55,8 +60,7 @@ ACCUMULATORS = {
 }
 
 
-@pytest.mark.parametrize("name", ACCUMULATORS)
-@pytest.mark.parametrize("backend", cases.BACKENDS)
+@pytest.mark.parametrize(("name", "backend"), cases.in_turn(ACCUMULATORS, cases.BACKENDS))
 @pytest.mark.slow
 def test_accumulating_before_the_all_reduce_gives_the_same_result(name, backend, rng):
     params, grads = np.zeros((W, 3), "f"), rng.normal(size=(W, 6, 3)).astype("f")

@@ -1,5 +1,7 @@
 """Narrow and compressed messages in local SGD, DiLoCo and streaming DiLoCo."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -37,9 +39,9 @@ def test_local_sgd_keeps_progress_below_the_wire_precision():
 
 
 @pytest.mark.parametrize(
-    "make", [gj.diloco, lambda *args, **kwargs: gj.streaming_diloco(*args, fragments=1, **kwargs)]
+    ("make", "backend"),
+    [(gj.diloco, "vmap"), (functools.partial(gj.streaming_diloco, fragments=1), "pmap")],
 )
-@pytest.mark.parametrize("backend", cases.BACKENDS)
 @pytest.mark.slow
 def test_error_feedback_sends_later_what_compression_left_out(make, backend, rng):
     grads = rng.normal(size=(W, 4, 8)).astype("f")

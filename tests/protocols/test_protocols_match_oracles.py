@@ -24,11 +24,15 @@ from tests.support.cases import (
 
 
 def grid():
-    """Every protocol with one worker, five, and under pmap; two and eight workers take turns."""
+    """Each case runs with five workers and under pmap. A protocol's first case also runs with one."""
+    seen = set()
     for index, case in enumerate(TRAJECTORIES):
-        for backend, size in (("vmap", 5), ("vmap", 1), ("vmap", (2, 8)[index % 2]), ("pmap", 3)):
-            marks = [] if size == 5 else pytest.mark.slow
-            yield pytest.param(case, backend, size, id=f"{case.name}-{backend}-{size}", marks=marks)
+        yield pytest.param(case, "vmap", 5, id=f"{case.name}-vmap-5")
+        further = [("pmap", (3, 2, 3)[index % 3]), *[("vmap", 1)] * (case.protocol not in seen)]
+        seen.add(case.protocol)
+        for backend, size in further:
+            name = f"{case.name}-{backend}-{size}"
+            yield pytest.param(case, backend, size, id=name, marks=pytest.mark.slow)
 
 
 # In these, workers differ in their turn, in the weight of an update, or by a one-step delay.

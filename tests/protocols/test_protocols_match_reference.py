@@ -11,18 +11,23 @@ import pytest
 
 import gossip_jax as gj
 from tests.support import invariants, oracles, toy
-from tests.support.cases import AXES, BACKENDS, CASES, Case, random_peers, telling_peers
+from tests.support.cases import (
+    AXES,
+    BACKENDS,
+    CASES,
+    ONE_OF_EACH_KIND,
+    Case,
+    in_turn,
+    name_of,
+    named,
+    random_peers,
+    telling_peers,
+)
 
 # A worker adds up at most eight terms, each of one product and of values up to 2: that many roundings.
 ROUNDINGS = 16
 
 F32, BF16 = np.dtype(np.float32), np.dtype(jnp.bfloat16)
-DTYPES = {  # of the parameters, leaf after leaf in turn; of the updates, where they differ
-    "float32 and bfloat16": ((F32, BF16), None),
-    "float32": ((F32,), None),
-    "bfloat16": ((BF16,), None),
-    "bfloat16 with float32 updates": ((BF16,), F32),
-}
 
 
 def random_tree(rng: np.random.Generator, num_workers: int, dtypes: tuple[np.dtype, ...]) -> Any:
@@ -59,9 +64,8 @@ def assert_matches(case: Case, actual: Any, peer, step: int, params: Any, update
             np.testing.assert_allclose(new_center[i].astype(np.float64), every, rtol=0, atol=limit)
 
 
-def check(case: Case, backend: Any, num_workers: int, dtype: str, rng: np.random.Generator) -> Any:
+def check(case: Case, backend: Any, num_workers: int, dtypes: Any, rng: Any, updates_dtype=None) -> Any:
     """Compares a protocol with its oracle, and returns the compiled update."""
-    dtypes, updates_dtype = DTYPES[dtype]
     placement = gj.place(num_workers, backend)
     mapped = placement.map(case.one_update(), in_axes=AXES)
 
@@ -97,38 +101,27 @@ def on_the_first_leaf(case: Case, update: Any, tree: Any) -> Any:
     return flat_update
 
 
-def grid():
-    """Every protocol in both backends, with few workers and many. The other sizes take turns."""
-    for index, case in enumerate(CASES):
-        further = ((("vmap", 2), ("pmap", 4), ("pmap", 8)), (("vmap", 8), ("pmap", 2), ("pmap", 7)))
-        for backend, size in (("vmap", 5), ("pmap", 3), ("vmap", 1), *further[index % 2]):
-            marks = [] if size in (3, 5) else pytest.mark.slow
-            yield pytest.param(case, backend, size, id=f"{case.name}-{backend}-{size}", marks=marks)
+GRID = [
+    *in_turn(CASES, ["vmap"], [5]),
+    *in_turn(CASES, ["pmap"], [3, 2, 7, 4, 8]),
+    *in_turn(named("elastic_gossip", "elastic_averaging"), ["vmap"], [8, 2]),
+]
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize(("case", "backend", "num_workers"), list(grid()))
+@pytest.mark.parametrize(("case", "backend", "num_workers"), GRID, ids=name_of)
 @pytest.mark.every_platform
 def test_an_update_matches_the_reference_and_keeps_its_invariants(case, backend, num_workers, rng):
-    update = check(case, backend, num_workers, "float32 and bfloat16", rng)
+    update = check(case, backend, num_workers, (F32, BF16), rng)
     update = on_the_first_leaf(case, update, random_tree(rng, num_workers, (F32, BF16)))
-    for invariant in invariants.of(case) if num_workers > 1 else ():
+    for invariant in invariants.of(case):
         invariant(case, update, num_workers, np.random.default_rng(0))
 
 
-@pytest.mark.parametrize(
-    ("backend", "num_workers", "dtype"),
-    [
-        ("vmap", 3, "bfloat16 with float32 updates"),
-        ("pmap", 3, "bfloat16 with float32 updates"),
-        ("pmap", 3, "bfloat16"),
-        ("pmap", 1, "float32"),
-    ],
-)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize(("case", "backend"), in_turn(CASES, BACKENDS), ids=name_of)
 @pytest.mark.slow_but_one
-def test_updates_may_have_another_dtype_than_the_parameters(case, backend, num_workers, dtype, rng):
-    check(case, backend, num_workers, dtype, rng)
+def test_updates_may_have_another_dtype_than_the_parameters(case, backend, rng):
+    check(case, backend, 3, (BF16,), rng, updates_dtype=F32)
 
 
 @pytest.mark.slow_but_one
@@ -164,8 +157,7 @@ def test_one_worker_is_exactly_plain_sgd(case, backend):
     np.testing.assert_array_equal(trained_alone(case.chain(SGD), backend), trained_by_sgd(backend))
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+@pytest.mark.parametrize(("case", "backend"), in_turn(ONE_OF_EACH_KIND, BACKENDS[::-1]), ids=name_of)
 @pytest.mark.slow_but_one
 @pytest.mark.every_platform
 def test_an_update_runs_inside_scan_and_cond(case, backend, rng):

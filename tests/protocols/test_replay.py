@@ -7,6 +7,7 @@ jax.shard_map.
 import functools
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import jax
@@ -17,9 +18,9 @@ import pytest
 from jax.sharding import PartitionSpec
 
 import gossip_jax as gj
+from tests.support.cases import in_turn
 
 TRACES = ("nocomm_w4", "allreduce_w4", "elastic_w4", "pull_w4")
-BARE = ("vmap", "pmap", pytest.param("shard_map", marks=pytest.mark.slow))
 LAYERS = ("l1.weight", "l1.bias", "l2.weight", "l2.bias")
 
 
@@ -67,9 +68,8 @@ def step_of(optimizer: optax.GradientTransformationExtraArgs) -> Callable[..., A
     return step
 
 
-@pytest.fixture(params=TRACES)
-def trace(request, shared) -> dict[str, Any]:
-    with np.load(shared / "traces" / f"{request.param}.npz") as arrays:
+def read(path: Path) -> dict[str, Any]:
+    with np.load(path) as arrays:
         found = dict(arrays)
     found["meta"] = json.loads(found["meta"].item())
     # The protocols that draw no peers have none recorded.
@@ -86,9 +86,10 @@ def assert_replayed(params: Any, trace: dict[str, Any], rows: slice | int) -> No
         )
 
 
-@pytest.mark.parametrize("backend", BARE)
+@pytest.mark.parametrize(("name", "backend"), in_turn(TRACES, ["vmap", "shard_map", "pmap"]))
 @pytest.mark.slow
-def test_each_step_of_a_trace_is_replayed(trace, backend):
+def test_each_step_of_a_trace_is_replayed(name, backend, shared):
+    trace = read(shared / "traces" / f"{name}.npz")
     optimizer = optimizer_of(trace["meta"])
     step = bare(backend, step_of(optimizer), trace["meta"]["num_workers"])
     params = jax.tree.map(lambda rows: jnp.asarray(rows[0]), trace["params"])
@@ -99,9 +100,10 @@ def test_each_step_of_a_trace_is_replayed(trace, backend):
         assert_replayed(params, trace, t + 1)
 
 
-@pytest.mark.parametrize("backend", BARE)
+@pytest.mark.parametrize(("name", "backend"), in_turn(TRACES[1:], ["vmap", "shard_map", "pmap"]))
 @pytest.mark.slow
-def test_a_trace_is_replayed_inside_one_scan_over_its_rounds(trace, backend):
+def test_a_trace_is_replayed_inside_one_scan_over_its_rounds(name, backend, shared):
+    trace = read(shared / "traces" / f"{name}.npz")
     optimizer = optimizer_of(trace["meta"])
     step = step_of(optimizer)
 

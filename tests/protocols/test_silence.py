@@ -13,7 +13,16 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax.schedules import rounds
-from tests.support.cases import AXES, BACKENDS, CASES, PAIRWISE, possible_exchanges
+from tests.support.cases import (
+    AXES,
+    BACKENDS,
+    CASES,
+    PAIRWISE,
+    in_turn,
+    name_of,
+    named,
+    possible_exchanges,
+)
 from tests.support.hlo import AS_IN_USE, Instruction, collectives, computations, mixing, unconditional
 
 SIZE = 1237  # of a replica: a prime, so that no other array has a dimension of this size
@@ -47,29 +56,23 @@ def all_exchanges(program: str, backend: str) -> list[Instruction]:
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize(
-    ("backend", "num_workers"),
-    [
-        ("vmap", 4),
-        ("pmap", 4),
-        pytest.param("pmap", 8, marks=pytest.mark.slow),
-    ],
-)
-@pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=lambda case: case.name)
-def test_nothing_is_exchanged_outside_a_conditional(case, backend, num_workers):
-    program = program_of(case, backend, num_workers)
+@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=name_of)
+def test_nothing_is_exchanged_outside_a_conditional(case, backend):
+    program = program_of(case, backend, 4)
     assert all_exchanges(program, backend), "the checker must see the exchanges that there are"
     assert exchanges_outside_conditionals(program, backend) == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("backend", "num_workers"),
-    [("pmap", 4), ("pmap", 5), ("pmap", 8)],
+    ("case", "num_workers"),
+    [*in_turn(PAIRWISE, [4]), *zip(PAIRWISE[:2], [8, 5], strict=True)],
+    ids=name_of,
 )
-@pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
-def test_each_collective_swaps_one_pair_or_one_matching(case, backend, num_workers):
-    program = program_of(case, backend, num_workers)
+def test_each_collective_swaps_one_pair_or_one_matching(case, num_workers):
+    program = program_of(case, "pmap", num_workers)
+    assert exchanges_outside_conditionals(program, "pmap") == []
     seen = Counter()
     for part in computations(program)[0].values():
         of_part = Counter()
@@ -89,8 +92,11 @@ def test_each_collective_swaps_one_pair_or_one_matching(case, backend, num_worke
     assert set(seen.values()) == {1}, "a route is compiled once"
 
 
-@pytest.mark.parametrize("backend", ["vmap", "pmap"])
-@pytest.mark.parametrize("case", [c for c in CASES if c.needs_round], ids=lambda case: case.name)
+@pytest.mark.parametrize(
+    ("case", "backend"),
+    in_turn(named("elastic_gossip", "dpsgd_atc", "elastic_averaging"), BACKENDS[::-1]),
+    ids=name_of,
+)
 @pytest.mark.slow
 def test_nothing_is_exchanged_outside_a_conditional_of_an_epoch(case, backend):
     """The same for a whole epoch with a model and an optimizer with state, as one loop."""
@@ -139,8 +145,7 @@ def test_silent_rounds_send_nothing_with_a_per_worker_moving_rate(backend):
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("case", PAIRWISE, ids=lambda case: case.name)
+@pytest.mark.parametrize(("case", "backend"), in_turn(PAIRWISE[:2], BACKENDS), ids=name_of)
 def test_a_statically_silent_round_compiles_to_no_communication(case, backend):
     update = case.one_update()
 

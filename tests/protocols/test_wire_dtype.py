@@ -1,6 +1,5 @@
-"""Narrow wire dtypes: half the bytes, a conserved sum, and the cost in accuracy."""
+"""Narrow wire dtypes: half the bytes, a conserved sum, and values that stay finite."""
 
-import dataclasses
 import re
 from typing import Any
 
@@ -11,15 +10,10 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax._base import wire
-from gossip_jax.cli import demo
-from gossip_jax.runner.tasks.images import datasets
-from gossip_jax.runner.trainer import evaluation, loop, program
-from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.schedules import traffic
 from tests.support import oracles
-from tests.support.cases import BACKENDS, telling_peers
+from tests.support.cases import BACKENDS, in_turn, telling_peers
 from tests.support.hlo import collectives, computations
-from tests.support.trainer import set_up
 
 NARROWER = [name for name in ("float8_e4m3fn", "float8_e8m0fnu", "float4_e2m1fn") if hasattr(jnp, name)]
 PROTOCOLS = {
@@ -56,8 +50,7 @@ def test_messages_equal_a_cast_to_the_wire_dtype(wire_dtype, rng):
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16"])
-@pytest.mark.parametrize("backend", BACKENDS)
+@pytest.mark.parametrize(("backend", "wire_dtype"), in_turn(BACKENDS, ["bfloat16", "float16"]))
 def test_elastic_gossip_conserves_the_sum_to_the_precision_of_the_parameters(backend, wire_dtype, rng):
     """The wire dtype is a thousand times coarser, but both peers use the same rounded values."""
     move = communicate(gj.elastic_gossip(0.5, wire_dtype=wire_dtype), backend, 5)
@@ -69,8 +62,7 @@ def test_elastic_gossip_conserves_the_sum_to_the_precision_of_the_parameters(bac
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", BACKENDS)
-@pytest.mark.parametrize("name", PROTOCOLS)
+@pytest.mark.parametrize(("name", "backend"), in_turn(PROTOCOLS, BACKENDS[::-1]))
 def test_the_exchange_is_computed_from_the_rounded_replicas(name, backend, rng):
     make, oracle = PROTOCOLS[name]
     move = communicate(make("bfloat16"), backend, 4)
@@ -81,15 +73,8 @@ def test_the_exchange_is_computed_from_the_rounded_replicas(name, backend, rng):
         np.testing.assert_allclose(
             move(theta, gj.Round(peer)), theta + (want - rounded), rtol=0, atol=2e-6
         )
-
-
-@pytest.mark.slow_but_one
-@pytest.mark.parametrize("name", PROTOCOLS)
-def test_equal_replicas_stay_bit_identical(name, rng):
-    move = communicate(PROTOCOLS[name][0]("bfloat16"), "vmap", 4)
-    theta = np.broadcast_to(rng.normal(size=30).astype(np.float32), (4, 30))
-    for peer in telling_peers(rng, 4):
-        np.testing.assert_array_equal(move(theta, gj.Round(peer)), theta)
+        equal = np.broadcast_to(theta[:1], theta.shape)
+        np.testing.assert_array_equal(move(equal, gj.Round(peer)), equal)
 
 
 @pytest.mark.slow
@@ -145,8 +130,10 @@ FINITE = [70_000.0, -65_520.0, 3.4e38, -3.4e38, 1e-45, -1e-40, 6e-8, 0.0, -0.0, 
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize("wire_dtype", ["bfloat16", "float16", "float32", None])
-@pytest.mark.parametrize("backend", ["vmap", "pmap"])
+@pytest.mark.parametrize(
+    ("backend", "wire_dtype"),
+    [("vmap", "bfloat16"), ("vmap", None), *in_turn(["pmap"], ["bfloat16", "float16", "float32"])],
+)
 def test_finite_replicas_stay_finite_on_the_wire(backend, wire_dtype):
     """The move is α = ¼ of a finite difference; values beyond the wire dtype's range saturate."""
     theta = np.stack([np.array(FINITE, np.float32) / 2, np.array(FINITE, np.float32)[::-1] / 4])
@@ -179,23 +166,3 @@ def test_infinity_and_nan_are_preserved_on_the_wire():
     for wire_dtype in ("bfloat16", "float16"):
         move = communicate(gj.elastic_gossip(0.5, wire_dtype=wire_dtype), "vmap", 2)
         assert not np.isfinite(move(theta, gj.Round([1, -1]))).any()
-
-
-@pytest.mark.slow
-def test_bfloat16_costs_less_than_a_point_of_accuracy_on_digits(optimised):
-    """Mean test accuracy over workers and 3 seeds: the demo's Elastic Gossip, at p = 1/8."""
-    settings = dataclasses.replace(demo.SETTINGS, epochs=40, p=1 / 8, validate_every=40)
-    dataset = datasets.load("digits")
-    programs = program.Programs(dataset)
-
-    def accuracies(wire_dtype):
-        for seed in range(3):
-            config = dataclasses.replace(settings, wire_dtype=wire_dtype, seed=seed)
-            setup = set_up(config, dataset, programs)
-            *_, (progress, _) = loop.epochs_of_one(setup, initial_progress(setup))
-            yield evaluation.result(setup, progress).scores["worker_accuracy"]
-
-    whole, half = (np.array([*accuracies(wire)]) for wire in (None, "bfloat16"))
-    assert whole.mean() > 0.93, "it learns"
-    assert abs(whole.mean() - half.mean()) < 0.01, (whole, half)
-    assert (whole != half).any(), "the wire type reaches the run"

@@ -99,6 +99,12 @@ REFUSED_FOR_SEVERAL_WORKERS = {
 }
 WITHOUT_SCHEDULE = ("optimistic_adam", "sm3")  # a plain loop injects its value
 
+# Each optimizer runs in both dtypes and with both numbers of workers. One of each kind that the trainer
+# tells apart, and those that only one worker can have, run in all four combinations.
+TOLERANCES = {jnp.float32: 2e-5, jnp.bfloat16: 2e-2}
+CROSSED = {"adamw", "MultiSteps", "polyak_sgd", "opaque_sam", "schedule_free", "lookahead", "mechanize"}
+CROSSED |= REFUSED_FOR_SEVERAL_WORKERS.keys()
+
 
 def loss(params, batch):
     weights = getattr(params, "fast", params).astype(jnp.float32)
@@ -156,9 +162,9 @@ def by_the_trainer(name, params, workers):
 def test_one_worker_and_all_reduce_equal_a_plain_loop(name):
     start = optax.LookaheadParams.init_synced(START) if name == "lookahead" else START
     with jax.numpy_dtype_promotion("standard"), jax.numpy_rank_promotion("allow"):
-        for dtype, tolerance in ((jnp.float32, 2e-5), (jnp.bfloat16, 2e-2)):
+        for (dtype, tolerance), counts in zip(TOLERANCES.items(), ((4, 1), (1, 4)), strict=True):
             params, right = jax.tree.map(lambda leaf, dtype=dtype: leaf.astype(dtype), start), None
-            for workers in (1, 4):
+            for workers in counts if name in CROSSED else counts[:1]:
                 if reason := (REFUSED | (REFUSED_FOR_SEVERAL_WORKERS if workers > 1 else {})).get(name):
                     with pytest.raises(ValueError, match=reason):
                         by_the_trainer(name, params, workers)

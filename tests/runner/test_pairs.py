@@ -130,7 +130,7 @@ class Life:
             set(),
             0,
         )
-        programs, poll, result = Programs(self.config.load()), Polls.poll, evaluation.result
+        programs, poll, result = Programs(resolve(self.config).load()), Polls.poll, evaluation.result
 
         def polled(polls, step):
             self.step = max(self.step, step)

@@ -124,12 +124,25 @@ CASES = (  # only the first is not slow, so it must communicate
 PAIRWISE = tuple(case for case in CASES if case.pairwise)
 
 
-def mostly_slow(cases: Iterable[Case], *quick: str) -> list[Any]:
-    """Cases as pytest parameters. If one or two suffice to check a property, the rest are slow."""
-    return [
-        pytest.param(case, id=case.name, marks=[] if case.name in quick else pytest.mark.slow)
-        for case in cases
-    ]
+def named(*names: str) -> list[Case]:
+    """Some of `CASES`."""
+    by_name = {case.name: case for case in CASES}
+    return [by_name[name] for name in names]
+
+
+def name_of(value: Any) -> str | None:
+    """The ID of a test's parameter; None leaves it to pytest."""
+    return getattr(value, "name", None)
+
+
+def in_turn(*factors: Iterable[Any]) -> list[tuple[Any, ...]]:
+    """Parameters for independent factors: each value occurs, but not each combination."""
+    levels = [[*factor] for factor in factors]
+    return [tuple(one[i % len(one)] for one in levels) for i in range(max(map(len, levels)))]
+
+
+ONE_OF_EACH_KIND = named("elastic_gossip", "gossiping_sgd_push", "all_reduce", "elastic_averaging")
+"""Symmetric and one-way exchanges, and means with and without a state. The rest differ in weights."""
 
 
 def placement(name: Any, num_workers: int) -> gj.Placement:

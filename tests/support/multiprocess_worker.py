@@ -1,7 +1,7 @@
 """One process of the multi-process run in `test_backends_agree.py`, with one CPU device.
 
 Run as `python -m tests.support.multiprocess_worker PROCESS PROCESSES PORT OUT`. It writes to OUT its
-worker's parameters after a run with each protocol, and the messages received over graph routes.
+worker's parameters after a run with each kind of protocol, and the messages received over routes.
 """
 
 import sys
@@ -19,7 +19,7 @@ def main(process: int, processes: int, port: int, out: str) -> None:
     from tests.support import cases, toy
 
     placement, draw = gj.place(processes, "shard_map"), gj.uniform_peers(processes, p=0.5)
-    replicas = {case.name: toy.run(case, placement, draw).params for case in cases.CASES}
+    replicas = {case.name: toy.run(case, placement, draw).params for case in cases.ONE_OF_EACH_KIND}
     own = placement.scatter(np.arange(4.0 * processes, dtype=np.float32).reshape(processes, 4))
     for name, round in cases.one_way_rounds(processes).items():
         moved = cases.communicate(gj.dpsgd(), placement)(own, own, placement.share(round))

@@ -57,7 +57,10 @@ def is_resident(setup):
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize(("number", "name"), [*enumerate(CASES)])
+@pytest.mark.parametrize(
+    ("number", "name"),
+    [*enumerate(["elastic_gossip", "all_reduce", "choco", "streaming_diloco", "slowmo", "push_sum"])],
+)
 def test_many_steps_on_resident_data_equal_the_librarys_epoch(number, name, launches, monkeypatch):
     monkeypatch.setattr(axis, "_platform", lambda: ("gpu", "tpu")[number % 2])
     setup = set_up(**CASES[name], backend="pmap")

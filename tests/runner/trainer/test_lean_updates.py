@@ -54,13 +54,9 @@ def copies(program: steps.Program) -> int:
     return max(sum(i.opcode.startswith("copy") for i in turn) for turn in of_parameters)
 
 
-# These send gradients, or the parameters from before the update. Mixing the updated parameters, or
-# keeping more than one replica, needs copies.
-LEAN = [
-    spec.name
-    for spec in SPECS.values()
-    if spec.can_be_late or spec.averages_gradients or spec.name == "no_communication"
-]
+# One of each kind that sends gradients, or the parameters from before the update. Mixing the updated
+# parameters, or keeping more than one replica, needs copies.
+LEAN = ["all_reduce", "elastic_gossip", "dpsgd", "push_sum"]
 
 
 @pytest.mark.parametrize("protocol", LEAN)

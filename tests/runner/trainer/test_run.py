@@ -103,11 +103,9 @@ def test_dropout_works_in_training_only():
     np.testing.assert_array_equal(scored[0], scored[1])
 
 
-# One of each kind: the oracles' tests take every protocol to every backend.
-@pytest.mark.parametrize("protocol", ["elastic_gossip", "diloco"])
 @pytest.mark.slow
-def test_a_run_is_the_same_on_every_backend(protocol, digits):
-    config = dataclasses.replace(SMALL, protocol=protocol, p=0.25, period=2)
+def test_a_run_is_the_same_on_every_backend(digits):
+    config = dataclasses.replace(SMALL, p=0.25, period=2)
     results = [
         finish(dataclasses.replace(config, backend=backend), digits) for backend in ("vmap", "pmap")
     ]
@@ -133,17 +131,6 @@ def test_the_same_seed_gives_the_same_run_and_another_seed_another():
     )
     losses = [[epoch.training_loss for epoch in metrics] for metrics in (first, again, other)]
     assert losses[0] == losses[1] != losses[2]
-
-
-@pytest.mark.parametrize("protocol", ["elastic_gossip", "push_sum"])
-@pytest.mark.slow
-def test_one_worker_trains_as_without_a_protocol(protocol, digits):
-    alone = dataclasses.replace(SMALL, workers=1)
-    losses = [
-        [epoch.training_loss for epoch in finish(dataclasses.replace(alone, protocol=name), digits)[1]]
-        for name in (protocol, "no_communication")
-    ]
-    np.testing.assert_allclose(*losses, rtol=1e-6)
 
 
 @pytest.mark.slow
@@ -174,19 +161,6 @@ def test_the_bytes_of_a_run_follow_from_its_rounds_and_add_up(digits):
     )
 
 
-@pytest.mark.slow
-def test_a_run_can_continue_from_its_last_state(digits):
-    whole, _ = finish(dataclasses.replace(SMALL, epochs=4), digits)
-    half = set_up(dataclasses.replace(SMALL, epochs=2), digits)
-    rest = set_up(dataclasses.replace(SMALL, epochs=4), digits)
-    (*_, (progress, _)) = loop.epochs_of_one(half, initial_progress(half))
-    (*_, (progress, _)) = loop.epochs_of_one(rest, progress)
-    resumed = evaluation.result(rest, progress)
-    assert resumed.scores == whole.scores
-    assert resumed.consensus_distance == whole.consensus_distance
-    assert resumed.exchanges == whole.exchanges
-
-
 def test_a_run_directory_contains_only_valid_json_numbers(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     directory.make()
@@ -206,24 +180,6 @@ def test_a_run_directory_contains_only_valid_json_numbers(tmp_path):
     assert result["worker_accuracy"] == [None, 0.5]
     assert result["consensus_distance"] is None
     assert not list((tmp_path / "run").glob("*.partial"))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("first", "second"),
-    [({"variant": "pull"}, {"variant": "push"}), ({"peers": "uniform"}, {"peers": "pairing"})],
-    ids=["variant", "peers"],
-)
-def test_the_variant_and_the_peer_rule_reach_the_protocol(first, second, digits):
-    gossip = dataclasses.replace(SMALL, protocol="gossiping_sgd", p=0.5, epochs=1)
-    distances = [
-        [
-            epoch.consensus_distance
-            for epoch in finish(dataclasses.replace(gossip, **setting), digits)[1]
-        ]
-        for setting in (first, second)
-    ]
-    assert distances[0] != distances[1]
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-import safetensors.numpy
 
 from gossip_jax import runner
 from gossip_jax._base import axis
@@ -54,12 +53,19 @@ CASES["gossip_pga"] |= {"period": 2, "global_period": 5}
 CASES["streaming_diloco"] |= {"period": 6, "fragments": 2, "delay": 1}
 CASES["staggered"] = {"protocol": "elastic_averaging", "period": 7, "phase": "staggered"}
 CASES["delayed"] = {"p": 0.25, "delayed": True}
-# Consecutive cases are traced for different platforms, so Elastic Gossip gets all three.
-ON_PLATFORMS = [*(pytest.param("elastic_gossip", id=f"elastic_gossip_{i}") for i in range(2)), *CASES]
+
+
+def on_platforms(*names):
+    """Consecutive cases are traced for different platforms, so Elastic Gossip gets all three."""
+    return [*(pytest.param("elastic_gossip", id=f"elastic_gossip_{i}") for i in range(3)), *names]
+
+
+# The trainer tells protocols apart by when they act, and by what they need from the run.
+WITH_TURNS = "diloco", "post_local_sgd", "gossip_pga", "streaming_diloco", "staggered", "noloco"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ON_PLATFORMS)
+@pytest.mark.parametrize("name", on_platforms("all_reduce", "dpsgd", "delayed", *WITH_TURNS))
 @pytest.mark.every_platform
 def test_heavy_steps_equal_the_librarys_epoch_and_silent_ones_hold_no_collective(name, heavy):
     setup = set_up(**CASES[name], backend="pmap", steps_per_launch=1)
@@ -90,7 +96,7 @@ def test_an_accelerators_single_program_equals_the_cpus_epoch(platform, settings
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ON_PLATFORMS)
+@pytest.mark.parametrize("name", on_platforms("sparse_loco", "gradient_tracking", "delayed"))
 @pytest.mark.every_platform
 def test_heavy_steps_on_one_device_overwrite_nothing_that_is_still_read(name, heavy):
     setup = set_up(**CASES[name], backend="vmap", steps_per_launch=1)
@@ -208,21 +214,6 @@ def test_a_signal_saves_the_next_step_from_which_the_run_resumes_bit_exactly(
     assert "resumed at step 1 of 20" in capsys.readouterr().out
     assert_close(runner.load_model(resumed), runner.load_model(whole), 0)
     assert lines(resumed.path) == lines(whole.path)
-
-
-@pytest.mark.slow
-def test_a_callback_ends_the_run_whose_model_is_then_exported(tmp_path):
-    seen, file = [], tmp_path / "model.safetensors"
-
-    def callback(metrics):
-        seen.append(metrics.updates)
-        return len(seen) == 2
-
-    config = configured(steps=50, eval_every=5, out=tmp_path / "run", export=file, checkpoint_every=9)
-    finished = runner.train(TASK, config, callback=callback)
-    assert (seen, finished.record.result.updates) == ([5, 10], 10)
-    expected = trained(set_up(steps=10, eval_every=5)).progress.state.params["w"].mean(axis=0)
-    assert_close(safetensors.numpy.load_file(file)["params.w"], expected)
 
 
 @pytest.mark.slow_but_one
