@@ -16,7 +16,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -41,8 +40,8 @@ os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
 import jax
 import numpy as np
 import pytest
-from jax._src.interpreters import mlir
 
+import tests.support.contexts  # noqa: F401
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
@@ -68,12 +67,6 @@ jax.config.update("jax_numpy_rank_promotion", "raise")
 os.fsync = lambda fd: None
 # Tracing allocates many objects, and at the default threshold the collector takes 7% of the time.
 gc.set_threshold(50_000)
-# A new MLIR context for each program takes a tenth of the time. JAX 0.12 reuses them itself. A context
-# keeps the constants of its programs, so it is replaced now and then.
-if jax.__version_info__ < (0, 12):
-    _context = functools.lru_cache(4)(lambda thread, batch, make=mlir.make_ir_context: make())
-    _lowerings = itertools.count()
-    mlir.make_ir_context = lambda: _context(threading.get_ident(), next(_lowerings) // 50)
 
 collect_ignore = ["support/users_file.py"]  # it has no tests, and computes on import
 

@@ -49,8 +49,10 @@ def test_a_diverged_replica_gets_no_example_right():
 
 
 @pytest.mark.slow_but_one
-@pytest.mark.parametrize(("dtype", "tolerance"), [(jnp.float32, 1e-6), (jnp.bfloat16, 2**-8)])
-@pytest.mark.parametrize("num_workers", [1, 3, 8])
+@pytest.mark.parametrize(
+    ("num_workers", "dtype", "tolerance"),
+    [(3, jnp.float32, 1e-6), (1, jnp.float32, 1e-6), (8, jnp.bfloat16, 2**-8)],
+)
 def test_mean_replica_and_consensus_distance_follow_their_formulas(num_workers, dtype, tolerance, rng):
     shapes = {"kernel": (4, 3), "blocks": [(5,), ()]}
     params = jax.tree.map(

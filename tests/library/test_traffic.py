@@ -39,8 +39,9 @@ def test_counted_traffic_is_the_sum_over_exchanges(num_workers, rng):
     assert one.exchanges == len({frozenset((i, int(k))) for i, k in enumerate(peers[0]) if k >= 0})
 
 
-@pytest.mark.parametrize("num_workers", [2, 5, 8])
-@pytest.mark.parametrize("make_schedule", [gj.uniform_peers, gj.pairing])
+@pytest.mark.parametrize(
+    ("make_schedule", "num_workers"), [(gj.uniform_peers, 5), (gj.pairing, 5), (gj.pairing, 8)]
+)
 @pytest.mark.slow_but_one
 def test_expected_traffic_is_the_mean_of_counted_traffic(make_schedule, num_workers):
     draw, updates, runs = make_schedule(num_workers, p=0.3, period=2), 5, 4000

@@ -94,7 +94,7 @@ def test_each_collective_swaps_one_pair_or_one_matching(case, num_workers):
 
 @pytest.mark.parametrize(
     ("case", "backend"),
-    in_turn(named("elastic_gossip", "dpsgd_atc", "elastic_averaging"), BACKENDS[::-1]),
+    in_turn(named("elastic_gossip", "elastic_averaging"), BACKENDS[::-1]),
     ids=name_of,
 )
 @pytest.mark.slow

@@ -27,21 +27,22 @@ OUTER = {
 }
 
 
-@pytest.fixture
-def run(rng):
+def run(protocol, first_step=1):
+    rng = np.random.default_rng(0)
     params = {name: np.ones((W, *shape), "f") for name, shape in SHAPES.items()}
     grads = {name: rng.normal(size=(W, STEPS, *shape)).astype("f") for name, shape in SHAPES.items()}
+    optimizer = gj.decentralise(optax.sgd(0.1), protocol)
+    shifted = optax.GradientTransformation(
+        lambda params: optimizer.init(params)._replace(count=jnp.int32(first_step - 1)),
+        optimizer.update,
+    )
+    with jax.numpy_dtype_promotion("standard"):
+        return cases.train(shifted, gj.place(W, "vmap"), params, grads)[0]
 
-    def trained(protocol, first_step=1, backend="vmap"):
-        optimizer = gj.decentralise(optax.sgd(0.1), protocol)
-        shifted = optax.GradientTransformation(
-            lambda params: optimizer.init(params)._replace(count=jnp.int32(first_step - 1)),
-            optimizer.update,
-        )
-        with jax.numpy_dtype_promotion("standard"):
-            return cases.train(shifted, gj.place(W, backend), params, grads)[0]
 
-    return trained
+@functools.cache
+def by_diloco(outer, first_step):
+    return run(gj.diloco(OUTER[outer], period=4), first_step)
 
 
 @pytest.mark.parametrize(
@@ -55,9 +56,9 @@ def run(rng):
     ],
 )
 @pytest.mark.slow
-def test_each_fragment_trains_as_under_diloco_at_its_own_steps(outer, pattern, labels, run):
+def test_each_fragment_trains_as_under_diloco_at_its_own_steps(outer, pattern, labels):
     actual = run(gj.streaming_diloco(OUTER[outer], period=4, fragments=2, pattern=pattern))
-    by_fragment = [run(gj.diloco(OUTER[outer], period=4), first_step) for first_step in (1, 3)]
+    by_fragment = [by_diloco(outer, first_step) for first_step in (1, 3)]
     for name, shape in SHAPES.items():
         label = np.reshape(labels[name], (1, -1, *[1] * (len(shape) - 1)))
         expected = np.where(label == 0, by_fragment[0][name], by_fragment[1][name])

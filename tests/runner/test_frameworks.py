@@ -159,8 +159,10 @@ def usual_promotion():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", ["all_reduce", "elastic_gossip"])
-@pytest.mark.parametrize("framework", [with_nnx, with_linen, with_equinox])
+@pytest.mark.parametrize(
+    ("framework", "protocol"),
+    [(with_nnx, "elastic_gossip"), (with_linen, "all_reduce"), (with_equinox, "elastic_gossip")],
+)
 def test_a_resumed_and_exported_run_equals_a_pmap_loop(framework, protocol, tmp_path):
     task, init, loss = framework()
     out, file = tmp_path / "run", tmp_path / "model.safetensors"

@@ -110,8 +110,9 @@ def test_a_wrapper_goes_around_the_protocol_as_in_the_library(name, backend, mon
     setup = set_up(WRAPPED[name], p=0.5, backend=backend)
     progress = trained(setup).progress
     assert_close(*optax.tree.cast((progress.state.params, by_the_library(WRAPPED[name], setup)), float))
-    plain = trained(set_up(BASE, p=0.5)).progress  # two float32 numbers are exchanged in each case
-    np.testing.assert_array_equal(progress.traffic.bytes_sent, plain.traffic.bytes_sent)
+    rounds = gj.training.draw_rounds(setup.draw, setup.key, 1, STEPS)
+    plain = gj.traffic.point_to_point(rounds, np.zeros(2, np.float32))  # in each case
+    np.testing.assert_array_equal(progress.traffic.bytes_sent, plain.bytes_sent)
 
 
 @pytest.mark.slow

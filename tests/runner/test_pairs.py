@@ -144,6 +144,7 @@ class Life:
             return result(setup, progress)
 
         monkeypatch.setattr(setup, "Programs", lambda *_: programs)  # a resumed run compiles nothing
+        monkeypatch.setattr(RunDirectory, "draw_shards", lambda *_: None)  # test_shards.py looks at it
         monkeypatch.setattr(Polls, "poll", polled)
         monkeypatch.setattr(Interrupts, "received", property(received))
         monkeypatch.setattr(evaluation, "result", tested)

@@ -15,7 +15,9 @@ from typing import Any
 from tests.support.commands import PATIENCE
 
 _CONTEXT = multiprocessing.get_context("forkserver")
-_CONTEXT.set_forkserver_preload(["pytest", "gossip_jax.cli.train", "flax.linen"])
+_CONTEXT.set_forkserver_preload(
+    ["pytest", "gossip_jax.cli.train", "gossip_jax.cli.table", "flax.linen", "tests.support.contexts"]
+)
 
 
 class Forked:

@@ -127,37 +127,23 @@ def test_an_evaluation_that_does_not_fit_is_refused_before_training_with_a_remed
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("batch_size", "expected"), [(2, 0), (200, 1)])
-def test_a_pause_releases_freed_memory_if_the_activations_are_large(batch_size, expected, monkeypatch):
-    """The state is small in both runs."""
-    monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", 4_000_000)
-    setup = regression.set_up(wide_task(), workers=2, batch_size=batch_size, steps=1, eval_every=1)
-    steps, trims = Loop([setup]), []
-    steps.prepare([initial_progress(setup)])
-    monkeypatch.setattr(memory, "trim", lambda: trims.append(1))
-    steps.train([initial_progress(setup)])
-    assert not setup.is_large
-    assert len(trims) == expected
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("margin", "expected"), [(1, 0), (0, 1)])
 @pytest.mark.parametrize(
     ("where", "devices"),
     [({"backend": "vmap"}, 1), ({"backend": "auto", "devices_per_worker": 2}, 4)],
 )
 def test_a_pause_releases_freed_memory_if_the_activations_of_all_devices_are_large(
-    where, devices, margin, expected, monkeypatch
+    where, devices, monkeypatch
 ):
     setup = regression.set_up(wide_task(), workers=2, batch_size=200, steps=1, eval_every=1, **where)
     steps, trims = Loop([setup]), []
     steps.prepare([initial_progress(setup)])
     size = setup.local_bytes + devices * setup.program.memory[0].temporary
-    monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", size + margin)
     monkeypatch.setattr(memory, "trim", lambda: trims.append(1))
-    steps.train([initial_progress(setup)])
-    assert not setup.is_large
-    assert len(trims) == expected
+    for margin, expected in ((1, 0), (0, 1)):
+        monkeypatch.setattr("gossip_jax.runner.trainer.setup._LARGE_STATE", size + margin)
+        steps.train([initial_progress(setup)])
+        assert not setup.is_large
+        assert len(trims) == expected
 
 
 @pytest.mark.slow

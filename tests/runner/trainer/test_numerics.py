@@ -119,8 +119,8 @@ def test_rounds_are_independent_of_environment_variables():
 
 @pytest.mark.parametrize(("name", "value"), UNUSUAL.items())
 @pytest.mark.slow
-def test_a_run_does_not_resume_under_another_jax_setting(name, value, train_cli, tmp_path):
-    assert train_cli(*FLAGS, "--out", "run")[0] == 0
+def test_a_run_does_not_resume_under_another_jax_setting(name, value, trained, train_cli, tmp_path):
+    trained(tmp_path / "run", *FLAGS)
     config = tmp_path / "run" / "config.json"
     before = config.read_bytes()
     with setting(name, value), jax.numpy_dtype_promotion("standard"):  # as users have it
