@@ -24,7 +24,7 @@ from gossip_jax.runner.util import children, memory, numerics, plugins
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.runtime_errors import is_runtime_failure
+from gossip_jax.runner.util.xla import is_runtime_failure
 
 _CPU_DEVICES = 4  # on a single machine, unless the environment gives a number
 _VARIABLES = ("JAX_", "XLA_", "NCCL_", "CUDA_VISIBLE_DEVICES", "LIBTPU_INIT_ARGS")  # that are shown

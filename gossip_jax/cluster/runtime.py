@@ -23,7 +23,7 @@ from gossip_jax.runner.util.cli import reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.messages import announce
-from gossip_jax.runner.util.runtime_errors import is_runtime_failure
+from gossip_jax.runner.util.xla import is_runtime_failure
 
 Train = Callable[[ProcessGroup, str], str | None]
 

@@ -14,7 +14,7 @@ from rich.console import Console
 from gossip_jax.runner.config import own
 from gossip_jax.runner.run.display import Cell
 from gossip_jax.runner.tasks import hashing, loading
-from gossip_jax.runner.tasks.sources import is_library
+from gossip_jax.runner.tasks.loading import is_library
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.messages import WARNING, announce, log, progress, redirected
 from gossip_jax.runner.util.spelling import in_python

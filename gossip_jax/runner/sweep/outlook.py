@@ -13,7 +13,7 @@ from gossip_jax.runner.run.display import Status
 from gossip_jax.runner.util.cli import DoesNotFitError, explain_out_of_memory
 from gossip_jax.runner.util.files import brief, exists_on_server
 from gossip_jax.runner.util.interrupts import Stopped
-from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
+from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure
 
 RESUME_HINT = "run the same command to resume"
 

@@ -14,8 +14,8 @@ import optax
 from jax import Array
 from jaxtyping import PyTree
 
-from gossip_jax.runner.tasks import checks, strings
-from gossip_jax.runner.tasks.data import Dataset, checksum, number_of
+from gossip_jax.runner.tasks import checks
+from gossip_jax.runner.tasks.data import Dataset, as_array, checksum, number_of, without_strings
 from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
 from gossip_jax.runner.tasks.loading import Source, user_code
 from gossip_jax.runner.tasks.metric import Metric
@@ -118,7 +118,7 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
         for name, split in splits.items()
     }
     hashed = jax.tree.leaves(arrays)
-    arrays |= {name: strings.without(split) for name, split in arrays.items() if name != "train"}
+    arrays |= {name: without_strings(split) for name, split in arrays.items() if name != "train"}
     for name in ("test", "validation"):
         if name in arrays and task.count is not None and not _count(task, arrays[name]) > 0:
             raise ValueError(f"the {name} set of {source.reference} has a count of 0: nothing to score")
@@ -139,14 +139,14 @@ def _load_data(source: Source, data_dir: Path | None, **text: Any) -> Dataset:
 def _as_arrays(examples: Any, what: str, may_hold_strings: bool) -> Any:
     """Returns a split as NumPy arrays, after checking that they hold equally many examples."""
     with user_code(f"converting {what} to arrays"):
-        arrays = jax.tree.map(strings.as_array, examples)
+        arrays = jax.tree.map(as_array, examples)
     shapes = [leaf.shape for leaf in jax.tree.leaves(arrays)]
     if len({shape[:1] for shape in shapes}) != 1 or shapes[0][:1] in ((), (0,)):
         raise ValueError(
             f"{what} must be arrays with the same number of examples, at least one, on their first "
             f"axis; got shapes {shapes[:8]}"
         )
-    numbers = jax.tree.leaves(strings.without(arrays)) if may_hold_strings else []
+    numbers = jax.tree.leaves(without_strings(arrays)) if may_hold_strings else []
     for leaf in numbers or jax.tree.leaves(arrays):
         if leaf.dtype.kind in "OSUM":
             raise ValueError(

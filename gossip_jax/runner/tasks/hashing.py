@@ -22,7 +22,7 @@ import xxhash
 from jaxtyping import PyTree
 from joblib.hashing import NumpyHasher
 
-from gossip_jax.runner.tasks.sources import (
+from gossip_jax.runner.tasks.loading import (
     Sources,
     is_library,
     is_users,

@@ -26,7 +26,7 @@ from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.partition import ShardStream, read_stream
 from gossip_jax.runner.trainer.setup import Setup
-from gossip_jax.runner.util import threads, xla
+from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
@@ -162,7 +162,7 @@ class Reader:
         if not self.streams:
             return take_steps()
         with ThreadPoolExecutor(1) as thread:
-            steps = thread.submit(threads.as_here(take_steps))
+            steps = thread.submit(xla.as_here(take_steps))
             steps.add_done_callback(lambda _: self._requests.put(None))
             try:
                 for stream in self.streams:

@@ -19,7 +19,7 @@ from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.trainer.statistics import Averager
 from gossip_jax.runner.trainer.step import FROZEN, Apart
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Steps, Wrapper
-from gossip_jax.runner.util import awake, threads, xla
+from gossip_jax.runner.util import awake, xla
 
 
 class Exchanges:
@@ -55,7 +55,7 @@ class Exchanges:
         match action:
             case Action.START:
                 snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
-                run = threads.as_here(lambda: self._run(snapshot, step, shares, is_at_once=False))
+                run = xla.as_here(lambda: self._run(snapshot, step, shares, is_at_once=False))
                 thread = ThreadPoolExecutor(1)
                 self._flight = thread.submit(run)
                 thread.shutdown(wait=False)

@@ -22,8 +22,8 @@ from jaxtyping import PyTree
 
 from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved, own
-from gossip_jax.runner.tasks import custom, data, hashing, registry, strings
-from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks import custom, data, hashing, registry
+from gossip_jax.runner.tasks.data import Dataset, without_strings
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer import optimizer
@@ -80,7 +80,7 @@ class Identity:
         self._of_data = self._data(dataset) if self._is_own else {}
         if self._is_own:
             self._examples = (
-                None if self._stream else data.batch_shapes(strings.without(dataset.train), 1)
+                None if self._stream else data.batch_shapes(without_strings(dataset.train), 1)
             )
             size = min(self._task.eval_batch_size, data.number_of(dataset.test))
             self._scored = data.batch_shapes(dataset.test, size)
@@ -160,7 +160,7 @@ class Identity:
             "test data": hashing.of_arrays(dataset.test),
         }
         if self._stream is None:
-            return found | {"training data": hashing.of_arrays(strings.without(dataset.train))}
+            return found | {"training data": hashing.of_arrays(without_strings(dataset.train))}
         return found | {
             "stream": hashing.of_stream(self._stream) or ("described" if described else None)
         }

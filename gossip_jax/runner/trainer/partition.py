@@ -8,9 +8,9 @@ from jax import Array
 from jaxtyping import PyTree
 
 from gossip_jax.runner.config import Resolved, TrainingConfig
-from gossip_jax.runner.tasks import data, strings
+from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks import shards as sharding
-from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.data import Dataset, without_strings
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.task import Stream
 from gossip_jax.runner.util.spelling import flag
@@ -65,7 +65,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
         )
     divide = sharding.divide if is_equal else sharding.divide_unequally
     shards, labels = divide(
-        (strings.without(train), labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
+        (without_strings(train), labels), np.asarray(ids), workers, how.shards, how.dirichlet_alpha, key
     )
     if settings.batch_size > total:
         raise ValueError(
@@ -76,7 +76,7 @@ def partition(config: Resolved, dataset: Dataset, key: Array) -> Partition:
     counts = None if labels is None else sharding.label_counts(labels)
     stream = None if is_equal and settings.eval_every is None else ShardStream(shards)
     steps = settings.eval_every or total // settings.batch_size
-    return Partition(shards, strings.without(validation), counts, stream, steps, (*warnings,))
+    return Partition(shards, without_strings(validation), counts, stream, steps, (*warnings,))
 
 
 def _split(config: Resolved, dataset: Dataset, key: Array) -> tuple[Any, Any]:

@@ -20,7 +20,7 @@ from gossip_jax.runner.util import plugins, xla
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
 from gossip_jax.runner.util.messages import log
-from gossip_jax.runner.util.runtime_errors import is_out_of_memory, is_runtime_failure
+from gossip_jax.runner.util.xla import is_out_of_memory, is_runtime_failure
 
 IntOrAuto = Annotated[
     int,

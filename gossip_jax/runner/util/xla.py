@@ -1,25 +1,37 @@
-"""The XLA flags and compiler options that the trainer runs with. None of them may change a result.
+"""XLA's runtime: the flags and compiler options that the trainer runs with, its threads and errors.
 
-That rules out `xla_cpu_copy_insertion_use_region_analysis`. It replaces copies by an order of
-operations, which a later pass forgets, so that a small loop reads values that were overwritten.
+No option may change a result. That rules out `xla_cpu_copy_insertion_use_region_analysis`. It replaces
+copies by an order of operations, which a later pass forgets, so that a small loop reads values that
+were overwritten.
 """
 
 import functools
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import jax
 import jaxlib.version
 
+Result = TypeVar("Result")
 Options = dict[str, Any]  # JAX declares no integer values, but XLA takes them
 
 _OPTIMIZATION_LEVEL = "xla_backend_optimization_level"
 _SCHEDULER = "xla_cpu_scheduler_type"
 _KNOWS_ALL_FLAGS = (0, 12, 1)  # the latest jaxlib with which they were tested
+
+_STATUS = re.compile(
+    # JAX wraps the status if a peer is lost while the processes exchange their devices.
+    r"(Unable to initialize backend '\w+': (?=UNAVAILABLE|DEADLINE_EXCEEDED))?"
+    r"(ABORTED|CANCELLED|DATA_LOSS|DEADLINE_EXCEEDED|FAILED_PRECONDITION|INTERNAL|RESOURCE_EXHAUSTED"
+    r"|UNAVAILABLE|UNKNOWN): "
+)
+# The cause may be nested in another status. An "illegal memory access" is not a lack of memory.
+_OUT_OF_MEMORY = re.compile(r"RESOURCE_EXHAUSTED|[Oo]ut of memory")
 
 
 def cores() -> int | None:
@@ -107,3 +119,29 @@ def _is_flag(flag: str) -> bool:
     command = [sys.executable, "-c", "from jaxlib import xla_client; xla_client.CompileOptions()"]
     asked = subprocess.run(command, env=os.environ | {"XLA_FLAGS": flag}, capture_output=True)
     return flag.encode() not in asked.stderr
+
+
+def is_runtime_failure(error: BaseException) -> bool:
+    """Returns whether an execution failed, as it does in gloo, NCCL or on a TPU when a peer is lost.
+
+    That is raised as a `JaxRuntimeError` at a function's first call, and as a plain `ValueError` on
+    jaxlib's fast path afterwards. Only the status code that starts the message tells the latter from
+    bad input.
+    """
+    if isinstance(error, jax.errors.JaxRuntimeError):
+        return True
+    return isinstance(error, ValueError | RuntimeError) and bool(_STATUS.match(str(error)))
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Returns whether the host or a device ran out of memory."""
+    if isinstance(error, MemoryError):
+        return True
+    return is_runtime_failure(error) and bool(_OUT_OF_MEMORY.search(str(error)))
+
+
+def as_here(function: Callable[..., Result]) -> Callable[..., Result]:
+    """Gives a function this thread's values of the settings that JAX reads at run time."""
+    for setting in (jax.enable_x64, jax.debug_nans, jax.debug_infs):
+        function = setting(setting.value)(function)
+    return function

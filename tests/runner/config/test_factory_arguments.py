@@ -23,7 +23,7 @@ from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import PlannedRun
 from gossip_jax.runner.tasks import hashing
-from gossip_jax.runner.tasks.sources import Sources, syntax
+from gossip_jax.runner.tasks.loading import Sources, syntax
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.trainer.optimizer import make_parts
 from gossip_jax.spec import Spec

@@ -4,7 +4,7 @@ import pytest
 from jax.errors import JaxRuntimeError
 
 from gossip_jax.runner.util.cli import reported
-from gossip_jax.runner.util.runtime_errors import is_runtime_failure
+from gossip_jax.runner.util.xla import is_runtime_failure
 
 FAILURES = [
     "UNKNOWN: Gloo all-reduce failed: Connection closed by peer",

@@ -30,8 +30,9 @@ from jaxtyping import PyTree
 
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.tasks import data, strings
-from gossip_jax.runner.tasks.sources import is_users, is_users_module, syntax, users_classes
+from gossip_jax.runner.tasks import data
+from gossip_jax.runner.tasks.data import without_strings
+from gossip_jax.runner.tasks.loading import is_users, is_users_module, syntax, users_classes
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer.partition import read_stream
 from gossip_jax.runner.util import keywords
@@ -169,7 +170,7 @@ def of_task(config: Resolved, task: Task, frozen: PyTree) -> str:
             jax.eval_shape(jax.random.key, 0),
             jax.ShapeDtypeStruct((), jnp.int32),
             jax.eval_shape(lambda tree: tree, frozen),
-            data.batch_shapes(strings.without(examples), size),
+            data.batch_shapes(without_strings(examples), size),
             data.batch_shapes(dataset.test, min(task.eval_batch_size, data.number_of(dataset.test))),
         )
 
