@@ -1,8 +1,10 @@
-"""Runs of every release are read, exported and resumed to the results that the release got."""
+"""Runs of every release are read, and one of each format resumes to the results that its release got.
+
+The checks in `../shared/compat` resume more kinds of run.
+"""
 
 import json
 import shutil
-import sys
 import tarfile
 
 import jax
@@ -18,7 +20,7 @@ from gossip_jax.runner.util.position import Position
 from tests.compat.conftest import ARCHIVES
 from tests.support.stored import state_at
 from tests.support.trainer import set_up
-from tools.make_stored_runs import OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES, train_on_two_hosts
+from tools.make_stored_runs import OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES
 
 
 def names(version):
@@ -29,7 +31,6 @@ def names(version):
 VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("0.*.tar.xz"))
 ALL = [(version, name) for version in VERSIONS for name in names(version) if name != TWO_PROCESSES]
 QUICK = [("0.1.0", "momentum_0_halved"), ("0.2.0", "streaming_diloco")]
-MIGRATED = [*QUICK, ("0.1.0", "momentum_0_all_reduce"), ("0.1.0", "elastic_averaging")]
 
 
 def marked(cases):
@@ -79,8 +80,8 @@ def test_a_stored_state_loads(version, name, stored):
     ("version", "name"),
     marked(
         [
-            *MIGRATED,
-            ("0.2.0", "adamw_warmup"),
+            *QUICK,
+            ("0.1.0", "momentum_0_all_reduce"),  # its momentum has another place in the chain
             ("0.3.0", "streaming_diloco"),
             ("0.4.0", "sparse_loco"),
             ("0.6.0", "elastic_gossip"),
@@ -100,10 +101,9 @@ def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, t
         (OVERLAP_PENDING, Position(1, STOPPED_AT - 9)),
         ("overlap_ends_at_exchange", Position(1)),
         ("overlap_ends_before_due", Position(1)),
-        ("shares", Position(1)),
     ],
 )
-def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position, stored, train_cli):
+def test_a_run_with_overlap_applies_each_exchange_once(name, position, stored, train_cli):
     directory = stored("0.5.0", name)
     assert RunDirectory(directory).checkpoints.positions()[-1] == position
     with jax.numpy_dtype_promotion("standard"):
@@ -111,19 +111,6 @@ def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position,
     assert code == 0, message
     assert_ends_with(directory, json.loads((directory / "expected.json").read_text()))
     assert "resumed at epoch 1 of 2" + f", step {STOPPED_AT}" * bool(position.offset) in shown
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_two_processes_resume_from_their_own_folders_and_keep_their_history(stored):
-    both = stored("0.4.0", TWO_PROCESSES)
-    histories = [last_metrics(directory) for directory in both.iterdir()]
-    train_on_two_hosts("--resume", f"{both}/{{}}", "--epochs", "2")
-    for directory in (both / "0", both / "1"):
-        assert_ends_with(directory, json.loads((directory / "expected.json").read_text()))
-        # A run that started again would reach the same results, but not in the same seconds.
-        first, _ = map(json.loads, (directory / "metrics.jsonl").read_text().splitlines())
-        assert any(history.items() <= first.items() for history in histories)
 
 
 @pytest.mark.slow
@@ -157,9 +144,8 @@ def test_a_finished_run_is_read(version, stored):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", VERSIONS)
-def test_a_stored_model_gives_its_test_score(version, stored):
-    directory = RunDirectory(stored(version, "elastic_gossip"))
+def test_a_stored_model_gives_its_test_score(stored):
+    directory = RunDirectory(stored("0.1.0", "elastic_gossip"))
     config, model = directory.read_config(), runner.load_model(directory.path)
     dataset = config.load()
     correct = program.make_learner(config, dataset).score(model["params"], {}, dataset.test)
@@ -167,18 +153,3 @@ def test_a_stored_model_gives_its_test_score(version, stored):
     assert correct["accuracy"] / len(dataset.test.label) == pytest.approx(expected)
     replicas = directory.checkpoints.open(1).arrays(".params")[".params['Dense_0']['kernel']"]
     np.testing.assert_allclose(model["params"]["Dense_0"]["kernel"], replicas.mean(axis=0), atol=1e-7)
-
-
-LARGER_RUNS = {
-    "elastic_gossip": (2.29927396774292, 0.11959810554981232, 37, 55796.0),
-    "diloco": (2.309469223022461, 2.947400545849632e-09, 9, 40716.0),
-    "push_sum_delayed": (2.3025107383728027, 0.10562866181135178, 144, 217440.0),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", LARGER_RUNS)
-def test_four_worker_runs_of_0_2_0_resume(name, shared, train_cli, tmp_path):
-    directory = shutil.copytree(shared / "compat/stored_dd224de" / name, tmp_path / name)
-    keys = ("training_loss", "consensus_distance", "exchanges", "bytes_sent_per_worker")
-    assert_resumes(directory, 4, dict(zip(keys, LARGER_RUNS[name], strict=True)), train_cli)

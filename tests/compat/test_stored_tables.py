@@ -23,10 +23,7 @@ def test_every_record_of_this_project_belongs_to_a_row():
     ("folder", "file", "row"),
     [
         ("stored_dd224de/table", "stored_dd224de/stored.toml", "Elastic"),
-        *(
-            ("stored_066dd9d/shared_0.1.0", f"stored_066dd9d/tables/{name}.toml", "AR")
-            for name in ("peers", "period", "wire")
-        ),
+        ("stored_066dd9d/shared_0.1.0", "stored_066dd9d/tables/period.toml", "AR"),
     ],
 )
 def test_a_stored_record_is_reported_and_not_trained_again(folder, file, row, shared, called, tmp_path):

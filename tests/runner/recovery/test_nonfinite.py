@@ -107,8 +107,8 @@ def poison(programs, monkeypatch) -> Callable[..., None]:
             model_state = setup.program.placement.scatter(state)
             return progress._replace(state=progress.state._replace(model_state=model_state))
 
-        for module in ("storage.journal", "storage.states", "recovery.restore"):
-            monkeypatch.setattr(f"gossip_jax.runner.{module}.initial_progress", start_poisoned)
+        for module in ("journal", "states", "recovery.restore"):
+            monkeypatch.setattr(f"gossip_jax.runner.storage.{module}.initial_progress", start_poisoned)
         monkeypatch.setitem(globals(), "initial_progress", start_poisoned)
 
     return at

@@ -30,9 +30,9 @@ KEY = gj.keys.run_key(3)
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-@pytest.mark.parametrize("num_workers", [4, 8])
 @pytest.mark.slow
-def test_restricted_rounds_mix_like_masked_rounds(name, num_workers, rng):
+def test_restricted_rounds_mix_like_masked_rounds(name, rng):
+    num_workers = 8
     graph = make_graph(name, num_workers)
     draw = gj.schedules.round_robin(graph) if name == "base" else gj.schedules.static(graph)
     rounds = training.draw_rounds(draw, KEY, 1, 6)

@@ -8,16 +8,12 @@ import optax
 import pytest
 
 from gossip_jax.protocols import SPECS
+from gossip_jax.runner.storage import leaves
 
 # An epoch has nine steps, so it ends inside a period of four, and inside a delay of one.
 SMALL = ["--width", "8", "--p", "0.5", "--backend", "vmap"]
 OPTIONS = {"period": "4", "fragments": "2", "delay": "1", "merge": "0.3", "phase": "staggered"}
 OPTIONS |= {"compressor": "quantise", "bits": "4"}
-
-
-def has_state(spec) -> bool:
-    options = {option.name: option.default_for(4) for option in spec.options}
-    return bool(jax.tree.leaves(spec.join(optax.identity(), **options).init(jnp.zeros(3))))
 
 
 def arguments_of(spec) -> list[str]:
@@ -29,11 +25,16 @@ def arguments_of(spec) -> list[str]:
     return ["--protocol", spec.name, *given, *(["--delayed"] if spec.can_be_late else [])]
 
 
-STATEFUL = [spec.name for spec in SPECS.values() if spec.can_be_late or has_state(spec)]
+@pytest.mark.parametrize("name", SPECS)
+def test_a_checkpoint_holds_all_of_a_protocols_state(name):
+    spec = SPECS[name]
+    options = {option.name: option.default_for(4) for option in spec.options}
+    like = jax.eval_shape(spec.join(optax.identity(), **options).init, jnp.zeros(3))
+    assert len(leaves.by_name(like)) == len(jax.tree.leaves(like))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", STATEFUL)
+@pytest.mark.parametrize("protocol", ["push_sum", "streaming_diloco", "slowmo", "choco"])
 def test_a_run_resumes_bit_exactly(protocol, shallow_mlp, train_cli, tmp_path):
     settings = [*SMALL, *arguments_of(SPECS[protocol])]
     whole, parts = tmp_path / "whole", tmp_path / "parts"
