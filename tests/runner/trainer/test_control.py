@@ -1,6 +1,7 @@
 """p and α by schedule and by controller, a user's own rounds, and counts that are true or unknown."""
 
 import math
+import runpy
 from typing import NamedTuple
 
 import jax
@@ -8,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from matplotlib.text import Text
 
 import gossip_jax as gj
 from gossip_jax import exchange, runner
@@ -17,6 +19,7 @@ from gossip_jax.runner.trainer import control, loop, plan
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.spec import Spec
+from tests.support.commands import ROOT
 from tests.support.trainer import set_up
 
 W, STEPS = 4, 24
@@ -228,3 +231,12 @@ def test_pairing_keeps_the_routes_of_its_own_p():
 def test_what_cannot_work_is_refused_before_the_run(settings, message):
     with pytest.raises(ValueError, match=message):
         control.Control(resolve(Config(**settings)), num_steps=100)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("shallow_mlp")
+def test_the_example_of_control_by_phases_appears_in_the_plot_over_bytes(tmp_path):
+    example = runpy.run_path(str(ROOT / "examples" / "consensus_control.py"))
+    results = example["main"](steps=60, out=str(tmp_path))
+    (figure,) = results.plot(x="bytes", y="test_accuracy")
+    assert {"phase 1", "phase 2", "phase 3"} <= {one.get_text() for one in figure.findobj(Text)}
