@@ -17,6 +17,7 @@ from jax.errors import JaxRuntimeError
 
 from gossip_jax.cli import demo
 from gossip_jax.runner.config.presets import DEFAULT_PROTOCOLS
+from gossip_jax.runner.run.run import Run
 from gossip_jax.runner.util.cli import make_console, reported, require_devices
 from gossip_jax.runner.util.files import lock_directory
 
@@ -104,7 +105,10 @@ def test_a_diverged_run_is_reported(run_train, tmp_path):
     ],
 )
 @pytest.mark.slow
-def test_a_period_longer_than_the_run_gives_one_warning(arguments, warns, shallow_mlp, run_train):
+def test_a_period_longer_than_the_run_gives_one_warning(
+    arguments, warns, shallow_mlp, run_train, monkeypatch
+):
+    monkeypatch.setattr(Run, "open", lambda *_: sys.exit(0))  # warnings come before the training
     code, shown, message = run_train("--out", "out", "--p", "1", *arguments)
     assert code == 0
     unused = [line for line in shown.splitlines() if line.startswith("warning: without an effect")]

@@ -64,23 +64,33 @@ def configured(**settings):
 
 
 @functools.cache
-def behaviour(config):
-    """Returns all that a protocol decides in a run: its traced step, its schedule and its traffic."""
+def outline(config):
+    """Returns what a protocol decides in a run beside its step."""
+    sent = config.spec.count(rounds(config.draw), PARAMS, **config.protocol_options)
+    return {
+        "schedule": config.draw,
+        "traffic": (sent.exchanges, sent.bytes_sent.tolist()),
+        "capabilities": [getattr(config.spec, name) for name in CAPABILITIES],
+    }
+
+
+@functools.cache
+def traced_step(config):
     optimizer = make_optimizer(config.compiled(), config.traced, 10, KEY)
 
     def step(params, round):
         return optimizer.update(params, optimizer.init(params), params, round=round)
 
-    drawn = jax.eval_shape(config.draw, KEY, 1)
-    traced = jax.make_jaxpr(step, axis_env=[("workers", W)])(PARAMS, drawn)
-    sent = config.spec.count(rounds(config.draw), PARAMS, **config.protocol_options)
-    return {
-        "step": re.sub(r"0x[0-9a-f]+", "", str(traced)),
-        "constants": [repr(one) for one in traced.consts],
-        "schedule": config.draw,
-        "traffic": (sent.exchanges, sent.bytes_sent.tolist()),
-        "capabilities": [getattr(config.spec, name) for name in CAPABILITIES],
-    }
+    # Tracing takes time for each leaf, and only fragments need several.
+    params = PARAMS if "streaming" in config["protocol"] else PARAMS["a"]
+    traced = jax.make_jaxpr(step, axis_env=[("workers", W)])(
+        params, jax.eval_shape(config.draw, KEY, 1)
+    )
+    return re.sub(r"0x[0-9a-f]+", "", str(traced)), [repr(one) for one in traced.consts]
+
+
+def behave_alike(one, other):
+    return outline(one) == outline(other) and traced_step(one) == traced_step(other)
 
 
 @functools.cache
@@ -107,10 +117,9 @@ def test_a_built_in_spec_loaded_as_an_own_one_gives_the_built_in_run(name):
         )
         from_table = [(row.config, "".join(row.warnings)) for row in table_file.parse("t", text).rows]
         from_flags = [configured(protocol=one, **settings) for one in (name, own)]
-        right = behaviour(from_flags[0][0])
         for config, said in (*from_flags, *from_table):
             assert not said
-            assert behaviour(config) == right
+            assert behave_alike(config, from_flags[0][0])
 
 
 @pytest.mark.slow_but_one
@@ -142,7 +151,7 @@ def test_each_option_changes_what_a_protocol_does_or_is_named(name):
             base["gamma"] = OTHER["gamma"]  # the default is refused with the other compressor
         changed, said = configured(protocol=name, **base | {option.name: other_value(option)})
         if not re.search(option.name.replace("_", "[-_]"), said):
-            assert behaviour(changed) != behaviour(configured(protocol=name, **base)[0]), option.name
+            assert not behave_alike(changed, configured(protocol=name, **base)[0]), option.name
 
 
 def task(scale=1.0):
@@ -238,11 +247,11 @@ def outcome(config):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(CHANGES, key=lambda name: name != "learning_rate"))
-def test_each_other_setting_changes_the_result_or_is_named(name, capsys):
+def test_each_other_setting_changes_the_result_or_is_named(name, compiled_once, capsys):
     value, context = CHANGES[name]
     changed = outcome(Config(**BASE | context | {name: value}))
     if name in ONLY_NAMED:
-        assert f"warning: `{name}`" in capsys.readouterr().out
+        assert f"warning: {name}={value}" in capsys.readouterr().out
     else:
         assert changed != outcome(Config(**BASE | context))
 
