@@ -132,7 +132,7 @@ def test_auto_workers_are_counted_in_this_process(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"p": "0.1"}, "`p` must be a number"),
+        ({"momentum": "0.1"}, "`momentum` must be a number"),
         ({"p": jnp.array([0.1, 0.2])}, "`p` must be a number"),
         ({"halve_after": 3}, "`halve_after` must be a list"),
         ({"seed": None}, "`seed` must be a whole number"),

@@ -1,9 +1,8 @@
 """Checks of settings. Each error names the flag, the allowed values and the value given."""
 
-import functools
 import math
 from collections.abc import Callable
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Any, get_args
 
 from gossip_jax._base import checks
 from gossip_jax.protocols import SPECS
@@ -112,8 +111,6 @@ def check_ranges(config: Config) -> None:
     for name, choices in BUILT_IN.items():
         allowed = f"one of {', '.join(filter(None, choices))}, or FILE.py:NAME"
         _require(config, name, allowed, config[name] in choices or own.is_own(config[name]))
-    for name, choices in _choices().items():  # the command line has checked these, but Python has not
-        _require(config, name, f"one of {', '.join(filter(None, choices))}", config[name] in choices)
     for name, allowed in (("p", "[0, 1]"), ("alpha", "(0, 1]")):
         if not isinstance(value := config[name], str | None):
             checks.in_range("train", flag(name), value, allowed)
@@ -188,20 +185,6 @@ def require_effect(config: Resolved) -> None:
         elif config[other] in needed:
             why = f"with {flag(other, config[other])}"
         raise ValueError(f"train: {flag(name)} has no effect {why}; got {config[name]}")
-
-
-@functools.cache
-def _choices() -> dict[str, tuple[Any, ...]]:
-    """Returns the values of each setting that is declared as a `Literal`, with None if optional."""
-    found = {}
-    for group in GROUPS.values():
-        for name, kind in get_type_hints(group).items():
-            if get_origin(kind) is Literal:
-                found[name] = get_args(kind)
-            elif get_args(kind) and get_origin(get_args(kind)[0]) is Literal:
-                found[name] = (*get_args(get_args(kind)[0]), None)
-    del found["model"]  # it has a check of its own
-    return found
 
 
 def _check_task(config: Resolved) -> None:

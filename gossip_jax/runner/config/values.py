@@ -3,7 +3,7 @@
 import functools
 import numbers
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -13,8 +13,7 @@ import numpy as np
 from gossip_jax.runner.config import own
 from gossip_jax.runner.util.spelling import flag
 
-_Types = tuple[type, ...]
-_TYPES: dict[object, tuple[_Types, str]] = {
+_TYPES: dict[object, tuple[tuple[type, ...], str]] = {
     bool: ((int, NoneType), "True or False"),
     int: ((int, float), "a whole number"),
     float: ((int, float, numbers.Real), "a number"),
@@ -68,32 +67,33 @@ def own_form(name: str) -> str:
 
 def require_types(group: object, owner: str = "train") -> None:
     """Raises ValueError if a setting of a group has a value of the wrong kind."""
-    for name, (kinds, accepted, of_items) in _declared(type(group)).items():
+    for name, kinds in _declared(type(group)).items():
         value = getattr(group, name)
-        items = value if type(value) is tuple else ()
-        if not isinstance(value, accepted) or (
-            items and not all(isinstance(x, of_items) for x in items)
-        ):
+        if not any(_is_of(kind, value) for kind in kinds):
             allowed = " or ".join(_described(kind) for kind in kinds if kind is not NoneType)
+            got = value if isinstance(value, str) and "one of" in allowed else f"{value!r:.80}"
             hint = "" if isinstance(value, str) else own_form(name)
-            raise ValueError(f"{owner}: {flag(name)} must be {allowed}; got {value!r:.80}{hint}")
+            raise ValueError(f"{owner}: {flag(name)} must be {allowed}; got {got}{hint}")
 
 
 @functools.cache  # a report checks thousands of configs
-def _declared(group: type) -> dict[str, tuple[Sequence[object], _Types, _Types]]:
-    """Returns each setting's declared alternatives, and the types of its value and of its items."""
-    found = dict[str, tuple[Sequence[object], _Types, _Types]]()
-    for name, hint in get_type_hints(group).items():
-        kinds = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
-        items = [get_args(kind)[0] for kind in kinds if get_origin(kind) is tuple]
-        found[name] = kinds, _accepted(kinds), _accepted(items)
-    return found
+def _declared(group: type) -> dict[str, tuple[Any, ...]]:
+    """Returns the alternatives of each setting's declared type."""
+    hints = get_type_hints(group).items()
+    return {
+        name: get_args(one) if get_origin(one) in (Union, UnionType) else (one,) for name, one in hints
+    }
 
 
-def _accepted(kinds: Sequence[Any]) -> _Types:
-    """`validation` checks the choices of a `Literal`, and that numbers are whole."""
-    bare = (str if get_origin(kind) is Literal else get_origin(kind) or kind for kind in kinds)
-    return tuple(one for kind in bare for one in (_TYPES[kind][0] if kind in _TYPES else (kind,)))
+def _is_of(kind: Any, value: object) -> bool:
+    """`validation` checks that numbers are whole, and the settings that take a number or "auto"."""
+    if kind in _TYPES:
+        return isinstance(value, _TYPES[kind][0])
+    if get_origin(kind) is Literal:
+        return isinstance(value, str) and (value in get_args(kind) or kind == Literal["auto"])
+    if get_origin(kind) is tuple:
+        return isinstance(value, tuple) and all(_is_of(get_args(kind)[0], one) for one in value)
+    return isinstance(value, get_origin(kind) or kind)
 
 
 def _described(kind: object) -> str:

@@ -1,7 +1,5 @@
 """Warnings about settings that are valid but unlikely to do what the user wants."""
 
-from collections.abc import Iterable, Sequence
-
 import jax
 import numpy as np
 
@@ -26,18 +24,16 @@ def warnings(setup: Setup) -> list[str]:
     """Returns the warnings to print before a run."""
     checks = (
         _second_momentum,
-        _disconnected_by_loss,
+        _disconnected,
         _period_too_long,
         _outer_momentum_overshoots,
         _overlap_too_long,
-        _disconnected_by_pace,
         _weight_drains,
         _mixes_too_rarely,
         _unequal_weights,
         _wire_bits_save_little,
         _unequal_shares,
         _own_schedule_lags,
-        _disconnected_graph,
         _wasted_bytes,
         _unread_examples,
         _statistics,
@@ -56,18 +52,27 @@ def _second_momentum(setup: Setup) -> str | None:
     )
 
 
-def _disconnected_by_loss(setup: Setup) -> str | None:
-    if not setup.config.spec.needs_schedule or setup.are_all_there:
+def _disconnected(setup: Setup) -> str | None:
+    config, workers, pace = setup.config, setup.workers, setup.config["pace"]
+    routes = routes_of(config["graph"], config["routes"])
+    is_paced = pace and config["peers"] == "graph" and routes == "in_turn"
+    may_be = is_paced or config.has_own_graph or not setup.are_all_there
+    if not (config.spec.needs_schedule and may_be):
         return None
-    left = setup.draw.graph.subgraph(setup.workers)
-    groups = groups_in_turn(left, 1, (1,) * left.num_workers)
+    graph, cause = setup.draw.graph, "" if setup.are_all_there else "without the lost workers, "
+    left = graph if setup.are_all_there else graph.subgraph(workers)
+    groups, why = groups_in_turn(left, 1, (1,) * len(workers)), f"{graph.name} does not connect them"
+    if len(groups) == 1 and is_paced:
+        groups = groups_in_turn(left, config["period"], [pace[worker] for worker in workers])
+        cause += f"with {flag('pace')} {' '.join(map(str, pace))}, "
+        why = (
+            f"a slow worker always takes part in the same of the {graph.num_turns} phases of "
+            f"{graph.name}. Give {flag('pace')} numbers that share no factor with {graph.num_turns}"
+        )
     if len(groups) == 1:
         return None
-    return (
-        f"without the lost workers, the groups of workers "
-        f"{_named([setup.workers[i] for i in group] for group in groups)} never learn from each other: "
-        f"{setup.draw.graph.name} does not connect them"
-    )
+    named = " and ".join(f"({' '.join(str(workers[i]) for i in group)})" for group in groups)
+    return f"{cause}the groups of workers {named} never learn from each other: {why}"
 
 
 def _period_too_long(setup: Setup) -> str | None:
@@ -111,25 +116,6 @@ def _overlap_too_long(setup: Setup) -> str | None:
         f"an outer momentum of {config['outer_momentum']} overshoots if exchanges are over a quarter "
         f"of a period late: give {flag('overlap', most)}, a longer {flag('period')}, or "
         f"{flag('outer_momentum', 0)}"
-    )
-
-
-def _disconnected_by_pace(setup: Setup) -> str | None:
-    config, graph, pace = setup.config, setup.draw.graph, setup.config.faults.pace
-    settings = config.communication
-    is_round_robin = (
-        settings.peers == "graph" and routes_of(settings.graph, settings.routes) == "in_turn"
-    )
-    if not (config.spec.needs_schedule and is_round_robin and pace):
-        return None
-    groups = groups_in_turn(graph, config["period"], pace)
-    if len(groups) == 1:
-        return None
-    return (
-        f"with {flag('pace')} {' '.join(map(str, pace))}, the groups of workers {_named(groups)} never "
-        f"learn from each other: a slow worker always takes part in the same of the {graph.num_turns} "
-        f"phases of {graph.name}. Give {flag('pace')} numbers that share no factor with "
-        f"{graph.num_turns}"
     )
 
 
@@ -191,11 +177,7 @@ def _wire_bits_save_little(setup: Setup) -> str | None:
     whole, ideal = traffic.num_bytes(leaves), sum(leaf.size for leaf in leaves) * bits / 8
     if sent < 2 * ideal:
         return None
-    remedy = (
-        (f". {flag('wire_dtype', 'bfloat16')} in its place sends less")
-        if sent > ideal * 16 / bits
-        else ""
-    )
+    remedy = f". {flag('wire_dtype', 'bfloat16')} in its place sends less" * (sent > ideal * 16 / bits)
     return (
         f"{flag('wire_bits', bits)} sends {sent / whole:.0%} of a replica's bytes instead of about "
         f"{ideal / whole:.0%}, since its leaves are small: it codes blocks of {_lattice.BLOCK:,} "
@@ -213,15 +195,10 @@ def _unequal_shares(setup: Setup) -> str | None:
             f"{flag('shares')} fixes them"
         )
     if config.communication.balance and (setup.has_own_data or config.data.shards != "iid"):
-        if config.communication.worker_weights != "steps":
-            return (
-                f"the machines have different data, and with {flag('balance', True)} a slower one "
-                "reads less"
-            )
+        by_steps = config.communication.worker_weights == "steps"
+        cost = "its data counts by the square of its speed" if by_steps else "it reads less"
         return (
-            f"the machines have different data, and with {flag('balance', True)} each one's counts by "
-            "the square of its speed: of two machines, one of a quarter of the speed supplies 20% of "
-            "the examples, counts 6%, and leaves 75% of its batches unread"
+            f"the machines have different data: with {flag('balance', True)}, if one is slower, {cost}"
         )
     return None
 
@@ -266,18 +243,6 @@ def _own_schedule_lags(setup: Setup) -> str | None:
     return (
         "a schedule inside the task's optimizer counts each worker's own steps, so it lags on those "
         "that skip some: give the optimizer as a function of the learning rate, and Task(schedule=...)"
-    )
-
-
-def _disconnected_graph(setup: Setup) -> str | None:
-    if not setup.config.has_own_graph:
-        return None
-    groups = groups_in_turn(setup.draw.graph, 1, (1,) * setup.draw.num_workers)
-    if len(groups) == 1:
-        return None
-    return (
-        f"{flag('graph', setup.config['graph'])} has {len(groups)} parts that do not all reach each "
-        "other"
     )
 
 
@@ -356,7 +321,3 @@ def _three_axes(setup: Setup) -> str | None:
         config.data.task is not None
     )
     return f"{name} {fate} each of the {count} array(s) with three axes{remedy}"
-
-
-def _named(groups: Iterable[Sequence[int]]) -> str:
-    return " and ".join(f"({' '.join(map(str, group))})" for group in groups)

@@ -6,15 +6,13 @@ import importlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
-from rich.console import Console, Group, RenderableType
+from rich.console import Console, Group
 from rich.live import Live
-from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, SpinnerColumn, TextColumn
-from rich.progress import Progress as Bar
 from rich.progress_bar import ProgressBar
 from rich.table import Column, Table
 from rich.text import Text
@@ -119,6 +117,11 @@ class Status(NamedTuple):
     text: str
     seconds: tuple[float, float] | None  # expected for the whole run, and for its rest
 
+    @property
+    def reached(self) -> str:
+        """Such as "epoch 3/20"."""
+        return f"{self.unit} {int(self.position)}/{self.total}"
+
 
 def has_bars(console: Console) -> bool:
     """Returns whether a console can redraw lines."""
@@ -130,17 +133,18 @@ def cell_of(console: Console) -> Cell | None:
     return console.file if isinstance(console.file, Cell) else None
 
 
-class _Bar(Bar):
-    """A bar that asks for its position and text whenever it is drawn."""
-
-    def __init__(self, *columns: ProgressColumn, now: Callable[[], tuple[float, str]], **options: Any):
-        self._now = now
-        super().__init__(*columns, **options)
-
-    def get_renderables(self) -> Iterable[RenderableType]:
-        for task in self.tasks:
-            task.completed, task.fields["status"] = self._now()
-        return super().get_renderables()
+def _bars(runs: Sequence[tuple[str, Status | None]], width: int) -> Table:
+    """Returns a line with a bar for each run, by its label. One without a status is starting."""
+    label = Column(no_wrap=True, max_width=width // 2)
+    columns = label, Column(no_wrap=True), Column(width=10), Column(ratio=1)
+    grid = Table.grid(*columns, padding=(0, 1), expand=True)
+    for name, status in runs:
+        if status is None:
+            grid.add_row(Text(name), "", "", "starting")
+        else:
+            bar = ProgressBar(status.total, status.position)
+            grid.add_row(Text(name), status.reached, bar, Text(status.text))
+    return grid
 
 
 class EpochProgress:
@@ -172,29 +176,19 @@ class EpochProgress:
         self._has_bar = has_bars(console) or self._cell is not None
         self._status, self._first = "", done
         self._seconds: tuple[float, float] | None = None
-        self._has_ended, self._reminder = (
-            threading.Event(),
-            threading.Thread(target=self._remind, daemon=True),
-        )
-        self._printed = self._began
-        self._bar = _Bar(
-            SpinnerColumn(),
-            TextColumn(f"{{task.description}}, {self._unit}", markup=False),
-            MofNCompleteColumn(),
-            BarColumn(bar_width=None),
-            TextColumn("{task.fields[status]}", markup=False),
+        self._printed, self._has_ended = self._began, threading.Event()
+        self._reminder = threading.Thread(target=self._remind, daemon=True)
+        self._bar = Live(
             console=console,
-            disable=not has_bars(console),
             transient=True,
-            now=self._now,
+            get_renderable=lambda: _bars([(label, self._now())], console.width),
         )
-        self._bar.add_task(label, total=self._total, status="")
 
     def __enter__(self) -> "EpochProgress":
         if self._cell is not None:
-            self._cell.run = self._in_cell
+            self._cell.run = lambda: (self._position / self._total, f"{self._label}, {self._line()}")
         elif self._has_bar:
-            self._bar.start()
+            self._bar.start(refresh=True)
         else:
             self._reminder.start()
         if self._step:
@@ -246,14 +240,12 @@ class EpochProgress:
         is_due = since_line >= max(_SECONDS_BETWEEN_LINES, apart)
         if not self._has_bar and (is_due or progress.epoch == self._epochs):
             self._last_line = now
-            self._print(f"{self._unit} {int(self._position)}/{self._total}, {self._status}")
+            self._print(f"{self._now().reached}, {self._status}")
         self._tell()
 
     def _tell(self) -> None:
         text = ", ".join(filter(None, (self._status, self._phase * (self._phase != "training"))))
-        self._on_status(
-            Status(self._unit, self._position, self._total, text or self._phase, self._seconds)
-        )
+        self._on_status(self._now()._replace(text=text or self._phase))  # its clock would stand still
 
     def _reach(self, step: int) -> None:
         since, first = self._timed_from
@@ -273,21 +265,17 @@ class EpochProgress:
         while not self._has_ended.wait(_LONGEST_SILENCE / 10):
             now = awake.seconds()
             if now - self._printed >= max(_LONGEST_SILENCE, _TIME_BETWEEN_LINES * (now - self._began)):
-                self._print(f"{self._unit} {int(self._position)}/{self._total}, {self._now()[1]}")
+                self._print(self._line())
 
-    def _now(self) -> tuple[float, str]:
-        """Returns the position, and the text beside the bar."""
+    def _now(self) -> Status:
         seconds = datetime.timedelta(seconds=round(awake.seconds() - self._entered))
         is_shown = self._phase and not (self._phase == "training" and self._status)
         phase = f"{self._phase} {seconds}" if is_shown else ""
-        return self._position, ", ".join(filter(None, (self._status, phase)))
+        text = ", ".join(filter(None, (self._status, phase)))
+        return Status(self._unit, self._position, self._total, text, self._seconds)
 
-    def _in_cell(self) -> tuple[float, str]:
-        position, text = self._now()
-        return (
-            position / self._total,
-            f"{self._label}, {self._unit} {int(position)}/{self._total}, {text}",
-        )
+    def _line(self) -> str:
+        return f"{(now := self._now()).reached}, {now.text}"
 
     @property
     def _position(self) -> float:
@@ -336,17 +324,7 @@ class RunsProgress:
             if self._summary != before:
                 self._console.print(self._summary, soft_wrap=True)
             return
-        label = Column(no_wrap=True, max_width=self._console.width // 2)
-        columns = label, Column(no_wrap=True), Column(width=10), Column(ratio=1)
-        grid = Table.grid(*columns, padding=(0, 1), expand=True)
-        for name, status in runs:
-            if status is None:
-                grid.add_row(Text(name), "", "", "starting")
-            else:
-                position = f"{status.unit} {int(status.position)}/{status.total}"
-                bar = ProgressBar(status.total, status.position)
-                grid.add_row(Text(name), position, bar, Text(status.text))
-        self._live.update(Group(grid, Text(self._summary)), refresh=True)
+        self._live.update(Group(_bars(runs, self._console.width), Text(self._summary)), refresh=True)
 
 
 def result_grid(results: Mapping[str, Result], metric: Metric, gone: Sequence[int] = ()) -> Grid:

@@ -54,7 +54,7 @@ def test_progress_is_shown_from_the_start_and_advances_within_an_epoch(monkeypat
         clock.now += 30
         assert "epoch 1/4" in line()
         shown.step(15, 0.25)
-        assert shown._now()[0] == 1.5
+        assert shown._now().position == 1.5
         assert "step 15, loss 0.25, 0.17 steps/s, left 0:02:30" in line()
 
 
