@@ -75,8 +75,3 @@ def at_end(state: ExchangeState, communicates: bool) -> Transition:
 def next_change(state: ExchangeState, next_round: int) -> int:
     """Returns the first step at which `after_step` acts, given the next one that communicates."""
     return min(state.due, next_round) if isinstance(state, InFlight) else next_round
-
-
-def delays_pause(state: ExchangeState) -> bool:
-    """Returns whether a pause might have to wait for a message."""
-    return isinstance(state, InFlight)

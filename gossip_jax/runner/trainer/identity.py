@@ -92,14 +92,11 @@ class Identity:
         revision = {"revision": f"{self.config.task.revision}.{self.config.spec.revision}"}
         if not self._is_own:
             return revision | self.of_communication()
-        of_task = self._of_data | self.of_frozen() | self.of_model(batch_size) | self._of_optimizer()
-        return revision | of_task | self.of_communication()
-
-    def of_frozen(self) -> Parts:
-        """Returns the part of a user's frozen parameters."""
-        if self._task.frozen is None:
-            return {}
-        return {"frozen parameters": self._once(lambda: hashing.of_arrays(self.frozen()), key="frozen")}
+        found = revision | self._of_data
+        if self._task.frozen is not None:
+            digest = self._once(lambda: hashing.of_arrays(self.frozen()), key="frozen")
+            found["frozen parameters"] = digest
+        return found | self.of_model(batch_size) | self._of_optimizer() | self.of_communication()
 
     def of_model(self, batch_size: int) -> Parts:
         """Returns the parts of a user's model."""

@@ -16,7 +16,7 @@ from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import randomness, scoring
-from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.program import Program, signature
 from gossip_jax.runner.trainer.steps.workload import equations
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
@@ -169,7 +169,7 @@ def check_options(config: Resolved, key: Array) -> None:
     """Raises ValueError if the protocol refuses its options or its rounds."""
     round = jax.eval_shape(config.draw, key, 1)
     config.spec.check(round, **config.protocol_options)  # in the program, α is traced
-    traced = config.spec.name, repr(config.protocol_options), _types(round)
+    traced = config.spec.name, repr(config.protocol_options), signature(round)
     if not (own_flags(config) or traced in _passed):
         _trace_protocol(config, jax.ShapeDtypeStruct((1,), jnp.float32), round)
         _passed.add(traced)
@@ -186,7 +186,7 @@ def check_own_protocol(config: Resolved, key: Array, params: PyTree) -> None:
                 before, after = _trace_protocol(config, params, round)
         except ValueError as error:
             raise ValueError(f"{what} cannot take a step: {error}") from error
-        if _types(before) != _types(after):
+        if signature(before) != signature(after):
             raise ValueError(
                 f"{what}: update must return (updates, state) with the structure and the shapes that "
                 f"it got, and the same dtypes in the state"
@@ -217,7 +217,3 @@ def _trace_protocol(config: Resolved, params: PyTree, round: gj.Round) -> tuple[
         lambda leaf: jax.ShapeDtypeStruct((round.num_workers, *leaf.shape), leaf.dtype), params
     )
     return jax.eval_shape(jax.vmap(step, in_axes=(0, None), axis_name="workers"), stacked, round)
-
-
-def _types(tree: PyTree) -> tuple[object, ...]:
-    return jax.tree.structure(tree), *((leaf.shape, leaf.dtype) for leaf in jax.tree.leaves(tree))

@@ -4,11 +4,11 @@ import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
+from operator import itemgetter
 from typing import NamedTuple
 
 import jax
 import numpy as np
-from jaxtyping import PyTree
 
 from gossip_jax.runner.trainer import (
     balance,
@@ -21,6 +21,7 @@ from gossip_jax.runner.trainer import (
 )
 from gossip_jax.runner.trainer.blocks import Blocks, stack
 from gossip_jax.runner.trainer.compiler import Arguments, Compiler
+from gossip_jax.runner.trainer.exchange_state import InFlight
 from gossip_jax.runner.trainer.group import Polls, Wish
 from gossip_jax.runner.trainer.setup import Setup, infinite
 from gossip_jax.runner.trainer.state import Epoch, EpochLoss, Progress
@@ -127,8 +128,8 @@ class Loop:
         self._setups, self._setup, self._hooks = setups, setups[0], hooks
         self.blocks, self._polls = Blocks(setups), Polls(self._setup.group, hooks.wish)
         on_compile = functools.partial(hooks.on_phase, "compiling")
-        compiler = Compiler(setups, self.blocks, evaluates, on_compile)
-        self._options = _Options(self._setup, compiler, self.blocks, self._polls, is_replay)
+        self._compiler = Compiler(setups, self.blocks, evaluates, on_compile)
+        self._balancer = balance.Balancer(self._setup, is_replay)
         self._has_prepared = False
         # Seconds in which examples were read and no step ran: before the steps, and after the last.
         self._read_before = self._read_after = 0.0
@@ -192,7 +193,42 @@ class Loop:
         if self._has_prepared:  # the first examples belong to the start, like compiling
             self._read_before = awake.seconds() - began
         self._has_prepared = True
-        return self._options.steps(_carry_of(self._setups, runs, is_watched=watch is not None))
+        return self._with_options(_carry_of(self._setups, runs, is_watched=watch is not None))
+
+    def _with_options(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
+        """Wraps the compiled steps in the run's options. Returns what `prepare` does."""
+        setup, program, blocks, polls = self._setup, self._setup.program, self.blocks, self._polls
+        config, planned, state = setup.config, blocks.plans[0], carry.state
+        apart = averager = None
+        if config.exchanges_apart:
+            params, protocol_state = program.of_all((state.params, state.opt_state[1]))
+            apart = exchanges.Exchanges(setup, planned, params, protocol_state, carry.shares)
+            carry = carry._replace(state=state._replace(opt_state=(state.opt_state[0], None)))
+        if config["share_statistics"] and statistics.has_any(state.model_state):
+            averager = statistics.Averager(program, program.of_all(state.model_state))
+
+        def arguments(block: Block) -> Arguments:
+            if block.inputs is not None:
+                return carry.state, carry.tally, block.inputs
+            rows, block = next(participation.divided(block, program.cohorts, blocks.send))
+            state, tally = program.cohorts.take((carry.state, carry.tally), rows)
+            assert block.inputs is not None
+            return state, tally, block.inputs
+
+        steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
+        if config.communication.participation < 1:
+            steps = participation.Sampling(steps, program.cohorts, blocks.send)
+        if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
+            steps = balance.Skipping(steps)
+        if is_timed := setup.group.size > 1 or carry.shares is not None:
+            steps = balance.Timed(steps, self._balancer, polls)
+        if apart is not None:
+            steps = exchanges.Exchanging(steps, setup, planned, polls, apart)
+        if averager is not None:
+            steps = exchanges.Sharing(steps, setup, planned, polls, averager)
+        if is_timed:
+            steps = balance.Balancing(steps, self._balancer, polls, blocks)
+        return steps, carry, compiled
 
     def _take_steps(
         self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
@@ -213,7 +249,9 @@ class Loop:
             wish = max(wish, polls.poll(carry.step))
             if wish is Wish.STOP:
                 stopped.set()
-            elif wish is Wish.CHECKPOINT and carry.can_pause:
+            elif wish is Wish.CHECKPOINT and not isinstance(
+                carry.exchange, InFlight
+            ):  # which would wait
                 break
         report.send(carry)
         with polls.waiting():
@@ -247,56 +285,6 @@ class _LossReport:
 
     def _total(self, carry: Carry) -> float:
         return sum(_local_losses(self._setup, carry).ravel().tolist())
-
-
-class _Options:
-    """Wraps the compiled steps in a run's options, and holds what those keep between pauses."""
-
-    def __init__(
-        self,
-        setup: Setup,
-        compiler: Compiler,
-        blocks: Blocks,
-        polls: Polls,
-        is_replay: bool,
-    ):
-        self._setup, self._compiler, self._blocks, self._polls = setup, compiler, blocks, polls
-        self._balancer = balance.Balancer(setup, is_replay)
-
-    def steps(self, carry: Carry) -> tuple[Steps, Carry, Compiled]:
-        """Returns the steps up to the next pause, their first carry, and the innermost steps."""
-        setup, program, blocks, polls = self._setup, self._setup.program, self._blocks, self._polls
-        config, planned, state = setup.config, blocks.plans[0], carry.state
-        apart = averager = None
-        if config.exchanges_apart:
-            params, protocol_state = program.of_all((state.params, state.opt_state[1]))
-            apart = exchanges.Exchanges(setup, planned, params, protocol_state, carry.shares)
-            carry = carry._replace(state=state._replace(opt_state=(state.opt_state[0], None)))
-        if config["share_statistics"] and statistics.has_any(state.model_state):
-            averager = statistics.Averager(program, program.of_all(state.model_state))
-
-        def arguments(block: Block) -> Arguments:
-            if block.inputs is not None:
-                return carry.state, carry.tally, block.inputs
-            rows, block = next(participation.divided(block, program.cohorts, blocks.send))
-            state, tally = program.cohorts.take((carry.state, carry.tally), rows)
-            assert block.inputs is not None
-            return state, tally, block.inputs
-
-        steps = compiled = self._compiler(carry, arguments, apart and apart.memory)
-        if config.communication.participation < 1:
-            steps = participation.Sampling(steps, program.cohorts, blocks.send)
-        if compiled.may_skip and (planned.absent is not None or carry.shares is not None):
-            steps = balance.Skipping(steps)
-        if is_timed := setup.group.size > 1 or carry.shares is not None:
-            steps = balance.Timed(steps, self._balancer, polls)
-        if apart is not None:
-            steps = exchanges.Exchanging(steps, setup, planned, polls, apart)
-        if averager is not None:
-            steps = exchanges.Sharing(steps, setup, planned, polls, averager)
-        if is_timed:
-            steps = balance.Balancing(steps, self._balancer, polls, blocks)
-        return steps, carry, compiled
 
 
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
@@ -362,7 +350,7 @@ def _progress_of(
         named = dict(zip(program.measured, measured, strict=True)) or None
         after.append(
             before._replace(
-                state=state if len(runs) == 1 else _of_seed(state, seed),
+                state=state if len(runs) == 1 else jax.tree.map(itemgetter(np.s_[:, seed]), state),
                 epoch=before.epoch + is_complete,
                 offset=0 if is_complete else before.offset + carry.step - start,
                 loss=EpochLoss(sums, earlier.steps + int(taken[seed]), named),
@@ -397,7 +385,3 @@ def _sums(setup: Setup, loss: EpochLoss) -> np.ndarray:
     missing = ("nan" if loss.steps else "0",) * len(loss.sums)
     measured = ((loss.measurements or {}).get(name, missing) for name in setup.program.measured)
     return np.array([loss.sums, *measured], np.float32).T
-
-
-def _of_seed(tree: PyTree, seed: int) -> PyTree:
-    return jax.tree.map(lambda leaf: leaf[:, seed], tree)

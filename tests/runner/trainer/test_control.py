@@ -1,5 +1,6 @@
 """p and α by schedule and by controller, a user's own rounds, and counts that are true or unknown."""
 
+import dataclasses
 import math
 import runpy
 from typing import NamedTuple
@@ -118,6 +119,46 @@ def test_a_controlled_run_resumes_bit_exactly_and_keeps_its_budget(tmp_path):
     assert resumed.result[:4] == whole.result[:4]
     assert resumed.provenance[-1]["decisions"][1:] == whole.provenance[-1]["decisions"][1:]
     assert 150 < whole.result.bytes_sent_per_worker <= 250
+
+
+@pytest.mark.slow
+def test_decisions_after_a_divergence_are_made_again_without_the_isolated_worker(tmp_path):
+    class Poisoned(Targets):
+        def batches(self, worker, num_workers, first_step, num_steps, batch_size, seed):
+            found = super().batches(worker, num_workers, first_step, num_steps, batch_size, seed)
+            found[(first_step + np.arange(num_steps) == 7) & (worker == 3)] = np.nan
+            return found
+
+    task = dataclasses.replace(TASK, data=Dataset(Poisoned(), np.zeros((2, 1), np.float32)))
+    config = Config(
+        **SETTINGS, target_distance=1, control_every=5, on_nan="isolate", out=tmp_path / "a"
+    )
+    last = runner.train(task, config, quiet=True).record.provenance[-1]
+    assert last["isolated"] == {"3": 7}
+    assert [one["step"] for one in last["decisions"] if one["distance"] > 0] == [5, 10, 15, 20]
+
+
+@pytest.mark.slow
+def test_seeds_that_train_together_each_follow_their_own_decisions(tmp_path):
+    def controller(now):
+        return {"p": 0.5, "alpha": 0.5 / (1 + now.distance)}
+
+    settings = {name: SETTINGS[name] for name in SETTINGS.keys() - {"backend", "cache"}}
+    table = {"settings": settings, "rows": {"a": {"controller": controller, "control_every": 5}}}
+    apart, together = (
+        runner.table(
+            table,
+            TASK,
+            seeds=2,
+            seeds_at_once=count,
+            out=tmp_path / f"{count}",
+            backend="vmap",
+            cache=False,
+            quiet=True,
+        ).runs["consensus_distance"]
+        for count in (1, 2)
+    )
+    np.testing.assert_allclose(together, apart, rtol=1e-5)
 
 
 def test_the_built_in_controller_approaches_its_target_from_below():

@@ -24,11 +24,6 @@ class Carry(NamedTuple):
     exchange: exchange_state.ExchangeState = None  # likewise
     exchanged: tuple[int, ...] | None = None  # the steps whose exchanges ran apart from them
 
-    @property
-    def can_pause(self) -> bool:
-        """Whether a pause would wait for no message."""
-        return not exchange_state.delays_pause(self.exchange)
-
 
 class Inputs(NamedTuple):
     """What K consecutive steps read, on the devices."""
