@@ -6,12 +6,13 @@ if __name__ == "__main__":
     cli.start_up()
 
 import dataclasses
+import re
 from pathlib import Path
 from urllib.parse import quote
 
 import tyro
 
-from experiments import tables
+from experiments import mixing, tables
 from experiments.links import report as link_report
 from experiments.race import report as race_report
 from experiments.thesis import pages as thesis_pages
@@ -20,6 +21,18 @@ from gossip_jax.runner.report.build import build, default_command
 from gossip_jax.runner.report.document import FIRST_PAGE, Document, Page
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.util import ownership
+
+_STUDIES = (
+    "heterogeneous",
+    "heterogeneous_mnist",
+    "language",
+    "language_compression",
+    "mnist_wire_bits",
+    "topologies",
+    "whole_commands",
+)
+"""The generated pages that are not about the thesis."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,14 +51,34 @@ def main() -> None:
 def build_report(results: Results) -> Document:
     """Returns the general report with this project's pages, and links to those in `studies/`."""
     document = build(results, [thesis_pages.add, race_report.add, link_report.add], _command)
+    for table in results.tables:
+        if table.name in document.pages and (graphs := mixing.of_table(table)):
+            figure = document.add_figure(f"{table.name}-mixing", mixing.figure(graphs))
+            title, parts = document.pages[table.name]
+            document.pages[table.name] = Page(
+                title, [*parts, "## Mixing alone", mixing.grid(graphs).markdown(), figure]
+            )
     links = []
     for path in sorted(results.directory.glob("studies/[!.]*.md")):
-        heading = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
-        links.append(f"- [{heading.removeprefix('# ') or path.stem}](studies/{quote(path.name)})")
+        if path.stem not in document.pages and not ownership.is_marked(path):
+            heading = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
+            links.append(f"- [{heading.removeprefix('# ') or path.stem}](studies/{quote(path.name)})")
     if links:
         title, (*parts, footer) = document.pages[FIRST_PAGE]
         document.pages[FIRST_PAGE] = Page(title, [*parts, "## Other studies", "\n".join(links), footer])
+    document.pages = dict(map(_placed, document.pages.items()))
     return document
+
+
+def _placed(named: tuple[str, Page]) -> tuple[str, Page]:
+    """Moves a page to `studies/` if it belongs there, and adjusts its links."""
+    name, (title, parts) = named
+    if name in _STUDIES:
+        return f"studies/{name}", Page(
+            title, [one.replace("](figures/", "](../figures/") for one in parts]
+        )
+    link = re.compile(rf"\]\((?=({'|'.join(_STUDIES)})\.md\))")
+    return name, Page(title, [link.sub("](studies/", one) for one in parts])
 
 
 def _command(table: Table, results: Path) -> list[str]:

@@ -7,7 +7,7 @@ import numpy as np
 from scipy import stats
 
 from experiments.thesis.hypotheses import CONFIDENCE
-from gossip_jax.runner.report.comparison import contrast
+from experiments.thesis.intervals import contrast
 from gossip_jax.runner.report.results import SCORES, RowRuns
 
 

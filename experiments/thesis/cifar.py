@@ -58,7 +58,7 @@ def narrow_section(document: Document, evidence: Evidence) -> list[str]:
     gaps, their_gaps = _gaps(ours), _gaps(published)
     lines = []
     for label in (row.label for row in table.rows):
-        cells = comparison.NOT_RUN, ""
+        cells = "not run", ""
         if runs := found.get(label):
             cells = str(len(runs.records)), comparison.spread(metric, runs.scores("rank0"))
         both = (metric.difference(one[label]) if label in one else "" for one in (gaps, their_gaps))
@@ -92,7 +92,7 @@ def _against_p(table: Table, gaps: _Scores, their_gaps: _Scores, seeds: str) -> 
     rows.sort(key=lambda row: row.config["p"])
     series = list[Series]()
     for name, line in grouped(rows, lambda row: row.config.spec.label).items():
-        color, own_dash, marker, _ = labels.styles(table)[line[0].label][1]
+        color, own_dash, marker, _ = labels.styles(table, labels.FREQUENCY)[line[0].label]
         for source, values, dash in (("narrow model", gaps, own_dash), ("thesis", their_gaps, ":")):
             if known := [row for row in line if row.label in values]:
                 x = [row.config["p"] for row in known]
@@ -113,7 +113,7 @@ def _against_p(table: Table, gaps: _Scores, their_gaps: _Scores, seeds: str) -> 
 def _expectations(table: Table, ours: _Scores, published: _Scores, seeds: str) -> Grid:
     lines = []
     for text, (first, second) in _EXPECTATIONS.items():
-        theirs, lead, outcome = "", "", comparison.NOT_RUN
+        theirs, lead, outcome = "", "", "not run"
         if {first, second} <= published.keys():
             theirs = table.metric.difference(published[first] - published[second])
         if {first, second} <= ours.keys():

@@ -76,18 +76,23 @@ def _figure(pairs: Sequence[_Pair]) -> Figure:
     """Divides the plot of all pairs into a panel for each, in which a protocol has one style."""
     figure = plot([runs for pair in pairs for runs in pair], of="mean", band="workers", in_panels=False)
     assert isinstance(figure.chart, Chart)
-    series, panels = iter(figure.chart.panels[0].series), []
-    for pair in pairs:
-        own = (
-            dataclasses.replace(
-                next(series),
-                name=runs.config.spec.label,
-                **labels.styles(runs.table)[runs.row.label][1]._asdict(),
-            )
-            for runs in pair
+    x, y, ((_, series),), note = figure.chart
+    styles, panels = labels.styles(pairs[0].elastic.table, labels.FREQUENCY), []
+    for number, pair in enumerate(pairs):
+        own = zip(pair, series[2 * number :], strict=False)
+        restyled = (
+            dataclasses.replace(one, name=runs.config.spec.label, **styles[runs.row.label]._asdict())
+            for runs, one in own
         )
-        panels.append(Panel(pair.title, [*own]))
-    return figure._replace(chart=figure.chart._replace(panels=panels))
+        panels.append(Panel(pair.title, [*restyled]))
+    ticks = tuple((step, f"{step // 1000}") for step in range(0, int(x.limits[1] or 0), 10_000))
+    x, y = (
+        dataclasses.replace(x, label="thousand steps", ticks=ticks),
+        dataclasses.replace(y, label="validation accuracy (%)"),
+    )
+    return figure._replace(
+        chart=Chart(x, y, panels, note), source=f"{figure.source}; lines: the mean worker"
+    )
 
 
 def _grid(pairs: Sequence[_Pair]) -> Grid:

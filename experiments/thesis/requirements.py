@@ -12,8 +12,8 @@ import numpy as np
 
 from experiments.links import records as link_records
 from experiments.links.records import LinkRecord
+from experiments.thesis.intervals import Interval, contrast
 from gossip_jax.runner.config import resolve
-from gossip_jax.runner.report.comparison import Interval, contrast
 from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.sweep.table import Table
 from gossip_jax.runner.tasks.images.classification import ACCURACY

@@ -7,8 +7,8 @@ from scipy import stats
 from experiments import tables as named_tables
 from experiments.thesis.agreement import between_two_runs, prediction_radius
 from experiments.thesis.hypotheses import CONFIDENCE, HYPOTHESES, LOOKS, Hypothesis, findings, verdict
+from experiments.thesis.intervals import contrast
 from experiments.thesis.requirements import Difference, Evidence, NonZero, ShareOfBytes, Verdict
-from gossip_jax.runner.report.comparison import contrast
 from gossip_jax.runner.report.results import Results
 from tests.support.fabricated import write_run
 

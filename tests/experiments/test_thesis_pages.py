@@ -212,6 +212,20 @@ def test_studies_are_linked_by_their_titles(tmp_path):
     assert "## Other studies\n\n- [A title](studies/own.md)\n\n" in text
 
 
+def test_a_page_that_is_not_about_the_thesis_goes_to_the_studies_with_working_links(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(static_charts, "write_png", lambda figure, path: None)
+    table = tables.load("mnist_wire_bits")
+    write(tmp_path, "AR-4", 0.97, table=table)
+    for _ in range(2):
+        output.write_markdown(build_report(Results(tmp_path, [table])), tmp_path)
+    assert "](../figures/" in (tmp_path / "studies" / "mnist_wire_bits.md").read_text(encoding="utf-8")
+    first = (tmp_path / "REPORT.md").read_text(encoding="utf-8")
+    assert "](studies/mnist_wire_bits.md)" in first
+    assert "Other studies" not in first
+
+
 def test_a_single_worker_is_named_as_such(tmp_path):
     write(tmp_path, "SW-1", 0.97)
     text = build_report(Results(tmp_path, [MNIST])).pages["mnist_protocols"].text

@@ -4,15 +4,14 @@ import datetime
 import os
 import shlex
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
-from typing import NamedTuple
 
 import numpy as np
 
 from gossip_jax.runner.config import Config, Resolved, names_of, public, resolve
-from gossip_jax.runner.report import comparison, consensus, labels, lines
+from gossip_jax.runner.report import comparison, labels, lines
 from gossip_jax.runner.report.document import (
-    DASHES,
     FIRST_PAGE,
     GENERAL_TITLE,
     Document,
@@ -24,7 +23,6 @@ from gossip_jax.runner.report.document import (
 from gossip_jax.runner.report.plots import plot
 from gossip_jax.runner.report.results import (
     SCORES,
-    SENT,
     Results,
     RowRuns,
     grouped,
@@ -44,15 +42,9 @@ Command = Callable[[Table, Path], list[str]]
 """Returns the words of the command that runs a table into a results folder; none if none does."""
 
 _MAX_PLOTTED = 100  # rows
+_MAX_LEVELS = 4  # as many as there are dashes
 _BASIC = ("dataset", "task", "task_info", "model", "protocol", "protocol_info", "workers", "batch_size")
 """The defaults of the other settings depend on these."""
-
-
-class _Excerpts(NamedTuple):
-    """Parts of a table's page that other pages repeat."""
-
-    opening: list[str]  # in Markdown
-    plots: dict[str, str]  # the names of the figures of its main runs, by their kind
 
 
 def default_command(table: Table, results: Path) -> list[str]:
@@ -73,23 +65,14 @@ def build(
         extend(document, results)
     opening = document.pages.pop(FIRST_PAGE, None)
     shared, document.pages = document.pages, {}
-    taken = [FIRST_PAGE, "README", "bytes", "provenance", *shared]
-    page_of: dict[Table, str] = {}
-    for table in sorted(results.tables, key=lambda table: not table.is_from_thesis):
-        if results.lengths(table):
-            page_of[table] = free_name(table.name, [*taken, *page_of.values()])
-    excerpts = {one: _add_table(document, results, one, page_of, command) for one in page_of}
-    headings = {one: f"## [{escaping.markdown(one.title)}]({page}.md)" for one, page in page_of.items()}
-    against_bytes, parts = list[str](), list[str]()
-    for table, (summary, shown) in excerpts.items():
-        rows = next(iter(results.parts(table).values()))
-        name = shown.get("against-bytes") or next(iter(shown.values()), "")
-        parts += [headings[table], _headline(rows), *summary, document.shown(name) if name else ""]
-        # Runs on a subset only show that training works.
-        if "against-bytes" in shown and (rows[0].is_full or not rows[0].length.train_examples):
-            against_bytes += [headings[table], document.shown(name)]
-    if against_bytes:
-        shared["bytes"] = Page("Scores against bytes sent", against_bytes)
+    page_of, parts = dict[Table, str](), list[str]()
+    for table in sorted(
+        filter(results.lengths, results.tables), key=lambda one: not one.is_from_thesis
+    ):
+        taken = [FIRST_PAGE, "README", "provenance", *shared, *page_of.values()]
+        name = page_of[table] = free_name(table.name, taken)
+        parts.append(f"## [{escaping.markdown(table.title)}]({name}.md)")
+        parts += _add_table(document, results, table, name, command(table, results.directory))
     shared["provenance"] = provenance_page(results)
     title, parts = opening or Page(GENERAL_TITLE, parts)
     first = Page(title, [*parts, *_contents(results, page_of, shared)])
@@ -107,7 +90,7 @@ def build_any(results: Results, of_tables: Callable[[Results], Document] = build
         _settings(rows).markdown(),
         "## Results",
         comparison.details(rows).markdown(),
-        *map(document.shown, _add_plots(document, rows, "runs").values()),
+        *_add_plots(document, rows, "runs").values(),
         "## Provenance",
         _provenance("run", {runs.row.label: runs.records for runs in rows}).markdown(),
     ]
@@ -116,54 +99,46 @@ def build_any(results: Results, of_tables: Callable[[Results], Document] = build
 
 
 def _add_table(
-    document: Document, results: Results, table: Table, page_of: Mapping[Table, str], command: Command
-) -> _Excerpts:
-    """Adds the page of a table that has runs."""
-    name, by_length, summaries = page_of[table], results.parts(table), list[list[str]]()
+    document: Document, results: Results, table: Table, name: str, command: list[str]
+) -> list[str]:
+    """Adds the page of a table that has runs, and returns the paragraphs that the first page shows."""
+    by_length, summaries = results.parts(table), list[list[str]]()
     for length, grid in comparison.summaries(results, table).items():
-        commands = _commands(command(table, results.directory), by_length[length], length)
+        commands = _commands(command, by_length[length], length)
         summaries.append([*commands, document.add_latex(_file_name(name, length), grid)])
-    parts = [part for summary in summaries for part in summary]
+    parts, plots = [part for summary in summaries for part in summary], dict[Length, dict[str, str]]()
     if known := labels.abbreviations(table):
         names = ", ".join(f"{short} for {protocol}" for short, protocol in known.items())
         parts.append(f"Rows are named after their protocol: {escaping.markdown(names)}.")
     parts.append(_partition_figure(document, results, table, name))
-    if graphs := consensus.of_table(table):
-        figure = document.add_figure(f"{name}-mixing", consensus.figure(graphs))
-        parts += ["## Mixing alone", consensus.grid(graphs).markdown(), figure]
-    plotted = dict[Length, dict[str, str]]()
     for length in results.lengths(table):
         rows, stem = results.of_length(table, length), _file_name(name, length)
-        is_full = any(runs.has_full_length for runs in rows)
-        parts += [
-            f"## {length}{' (not the full length)' * (not is_full)}",
-            comparison.details(rows).markdown(),
-        ]
-        if differences := comparison.against_baseline(rows):
+        parts.append(f"## {length}" + " (not the full length)" * (length in by_length))
+        parts.append(comparison.details(rows).markdown())
+        if (differences := comparison.against_baseline(rows)).lines:
             parts.append(document.add_latex(f"{stem}-differences", differences))
         if tuned := [runs for runs in rows if runs.row.grid]:
             parts.append(comparison.choices(tuned).markdown())
-        if other := _earlier_table_with(results, table, length):
-            parts.append(
-                f"These runs are plotted in [{escaping.markdown(other.title)}]({page_of[other]}.md)."
-            )
-        else:
-            plotted[length] = _add_plots(document, rows, stem)
-            parts += map(document.shown, plotted[length].values())
-    if missing := comparison.not_run(results, table):
+        plots[length] = _add_plots(document, rows, stem)
+        parts += plots[length].values()
+    if (missing := comparison.not_run(results, table)).lines:
         parts += ["## Not run at full length", missing.markdown()]
     document.pages[name] = Page(table.title, parts)
-    return _Excerpts(summaries[0], plotted.get(next(iter(by_length.values()))[0].length, {}))
+    main = next(iter(by_length.values()))
+    shown = plots[main[0].length]
+    return [
+        _headline(main),
+        *summaries[0],
+        shown.get("against-bytes") or shown[slug(table.metric.name)],
+    ]
 
 
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
     """Returns the commands that make exactly these runs: one for the rows with the same seeds."""
     found, table = [], rows[0].table
     for seeds, some in grouped(rows, lambda runs: (*runs.seeds,)).items() if start else ():
-        words = [
-            *start,
-            *["--rows", *(runs.row.label for runs in some)] * (len(some) < len(table.rows)),
-        ]
+        own = [runs.row.label for runs in some]
+        words = [*start, "--rows", *own] if len(own) < len(table.rows) else [*start]
         named = ",".join(map(str, seeds)) + "," * (len(seeds) == 1)
         words += ["--seeds", str(len(seeds)) if seeds[-1] < len(seeds) else named] * (seeds != (0,))
         for name, value in length._asdict().items() if length else ():
@@ -174,7 +149,7 @@ def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | No
 
 
 def _add_plots(document: Document, rows: Sequence[RowRuns], stem: str) -> dict[str, str]:
-    """Adds each plot that has something to show, and returns the figures' names by their kinds."""
+    """Adds each plot that has something to show, and returns their Markdown by their kinds."""
     cut = f". These are the first {_MAX_PLOTTED} of {len(rows)} rows" * (len(rows) > _MAX_PLOTTED)
     rows, metric = rows[:_MAX_PLOTTED], rows[0].table.metric
     figures = {slug(metric.name): plot(rows)}
@@ -183,25 +158,16 @@ def _add_plots(document: Document, rows: Sequence[RowRuns], stem: str) -> dict[s
     for name in ("p", "alpha", "workers", "learning_rate"):
         if _is_varied(rows, name):
             using = [runs for runs in rows if runs.settings[name] is not None]
-            baselines = [
-                runs for runs in rows if runs.config.spec.averages_gradients or not SENT.size(runs)
-            ]
-            shown = (
-                rows
-                if len(rows) - len(using) <= len(DASHES)
-                else [*using, *(one for one in baselines if one.settings[name] is None)]
-            )
+            shown = rows if len(rows) - len(using) <= _MAX_LEVELS else using
             figures[f"against-{name.replace('_', '-')}"] = plot(shown, name)
     if len(sending) > 1:
         figures["against-bytes"] = plot(rows, "bytes", f"test_{metric.name}")
-    if apart := [
+    apart = [
         one for one in rows if one.config["workers"] > 1 and not one.config.spec.averages_gradients
-    ]:
-        figures["consensus"] = plot(apart, y="consensus_distance")
+    ]
+    figures |= {"consensus": plot(apart, y="consensus_distance")} if apart else {}
     return {
-        kind: document.keep_figure(
-            f"{stem}-{kind}", one._replace(caption=one.caption + cut, source=one.source + cut)
-        )
+        kind: document.add_figure(f"{stem}-{kind}", one._replace(caption=one.caption + cut))
         for kind, one in figures.items()
     }
 
@@ -211,8 +177,9 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     free = labels.FREQUENCY if name == "p" else (name,)
     trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
     alike = grouped(trials, lambda runs: labels.kind(runs.row, free)).values()
+    least = 3 if name == "workers" else 2  # two sizes are compared well enough by their panels
     return any(
-        len({(one.settings[name], one.config["period"] * (name == "p")) for one in line}) > 1
+        len({(one.settings[name], one.config["period"] * (name == "p")) for one in line}) >= least
         for line in alike
     )
 
@@ -223,22 +190,17 @@ def _headline(rows: Sequence[RowRuns]) -> str:
     first = metric.best(rows, key=lambda runs: metric.or_worst(runs.scores(of).mean()))
     if not np.isfinite(first.scores(of)).all():
         return escaping.markdown(f"No row has a finite test {metric.label} with all its seeds.")
-    names, close = labels.legend_names([[runs] for runs in rows]), list[str]()
-    for name, runs in zip(names, rows, strict=True):
-        _, lead = comparison.paired(first, runs, of) or (0, None)
-        if runs is not first and not (
-            lead and (lead.low > 0 if metric.is_higher_better else lead.high < 0)
-        ):
-            close.append(name)
+    names = dict(zip(map(id, rows), labels.legend_names([[runs] for runs in rows]), strict=True))
+    name, close = names.pop(id(first)), list[str]()
+    for runs in (runs for runs in rows if runs is not first):
+        lead = comparison.paired(first, runs, of)
+        if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
+            close.append(names[id(runs)])
     score, volume = (
         comparison.spread(metric, first.scores(of)) + "%" * metric.is_share,
         plotted_volume([first]),
     )
-    share, verb = volume.share(first), "sends" if volume is SENT else "needs"
-    cost = (
-        f"It {verb} {percent(share)} of All-reduce's bytes." if share >= 0 else "Its bytes are unknown."
-    )
-    name = next(name for name, runs in zip(names, rows, strict=True) if runs is first)
+    cost = f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(first))}."
     basis = f"{SCORES[of]}, n = {len(first.records)}"
     text = f"{name} has a test {metric.label} of {score} after {first.length} ({basis}). {cost}"
     if close:
@@ -289,26 +251,13 @@ def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
     """Returns a line for each name, release and processor."""
     cells = []
     for name, own in records.items():
-        for key, some in sorted(
-            grouped(
-                own, lambda run: (lines.origin(run)["release"], lines.origin(run)["processor"])
-            ).items()
-        ):
-            found = [*map(lines.origin, some)]
-            devices, jax = (
-                ", ".join(sorted({one[key] for one in found})) for key in ("devices", "jax")
+        machines = grouped(own, lambda run: itemgetter("release", "processor")(lines.origin(run)))
+        for key, some in sorted(machines.items()):
+            devices, jax, began = (
+                {lines.origin(run)[key] for run in some} for key in ("devices", "jax", "began")
             )
-            cells.append(
-                (
-                    name,
-                    *key,
-                    devices,
-                    jax,
-                    min(one["began"] for one in found)[:10],
-                    str(len(some)),
-                    training_time(some),
-                )
-            )
+            joined = (", ".join(sorted(one)) for one in (devices, jax))
+            cells.append((name, *key, *joined, min(began)[:10], str(len(some)), training_time(some)))
     return Grid(
         "Provenance",
         (heading, "gossip_jax", "processor", "devices", "jax", "began", "runs", "training time"),
@@ -328,17 +277,6 @@ def _file_name(name: str, length: Length | None) -> str:
         return name
     examples = f"-{length.train_examples}-examples" if length.train_examples else ""
     return f"{name}-{f'{length.steps}-steps' if length.steps else f'{length.epochs}-epochs'}{examples}"
-
-
-def _earlier_table_with(results: Results, table: Table, length: Length) -> Table | None:
-    """Returns an earlier table that contains all of this table's runs of one length."""
-
-    def runs(of: Table) -> set[int]:
-        return {id(record) for row in results.of_length(of, length) for record in row.records}
-
-    earlier = results.tables[: results.tables.index(table)]
-    own = runs(table)
-    return next((other for other in earlier if other.group == table.group and own <= runs(other)), None)
 
 
 def _partition_figure(document: Document, results: Results, table: Table, name: str) -> str:

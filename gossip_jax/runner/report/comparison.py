@@ -1,9 +1,8 @@
 """Tables of scores: beside published ones, in detail, against a baseline, and by choice."""
 
-import dataclasses
 import math
-from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Any
 
 import numpy as np
 from rich.console import Console
@@ -11,7 +10,15 @@ from scipy import stats
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report.labels import SYMBOLS, shown_settings
-from gossip_jax.runner.report.results import SCORES, Results, RowRuns, grouped, is_number, volumes
+from gossip_jax.runner.report.results import (
+    SCORES,
+    Results,
+    RowRuns,
+    grouped,
+    is_number,
+    volumes,
+    worker_scores,
+)
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
@@ -19,8 +26,6 @@ from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
-
-NOT_RUN = "not run"
 
 _PROVISIONAL, _AT_EDGE, _MAY_HAVE_DIVERGED, _EDITED, _OTHER_IMAGES = "†", "‡", "§", "*", "¶"
 _MARKS = {
@@ -36,66 +41,32 @@ _MARKS = {
 }
 _DIVERGED = "diverged"
 _VOLUMES = " Sent: by this library's transport. Needed: by the protocol's contacts alone."
-_CONFIDENCE = 0.95
 _ROUNDING = 1e-12  # scores that differ by less count as equal
 
 
-class Interval(NamedTuple):
-    """An estimate and its confidence interval."""
+def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
+    """Returns the mean `difference` of two rows over the `n` seeds of both, and its 95% interval.
 
-    estimate: float
-    low: float
-    high: float
-    basis: str  # the number of seeds, in words
-
-
-def contrast(terms: Iterable[tuple[float, np.ndarray]], confidence: float) -> Interval:
-    """Returns `Σ c_i mean(x_i)` with Welch's confidence interval.
-
-    A sample whose values happen to be equal is given the largest variance among the others. The
-    interval is infinite if no variance is known: if a sample has one value, or if none varies.
-
-    Args:
-      terms: pairs of a coefficient c_i and a sample x_i, float [n_i].
-      confidence: the confidence level, such as 0.95.
-    """
-    terms = [(c, np.asarray(x, np.float64)) for c, x in terms]
-    estimate = float(sum(c * x.mean() for c, x in terms))
-    seeds = sorted({len(x) for _, x in terms})
-    basis = f"{seeds[0]} to {seeds[-1]} seeds" if len(seeds) > 1 else f"{seeds[0]} seeds"
-    if seeds[0] == 1:
-        return Interval(estimate, -math.inf, math.inf, "one seed, so no interval")
-    sample_variances = [x.var(ddof=1) if np.ptp(x) > _ROUNDING else 0.0 for _, x in terms]
-    widest = int(np.argmax(sample_variances))
-    if not sample_variances[widest]:
-        return Interval(estimate, -math.inf, math.inf, f"{basis}, all with the same score")
-    variances = [0.0] * len(terms)
-    for i, (c, x) in enumerate(terms):
-        known = i if sample_variances[i] else widest
-        variances[known] += c**2 * sample_variances[known] / len(x)
-    total = sum(variances)
-    freedom = total**2 / sum(
-        variance**2 / (len(x) - 1) for variance, (_, x) in zip(variances, terms, strict=True)
-    )
-    half = float(stats.t.ppf((1 + confidence) / 2, freedom)) * total**0.5
-    return Interval(estimate, estimate - half, estimate + half, basis)
-
-
-def paired(runs: RowRuns, other: RowRuns, of: str) -> tuple[int, Interval] | None:
-    """Returns the number of seeds that both rows have, if any, and their difference's 95% interval.
-
-    A seed gives all rows the same data, shards and initial parameters.
+    A seed gives all rows the same data, shards and initial parameters. The interval, from `low` to
+    `high`, is Student's. It is infinite if the differences do not vary, as with one seed.
     """
     own, theirs = (dict(zip(one.seeds, one.scores(of), strict=True)) for one in (runs, other))
-    differences = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
-    return (len(differences), contrast([(1.0, differences)], _CONFIDENCE)) if len(differences) else None
+    found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
+    mean, half = found.mean() if len(found) else math.nan, math.inf
+    if len(found) and np.ptp(found) > _ROUNDING:
+        half = stats.t.ppf(0.975, len(found) - 1) * found.std(ddof=1) / len(found) ** 0.5
+    return {"n": len(found), "difference": mean, "low": mean - half, "high": mean + half}
 
 
 def with_baselines(rows: Sequence[RowRuns]) -> list[tuple[RowRuns, RowRuns]]:
-    """Returns each row beside its baseline, if that is another of these rows."""
+    """Returns each row beside its baseline, if that is another of these rows with a seed in common."""
     by_label = {runs.row.label: runs for runs in rows}
     pairs = ((runs, by_label.get(runs.table.baseline_of(runs.row) or "")) for runs in rows)
-    return [(runs, baseline) for runs, baseline in pairs if baseline and baseline is not runs]
+    return [
+        (runs, baseline)
+        for runs, baseline in pairs
+        if baseline and baseline is not runs and {*runs.seeds} & {*baseline.seeds}
+    ]
 
 
 def show(console: Console, results: Results) -> None:
@@ -108,10 +79,7 @@ def show(console: Console, results: Results) -> None:
 @np.errstate(invalid="ignore", over="ignore")  # the scores of a diverged run are not finite
 def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
     """Returns a summary of each of `Results.parts`. That of full length has the published scores."""
-    return {
-        length: _summary(table, [(runs.row, runs) for runs in rows], length)
-        for length, rows in results.parts(table).items()
-    }
+    return {length: _summary(rows, length) for length, rows in results.parts(table).items()}
 
 
 def summary(results: Results, table: Table) -> Grid:
@@ -119,56 +87,72 @@ def summary(results: Results, table: Table) -> Grid:
     return summaries(results, table)[None]
 
 
-def not_run(results: Results, table: Table) -> Grid | None:
+def not_run(results: Results, table: Table) -> Grid:
     """Returns the rows that have no run of full length, with their published scores."""
     run = {runs.row.label for runs in results.parts(table).get(None, ())}
-    rows = [(row, None) for row in table.rows if row.label not in run]
-    return dataclasses.replace(_summary(table, rows, None), note="") if rows else None
+    lines = tuple(
+        (row.label, *(_published(table, row, of) for of in SCORES))
+        for row in table.rows
+        if row.label not in run
+    )
+    return Grid(
+        "", ("row", *(f"{name}: published" for name in SCORES.values())), lines
+    ).without_empty_columns()
 
 
-def _summary(table: Table, rows: Sequence[tuple[Row, RowRuns | None]], length: Length | None) -> Grid:
+def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
+    table, metric, counts, changed = (
+        rows[0].table,
+        rows[0].table.metric,
+        volumes(rows),
+        _with_edited_code(rows),
+    )
     published = [
-        of
-        for of in SCORES
-        if not length and any(getattr(row.published, of) is not None for row, _ in rows)
+        of for of in SCORES if not length and any(_published(table, one.row, of) for one in rows)
     ]
     varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
-    always = ("rank0" if table.is_from_thesis else "mean", "aggregate")
-    shown = [of for of in SCORES if of in always or of in published]
-    lengths = [runs.length if runs else Length.of(row.config) for row, runs in rows]
-    units = {"steps" if length.steps else "epochs" for length in lengths}
-    present = [runs for _, runs in rows if runs]
-    counts, changed = volumes(present), _with_edited_code(present)
-    lines = tuple(
-        (
-            row.label,
-            *(_setting((runs.row if runs else row).config, name) for name in varied),
-            *(
-                (_length(runs, len(units) > 1), _count(runs) + _EDITED * (row.label in changed))
-                if runs
-                else ("", NOT_RUN)
-            ),
-            *(cell for of in shown for cell in _score_cells(table, row, runs, of, of in published)),
-            *(percent(one.share(runs)) if runs else "" for one in counts),
+    units = {"steps" if runs.length.steps else "epochs" for runs in rows}
+
+    def cells(runs: RowRuns) -> Iterator[tuple[str, str]]:
+        """Yields each heading with its text."""
+        yield "row", runs.row.label
+        yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
+        epochs, examples, steps = runs.length
+        size = (
+            str(runs.length)
+            if len(units) > 1
+            else f"{steps or epochs}" + f" × {examples or 0:,}" * bool(examples)
         )
-        for row, runs in rows
-    )
-    header = [
-        "row",
-        *(SYMBOLS[name] for name in varied),
-        min(units) if len(units) == 1 else "length",
-        "n",
-    ]
-    source = "thesis" if table.is_from_thesis else "published"
-    for of in shown:
-        header += [f"{SCORES[of]}: {source}", "ours", "difference"] if of in published else [SCORES[of]]
-    in_points = bool(published) and table.metric.is_share
+        yield "length" if len(units) > 1 else min(units), size + _PROVISIONAL * (not runs.is_as_planned)
+        marks = _MAY_HAVE_DIVERGED * bool(runs.has_diverged or runs.missing_seeds)
+        marks += _OTHER_IMAGES * (not runs.has_standard_data) + _EDITED * (runs.row.label in changed)
+        yield "n", f"{len(runs.records)}{marks}"
+        for of, name in SCORES.items():
+            ours, theirs = runs.scores(of), getattr(runs.row.published, of)
+            if of in published:
+                yield (
+                    f"{name}: {'thesis' if table.is_from_thesis else 'published'}",
+                    _published(table, runs.row, of),
+                )
+                yield "ours", spread(metric, ours)
+                yield (
+                    "difference",
+                    metric.difference(ours.mean() - theirs)
+                    if theirs is not None and runs.is_full
+                    else "",
+                )
+            elif of in (runs.main_score, "aggregate"):
+                yield name, spread(metric, ours)
+        for one in counts:
+            yield f"bytes {one.word}" if counts[1:] else "bytes", percent(one.share(runs))
+
+    lines = tuple((*(text for _, text in cells(runs)),) for runs in rows)
     return Grid(
         f"{table.title}; {length}" if length else table.title,
-        (*header, *([f"bytes {one.word}" for one in counts] if counts[1:] else ["bytes"])),
+        (*(heading for heading, _ in cells(rows[0])),),
         lines,
-        f"Test {_with_unit(table.metric)} after the last step: mean ± standard deviation over n seeds; "
-        f"{'differences in percentage points; ' * in_points}"
+        f"Test {_with_unit(metric)} after the last step: mean ± standard deviation over n seeds; "
+        f"{'differences in percentage points; ' * bool(published and metric.is_share)}"
         f"bytes{' sent' * (len(counts) == 1)} as a share of All-reduce's."
         + _VOLUMES * (len(counts) > 1)
         + _footnotes(lines),
@@ -177,18 +161,21 @@ def _summary(table: Table, rows: Sequence[tuple[Row, RowRuns | None]], length: L
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    metric, counts = rows[0].table.metric, volumes(rows)
+    metric, counts, scores = (
+        rows[0].table.metric,
+        volumes(rows),
+        ("rank0", "aggregate", "mean", "worst"),
+    )
 
     def cells(runs: RowRuns) -> dict[str, str]:
-        worst, best = metric.worst_and_best(np.concatenate(runs.worker_scores()))
+        worst, best = metric.worst_and_best(
+            np.hstack([worker_scores(one, metric) for one in runs.records])
+        )
         distance, exchanges = (runs.values(name).mean() for name in ("consensus_distance", "exchanges"))
         return {
             "row": runs.row.label,
             "n": f"{len(runs.records)}{_OTHER_IMAGES * (not runs.has_standard_data)}",
-            **{
-                SCORES[of]: spread(metric, runs.scores(of))
-                for of in ("rank0", "aggregate", "mean", "worst")
-            },
+            **{SCORES[of]: spread(metric, runs.scores(of)) for of in scores},
             "range": f"{metric.in_report(worst)} – {metric.in_report(best)}",
             "distance": significant(distance, 3) if np.isfinite(distance) else _DIVERGED,
             "exchanges": f"{exchanges:,.0f}" if np.isfinite(exchanges) else UNKNOWN,
@@ -214,21 +201,20 @@ def details(rows: Sequence[RowRuns]) -> Grid:
     )
 
 
-def against_baseline(rows: Sequence[RowRuns]) -> Grid | None:
-    """Returns the differences of rows of one table from their baselines, if there are any."""
+def against_baseline(rows: Sequence[RowRuns]) -> Grid:
+    """Returns the differences of rows of one table from their baselines; it may have no lines."""
     table, shown, lines = rows[0].table, (rows[0].main_score, "aggregate"), []
     for runs, baseline in with_baselines(rows):
-        cells = []
-        for count, found in filter(None, (paired(runs, baseline, of) for of in shown)):
-            between = " to ".join(map(table.metric.difference, (found.low, found.high)))
-            cells = cells or [runs.row.label, str(count)]
-            cells += [table.metric.difference(found.estimate), between * math.isfinite(found.low)]
-        lines += [(*cells,)] * bool(cells)
-    if not lines:
-        return None
+        found, cells = [paired(runs, baseline, of) for of in shown], []
+        for one in found:
+            mean, low, high = (
+                table.metric.difference(one[key]) for key in ("difference", "low", "high")
+            )
+            cells += [mean, f"{low} to {high}" * math.isfinite(one["low"])]
+        lines.append((runs.row.label, str(found[0]["n"]), *cells))
     return Grid(
         f"{table.title}; against {table.baseline}",
-        ("row", "n", *(one for of in shown for one in (SCORES[of], f"{_CONFIDENCE:.0%} interval"))),
+        ("row", "n", *(one for of in shown for one in (SCORES[of], "95% interval"))),
         tuple(lines),
         f"Test {table.metric.label}: the difference from {table.baseline}"
         f"{' in percentage points' * table.metric.is_share}, paired by seed, with the confidence "
@@ -290,11 +276,12 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the labels of the rows that name code of which the runs have seen several versions."""
     found = set[str]()
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
-        for group in grouped(
+        groups = grouped(
             rows, lambda runs, names=names: (*runs.config.select(names).values(),)
-        ).values():
-            if names[0] in edited(_starts(group)):
-                found |= {runs.row.label for runs in group}
+        ).values()
+        found |= {
+            runs.row.label for group in groups if names[0] in edited(_starts(group)) for runs in group
+        }
     for group in grouped(rows, lambda runs: (runs.config.source, runs.config["workers"])).values():
         if are_mixed(_starts(group)):
             found |= {runs.row.label for runs in group}
@@ -324,31 +311,9 @@ def _setting(config: Resolved, name: str) -> str:
     return fraction(value) if name == "p" and is_number(value) else str(value)
 
 
-def _length(runs: RowRuns, with_unit: bool) -> str:
-    epochs, examples, steps = runs.length
-    text = (
-        str(runs.length)
-        if with_unit
-        else f"{steps or epochs}" + f" × {examples or 0:,}" * bool(examples)
-    )
-    return text + _PROVISIONAL * (not runs.is_as_planned)
-
-
-def _count(runs: RowRuns) -> str:
-    marks = _MAY_HAVE_DIVERGED * bool(runs.has_diverged or runs.missing_seeds)
-    return f"{len(runs.records)}{marks}{_OTHER_IMAGES * (not runs.has_standard_data)}"
-
-
-def _score_cells(table: Table, row: Row, runs: RowRuns | None, of: str, compare: bool) -> list[str]:
-    """Returns our score or, with `compare`, the published score, ours and the difference."""
-    metric, published = table.metric, getattr(row.published, of)
-    ours = "" if runs is None else spread(metric, runs.scores(of))
-    if not compare:
-        return [ours]
-    theirs = "" if published is None else metric.in_report(published)
-    if runs is None or published is None or not runs.is_full:
-        return [theirs, ours, ""]
-    return [theirs, ours, metric.difference(runs.scores(of).mean() - published)]
+def _published(table: Table, row: Row, of: str) -> str:
+    score = getattr(row.published, of)
+    return "" if score is None else table.metric.in_report(score)
 
 
 def _with_unit(metric: Metric) -> str:

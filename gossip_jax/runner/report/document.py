@@ -119,17 +119,8 @@ class Document:
 
     def add_figure(self, name: str, figure: Figure) -> str:
         """Adds a figure, and returns the Markdown that shows it with its caption."""
-        return self.shown(self.keep_figure(name, figure))
-
-    def keep_figure(self, name: str, figure: Figure) -> str:
-        """Adds a figure, and returns the name that it got."""
-        name = free_name(name, self.figures)
+        name, caption = free_name(name, self.figures), escaping.markdown(figure.caption)
         self.figures[name] = figure
-        return name
-
-    def shown(self, name: str) -> str:
-        """Returns the Markdown that shows a figure with its caption."""
-        caption = escaping.markdown(self.figures[name].caption)
         return f"![{caption}]({figure_path(name)})\n\n*{caption}.*"
 
     def add_latex(self, name: str, grid: Grid) -> str:

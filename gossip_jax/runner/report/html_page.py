@@ -39,7 +39,7 @@ def render(document: Document) -> str:
     figures = {figure_path(name): figure for name, figure in document.figures.items()}
 
     def image(tokens: Sequence[Any], index: int, *_: Any) -> str:
-        return _figure(figures[tokens[index].attrs["src"]])
+        return _figure(figures[tokens[index].attrs["src"].removeprefix("../")])
 
     def link(tokens: Sequence[Any], index: int, options: Any, env: Any) -> str:
         name = tokens[index].attrs["href"].removesuffix(".md")

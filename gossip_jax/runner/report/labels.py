@@ -1,6 +1,7 @@
 """The names and the styles of rows in plots. They depend on the table alone, so all plots agree."""
 
 import functools
+import itertools
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
@@ -34,32 +35,38 @@ class Style(NamedTuple):
 
 
 @functools.lru_cache(maxsize=32)
-def styles(table: Table) -> dict[str, tuple[Style, Style]]:
-    """Returns the style of each row and that of its method, by the row's label.
+def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> dict[str, Style]:
+    """Returns the style of each row, by its label.
 
     The rows of a method differ only in how much they communicate, and share a dash. Rows that differ
-    only in their panel share a style.
+    only in their panel share a style, and those that differ only in `free` have that of the first.
     """
-    panel = ("workers", *PARTITION)
-    rows = sorted(table.rows, key=lambda row: not row.config.spec.averages_gradients)
-    start = int(not rows[0].config.spec.averages_gradients)  # black is All-reduce's
+    panel = ("workers", *PARTITION) * in_panels
+    if free:
+        lines = grouped(table.rows, lambda row: kind(row, (*free, *panel))).values()
+        return {
+            row.label: styles(table, (), in_panels)[line[0].label] for line in lines for row in line
+        }
+    rank = {"all_reduce": -1, "no_communication": 1}
+    rows = sorted(table.rows, key=lambda row: rank.get(row.config["protocol"], 0))
+    start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
     methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel))).values()
+    later = itertools.count(start + len(methods))  # the first row of each method comes before these
     numbers, seen, found = dict[tuple[Any, ...], int](), Counter(), {}
     for method, own in enumerate(methods, start):
         for row in own:
             seen[same := kind(row, ())] += 1
-            key = kind(row, panel), seen[same]
-            later = start + len(methods) + len(numbers) - (method - start + 1)
-            number = numbers.setdefault(key, method if row is own[0] else later)
-            found[row.label] = _style(number, method), _style(method, method)
+            if (key := (kind(row, panel), seen[same])) not in numbers:
+                numbers[key] = method if row is own[0] else next(later)
+            number, dash = (
+                numbers[key],
+                DASHES[max(method - 1, 0) % 3],
+            )  # dotted is for published scores
+            color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
+            found[row.label] = Style(
+                color, dash, MARKERS[number % len(MARKERS)], number // len(MARKERS) % 2 == 1
+            )
     return found
-
-
-def _style(number: int, method: int) -> Style:
-    is_hollow = number // len(MARKERS) % 2 == 1
-    dash = DASHES[max(method - 1, 0) % len(DASHES)]
-    color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
-    return Style(color, dash, MARKERS[number % len(MARKERS)], is_hollow)
 
 
 def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
@@ -159,6 +166,7 @@ def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
         differing(runs.config for runs in line),
         {*omit, *_INCIDENTAL, *dict(first.row.grid)},
     )
+    hidden -= {"workers"} if config["workers"] == 1 else set()  # it shares the panel of others
     shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}
     parts = [config.spec.label]
     if "period" in varied and config.spec.needs_schedule:

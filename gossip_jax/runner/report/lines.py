@@ -12,37 +12,31 @@ from gossip_jax.runner.report.results import SCORES, Results, RowRuns, score_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.sweep.planned_run import model_path
 
-Lines = list[dict[str, Any]]
+_Line = dict[str, Any]
+Lines = list[_Line]
 
 
 def runs(results: Results) -> Lines:
     """Returns a line for each run of a row's best choice, with its test scores and its origin."""
     found = Lines()
-    for row, record, path, key in _each(results):
+    for row, record, key, settings in _each(results):
         mean = {f"mean_worker_{row.table.metric.name}": score_of(record, row.table.metric, "mean")}
-        found.append(
-            key | _described(results, row, record, path) | record.result.flat() | mean | origin(record)
-        )
+        found.append(key | settings | record.result.flat() | mean | origin(record))
     return found
 
 
 def curves(results: Results) -> Lines:
     """Returns a line for each validation of those runs."""
-    return [
-        key
-        | {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
-        | one.flat()
-        for _, record, _, key in _each(results)
-        for one in record.metrics
-    ]
+    found = Lines()
+    for _, record, key, _ in _each(results):
+        key |= {name: record.settings[name] for name in ("epochs", "train_examples", "seed")}
+        found += [key | metrics.flat() for metrics in record.metrics]
+    return found
 
 
 def trials(results: Results) -> Lines:
     """Returns a line for each run of every choice, with its last validation."""
-    return [
-        key | _described(results, row, record, path) | record.metrics[-1].flat()
-        for row, record, path, key in _each(results, all_choices=True)
-    ]
+    return [key | own | run.metrics[-1].flat() for _, run, key, own in _each(results, all_choices=True)]
 
 
 def differences(results: Results) -> Lines:
@@ -51,12 +45,9 @@ def differences(results: Results) -> Lines:
     for table in results.tables:
         for rows in results.parts(table).values():
             earlier = (pair[::-1] for pair in itertools.combinations(rows, 2))
-            for (row, other), of in itertools.product(
-                comparison.with_baselines(rows) if table.baseline else earlier, SCORES
-            ):
-                if pair := comparison.paired(row, other, of):
-                    key = _key(row) | {"baseline": other.row.label, "of": of, "n": pair[0]}
-                    found.append(key | dict(zip(("difference", "low", "high"), pair[1], strict=False)))
+            for row, other in comparison.with_baselines(rows) if table.baseline else earlier:
+                key = _key(row) | {"baseline": other.row.label}
+                found += [key | {"of": of} | comparison.paired(row, other, of) for of in SCORES]
     return found
 
 
@@ -65,12 +56,7 @@ KINDS = {"runs": runs, "curves": curves, "trials": trials, "differences": differ
 
 def columns(lines: Lines) -> list[str]:
     """Returns the names that have a value in some line. Tables differ in theirs."""
-    filled = {
-        name
-        for line in lines
-        for name, one in line.items()
-        if not (one is None or (isinstance(one, list | str) and not one))
-    }
+    filled = {name for line in lines for name, one in line.items() if repr(one) not in ("None", "[]")}
     return [name for name in dict.fromkeys(name for line in lines for name in line) if name in filled]
 
 
@@ -78,12 +64,11 @@ def origin(record: Record) -> dict[str, Any]:
     """Returns when and where a run was made. A + after its commit marks uncommitted changes."""
     starts = record.provenance
     devices = Counter(device.partition(" ")[2] for device in starts[-1]["devices"])
+    releases = [one["versions"].get("gossip_jax", "unknown") for one in starts]
     commit = starts[-1]["commit"] or ""
     return {
         "began": starts[0]["began"],
-        "release": ", ".join(
-            dict.fromkeys(one["versions"].get("gossip_jax", "unknown") for one in starts)
-        ),
+        "release": ", ".join(dict.fromkeys(releases)),
         "processor": ", ".join(dict.fromkeys(one.get("processor") or "unknown" for one in starts)),
         "devices": ", ".join(f"{count} × {kind}" for kind, count in devices.items()),
         "placement": starts[-1]["placement"],
@@ -102,33 +87,28 @@ def model_of(record: Path) -> Path | None:
 
 def _each(
     results: Results, all_choices: bool = False
-) -> Iterator[tuple[RowRuns, Record, Path, dict[str, Any]]]:
-    """Yields each run with its key. One that tables share comes for each, with the same `run`."""
+) -> Iterator[tuple[RowRuns, Record, _Line, _Line]]:
+    """Yields each run with its key, and with its settings and its kept model.
+
+    Settings that it does not use are empty. One that tables share comes for each, with the same `run`.
+    """
     paths = {id(record): path for path, record in results.records.items()}
     for best in results.of(*results.tables):
         for row in map(best.of_choice, best.tried) if all_choices else [best]:
+            unused = {name: None for name, value in row.settings.items() if value is None}
             for record in row.records:
-                key = _key(row) | {"run": "/".join(paths[id(record)].parts[-3:])}
+                path = paths[id(record)]
+                key = _key(row) | {"run": "/".join(path.parts[-3:])}
                 key |= {"chosen": row.choice == best.choice} if all_choices else {}
-                yield row, record, paths[id(record)], key
+                settings = row.row.tuned_values(row.choice) | row.settings | record.settings | unused
+                model = None if results.has_single_runs else model_of(path)
+                yield (
+                    row,
+                    record,
+                    key,
+                    settings | {"kept_model": model and os.path.relpath(model, results.directory)},
+                )
 
 
-def _key(row: RowRuns) -> dict[str, Any]:
+def _key(row: RowRuns) -> _Line:
     return {"table": row.table.name, "row": row.row.label, "length": str(row.length)}
-
-
-def _described(results: Results, row: RowRuns, record: Record, path: Path) -> dict[str, Any]:
-    """Returns the settings, of which those that a run does not use are empty, and its kept model."""
-    used = {
-        name: record.settings.get(name, one) if one is not None else None
-        for name, one in row.settings.items()
-    }
-    arguments = {name: record.settings[name] for name in record.settings.keys() - used.keys()}
-    model = model_of(path) if not results.has_single_runs else None
-    tuned = {name: one for name, one in row.row.tuned_values(row.choice).items() if name not in used}
-    return (
-        tuned
-        | used
-        | dict(sorted(arguments.items()))
-        | {"kept_model": model and os.path.relpath(model, results.directory)}
-    )

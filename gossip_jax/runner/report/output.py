@@ -61,7 +61,7 @@ def write_markdown(document: Document, directory: Path) -> Path:
     figures = {directory / figure_path(name): figure for name, figure in document.figures.items()}
     texts = {directory / f"tables/{name}.tex": grid.latex() for name, grid in document.latex.items()}
     texts |= {directory / f"{name}.md": page.text for name, page in document.pages.items()}
-    for pattern in (figure_path("*"), "tables/*.tex", "*.md"):
+    for pattern in (figure_path("*"), "tables/*.tex", "*.md", "studies/*.md"):
         for path in sorted({*directory.glob(pattern)} - {*figures, *texts}):
             ownership.remove(path)
     for path, figure in figures.items():

@@ -1,24 +1,15 @@
 """`plot`, which charts any recorded quantity of rows over their progress or a setting."""
 
 import math
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
 from scipy import stats
 
-from gossip_jax.runner.report import labels
+from gossip_jax.runner.report import labels, results
 from gossip_jax.runner.report.document import DASHES, Axis, Figure, Panel, Series, chart
-from gossip_jax.runner.report.results import (
-    NEEDED,
-    SCORES,
-    RowRuns,
-    grouped,
-    is_number,
-    plotted_volume,
-    score_of,
-)
+from gossip_jax.runner.report.results import SCORES, RowRuns, grouped, is_number, plotted_volume
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util.grids import fraction
@@ -84,14 +75,20 @@ def plot(
     curves = [one for one in curves if not np.isnan(one.x).any()]
     if not any(len(one.x) for one in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
+    omit = [
+        name
+        for names in (("workers",), labels.PARTITION)
+        if in_panels and setting not in names
+        for name in names
+    ]
     panels = [
-        Panel(title, _series(some, setting, is_points, omit))
-        for title, some, omit in _panels(curves, setting, in_panels)
+        Panel(title, _series(some, setting, is_points, omit, in_panels))
+        for title, some in _panels(curves, omit)
     ]
     note = _note(curves, band, is_points)
     y_axis = _y_axis(curves, quantity, is_late=not is_points and not axis.is_log)
     remarks = [f"Left out, since their bytes are unknown: {', '.join(unknown)}"] * bool(unknown)
-    if x in ("bytes", "share") and plotted_volume(rows) is NEEDED:
+    if x in ("bytes", "share") and plotted_volume(rows) is results.NEEDED:
         remarks.append("Only the bytes that the protocol's contacts need are counted")
     if is_tuned and any(runs.row.grid[1:] for runs in rows):
         remarks.append("Other tuned settings have the values that were chosen")
@@ -147,8 +144,8 @@ def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Q
                 (values[f"{key}_min"], values[f"{key}_max"]),
             )
         else:
-            workers = np.delete(values[f"worker_{metric.name}"], record.gone)
-            value, edges = score_of(record, metric, whose), (workers.min(), workers.max())
+            workers = results.worker_scores(record, metric)
+            value, edges = results.score_of(record, metric, whose), (workers.min(), workers.max())
         return [metric.scale * one for one in (value, *edges)]
 
     return _Quantity(f"{split} {metric.heading}, {SCORES[whose]}", read, split == "test", metric, whose)
@@ -228,29 +225,28 @@ def _curve(
     )
 
 
-def _panels(
-    curves: Sequence[_Curve], setting: str, in_panels: bool
-) -> list[tuple[str, list[_Curve], list[str]]]:
-    """Returns titles, their curves and the settings that they give. One worker joins the fewest."""
-    by_size, by_data = in_panels and setting != "workers", in_panels and setting not in labels.PARTITION
+def _panels(curves: Sequence[_Curve], omit: Collection[str]) -> list[tuple[str, list[_Curve]]]:
+    """Groups curves by the settings in `omit`, under titles. A single worker joins the fewest."""
+    by_size, by_data = "workers" in omit, "shards" in omit
     fewest = min({one.runs.config["workers"] for one in curves} - {1}, default=1)
 
     def key(curve: _Curve) -> tuple[int, str]:
         config = curve.runs.config
         return max(config["workers"], fewest) * by_size, labels.partition(config) * by_data
 
-    found = []
-    for (workers, partition), some in sorted(grouped(curves, key).items(), key=lambda item: item[0][0]):
-        omit = [*labels.PARTITION] * by_data
-        omit += ["workers"] * all(one.runs.config["workers"] == workers for one in some)
-        found.append((", ".join(filter(None, (f"W = {workers}" * by_size, partition))), some, omit))
-    return found
+    groups = sorted(grouped(curves, key).items(), key=lambda item: item[0][0])
+    return [
+        (", ".join(filter(None, (f"W = {size}" * by_size, data))), some)
+        for (size, data), some in groups
+    ]
 
 
-def _series(curves: Sequence[_Curve], setting: str, is_points: bool, omit: list[str]) -> list[Series]:
+def _series(
+    curves: Sequence[_Curve], setting: str, is_points: bool, omit: list[str], in_panels: bool
+) -> list[Series]:
     """Connects the points of rows that differ only in x, and adds their published scores."""
     table, series = curves[0].runs.table, list[Series]()
-    free, styles = labels.FREQUENCY if setting in ("", "p") else (setting,), labels.styles(table)
+    free = labels.FREQUENCY if setting in ("", "p") else (setting,)
 
     def key(curve: _Curve) -> object:
         return labels.kind(curve.runs.row, free) if is_points and len(curve.x) else curve.runs.row.label
@@ -261,11 +257,8 @@ def _series(curves: Sequence[_Curve], setting: str, is_points: bool, omit: list[
         parts = [line] if is_function else grouped(line, lambda one: one.runs.row.label).values()
         lines += [sorted(part, key=lambda one: one.x[-1:].sum()) for part in parts]
     rows = [[*{one.runs.row.label: one.runs for one in line}.values()] for line in lines]
-    methods = Counter(styles[own[0].row.label][1] for own in rows)
     for line, own, name in zip(lines, rows, labels.legend_names(rows, omit), strict=True):
-        style, of_method = styles[own[0].row.label]
-        has_first = any(styles[runs.row.label][0] == of_method for runs in own)
-        style = of_method if own[1:] and (has_first or methods[of_method] == 1) else style
+        style = labels.styles(table, free * (len(own) > 1), in_panels)[own[0].row.label]
         x, (y, low, high) = np.hstack([one.x for one in line]), np.hstack([one.y for one in line])
         if not len(x):
             taken = [one.dash for one in series if not len(one.x)]  # it has no markers to tell it by

@@ -132,22 +132,19 @@ class RowRuns:
 
     def scores(self, of: str) -> np.ndarray:
         """Returns the test score of each run, for a key of `SCORES`: float64 [n]."""
-        return np.array(
-            [score_of(record, self.table.metric, of) for record in self.records], np.float64
-        )
+        return np.array([score_of(record, self.table.metric, of) for record in self.records], float)
 
-    def worker_scores(self) -> list[np.ndarray]:
-        """Returns, for each run, the test scores of the workers that were not lost or isolated."""
-        scores = self.values(f"worker_{self.table.metric.name}")
-        return [np.delete(one, run.gone) for one, run in zip(scores, self.records, strict=True)]
+
+def worker_scores(record: Record, metric: Metric) -> np.ndarray:
+    """Returns the test scores of a run's workers that were not lost or isolated."""
+    return np.delete(record.result.scores[f"worker_{metric.name}"], record.gone)
 
 
 def score_of(record: Record, metric: Metric, of: str) -> float:
-    """Returns a run's test score, for a key of `SCORES`. Lost and isolated workers do not count."""
+    """Returns a run's test score, for a key of `SCORES`."""
     if of not in ("worst", "mean"):
         return record.result.scores[f"{of}_{metric.name}"]
-    workers = np.delete(record.result.scores[f"worker_{metric.name}"], record.gone)
-    return float(metric.worst(workers) if of == "worst" else workers.mean())
+    return float((metric.worst if of == "worst" else np.mean)(worker_scores(record, metric)))
 
 
 class Volume(NamedTuple):
@@ -256,7 +253,10 @@ class Results:
         paths = table_file.copies(directory)
         kept = [table_file.read_copy(one) for one in paths if (one.parent.name, one.stem) not in given]
         names = {table.name for table in tables}
-        kept = [_superseded(table) if table.name in names else table for table in kept]
+        for number, table in enumerate(kept):
+            if table.name in names:
+                title = f"{table.title} (earlier version, in runs/{table.group})"
+                kept[number] = dataclasses.replace(table, title=title, is_from_thesis=False)
         kept.sort(key=lambda table: (table.order, table.name))
         tables = [table_file.with_stored_versions(table, directory) for table in tables]
         return cls(directory, [*tables, *kept], all_groups=True)
@@ -274,9 +274,7 @@ class Results:
         if len(paths) == 1 and (tables or any(paths[0].glob("runs/*/*/seed-*.json"))):
             return cls.of_folder(paths[0], tables)
         if tables or not paths:
-            raise ValueError(
-                f"name one results folder{'' if tables else ', or runs'}; got {len(paths)} paths"
-            )
+            raise ValueError(f"name a results folder or, without tables, runs; got {len(paths)} paths")
         results = cls.of_runs({file: one for path in paths for file, one in _runs_in(path).items()})
         results.directory = paths[0]
         return results
@@ -306,8 +304,11 @@ class Results:
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
         """Returns a row's runs by length: the table's length first, then from the longest down."""
-        by_length = self._by_row.get((table.group, table.name, row.label), {})
-        found = [_best_choice(table, row, length, some) for length, some in by_length.items()]
+        found = []
+        for length, some in self._by_row.get((table.group, table.name, row.label), {}).items():
+            first = [one for one in some if one.settings["seed"] == tuning.SEED] or some[:1]
+            every = RowRuns(table, row, length, (), tuning.scores(table, row, first), tuple(some))
+            found.append(every.of_choice(tuning.best(table.metric, every.tried)))
         return sorted(found, key=lambda runs: (runs.has_full_length, *_size(runs.length)), reverse=True)
 
     def of(self, *tables: Table) -> list[RowRuns]:
@@ -320,11 +321,8 @@ class Results:
 
     def parts(self, table: Table) -> dict[Length | None, list[RowRuns]]:
         """Returns a table's runs of full length, under None, and then others from the longest down."""
-        rows = sorted(
-            self.of(table),
-            key=lambda one: (1,) if one.has_full_length else (0, _size(one.length)),
-            reverse=True,
-        )
+        rows = self.of(table)
+        rows.sort(key=lambda one: (1,) if one.has_full_length else (0, _size(one.length)), reverse=True)
         return grouped(rows, lambda runs: None if runs.has_full_length else runs.length)
 
     def lengths(self, table: Table) -> list[Length]:
@@ -403,20 +401,6 @@ class Results:
             for path in own:
                 records.require_scored(path, self.records[path], metric)
                 self._add(table, rows[labels[path]], self.records[path])
-
-
-def _superseded(table: Table) -> Table:
-    title = f"{table.title} (earlier version, in runs/{table.group})"
-    return dataclasses.replace(table, title=title, is_from_thesis=False)
-
-
-def _best_choice(table: Table, row: Row, length: Length, found: list[Record]) -> RowRuns:
-    """Returns those of a row's records that were made with the best choice from its grid."""
-    tuning_runs = [one for one in found if one.settings["seed"] == tuning.SEED] or found[:1]
-    tried = tuning.scores(table, row, tuning_runs)
-    return RowRuns(table, row, length, (), tried, tuple(found)).of_choice(
-        tuning.best(table.metric, tried)
-    )
 
 
 def _size(length: Length) -> tuple[float, int, int]:

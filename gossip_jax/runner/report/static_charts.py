@@ -1,10 +1,12 @@
 """Draws figures with matplotlib, as PNG and PDF files."""
 
+import contextlib
 import hashlib
 import io
 import math
 import textwrap
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -41,46 +43,37 @@ def write_png(figure: Figure, path: Path) -> None:
     data.
     """
     digest = hashlib.sha256(repr((_REVISION, figure.chart, figure.source)).encode()).hexdigest()
-    if f"{_DIGEST_KEY}\0{digest}".encode() not in _header(path):
-        _write(figure, path, dpi=130, metadata={"Software": None, _DIGEST_KEY: digest})
+    if not (path.is_file() and f"{_DIGEST_KEY}\0{digest}".encode() in path.read_bytes()):
+        metadata = {"Software": None, _DIGEST_KEY: digest}
+        ownership.write(path, encoded(draw(figure), "png", dpi=130, metadata=metadata))
 
 
 def write_pdf(figure: Figure, path: Path) -> None:
     """Writes a figure as vector graphics."""
-    _write(figure, path, metadata={"CreationDate": None})
+    ownership.write(path, encoded(draw(figure), "pdf", metadata={"CreationDate": None}))
 
 
-def draw(figure: Figure) -> matplotlib.figure.Figure:
-    """Returns the matplotlib figure."""
-    with matplotlib.style.context(["default", _STYLE]):
-        if isinstance(figure.chart, Heatmaps):
-            return plot_shards({title: np.array(one) for title, one in figure.chart.counts.items()})
-        return _draw_chart(figure.chart, figure.source)
-
-
-def png(drawn: matplotlib.figure.Figure) -> bytes:
-    """Returns a result of `draw` as a picture for a notebook."""
-    return _encoded(drawn, "png", dpi=90)
-
-
-def _header(path: Path) -> bytes:
-    if not path.is_file():
-        return b""
-    with path.open("rb") as file:
-        return file.read(512)
-
-
-def _write(figure: Figure, path: Path, **options: Any) -> None:
-    ownership.write(path, _encoded(draw(figure), path.suffix[1:], **options))
-
-
-def _encoded(drawn: matplotlib.figure.Figure, format: str, **options: Any) -> bytes:
-    content = io.BytesIO()
+@contextlib.contextmanager
+def _styled() -> Iterator[None]:
     with matplotlib.style.context(["default", _STYLE]), warnings.catch_warnings():
         # matplotlib's font lacks some scripts. The HTML page shows them.
         warnings.filterwarnings("ignore", "Glyph .* missing from|Matplotlib currently does not support")
-        drawn.savefig(content, format=format, bbox_inches="tight", **options)
+        yield
+
+
+@_styled()
+def encoded(drawn: matplotlib.figure.Figure, format: str, **options: Any) -> bytes:
+    """Returns the content of a file. `options` are arguments of `savefig`."""
+    drawn.savefig(content := io.BytesIO(), format=format, **options)
     return content.getvalue()
+
+
+@_styled()
+def draw(figure: Figure) -> matplotlib.figure.Figure:
+    """Returns the matplotlib figure."""
+    if isinstance(figure.chart, Heatmaps):
+        return plot_shards({title: np.array(one) for title, one in figure.chart.counts.items()})
+    return _draw_chart(figure.chart, figure.source)
 
 
 def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
@@ -93,7 +86,7 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     places = drawn.add_gridspec(rows, columns, hspace=space, wspace=0.08)
     for number, panel in enumerate(chart.panels):
         axes, entries = drawn.add_subplot(places[number]), sum(bool(one.name) for one in panel.series)
-        beside = {"loc": "upper left", "bbox_to_anchor": (1.01, 1), "frameon": False}
+        beside = {"loc": "upper left", "bbox_to_anchor": (1.03, 1), "frameon": False}
         draw_panel(axes, chart, panel, ncols=-(-entries // _LEGEND_LINES) or 1, **beside)
         if number % columns:
             axes.set_ylabel("")
@@ -104,6 +97,10 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     below = {"xytext": (0, -42), "textcoords": "offset points", "xycoords": "axes fraction"}
     bottom_left = drawn.axes[(rows - 1) * columns]
     bottom_left.annotate(text, (0, 0), va="top", fontsize="small", color="0.3", **below)
+    box, size = drawn.get_tightbbox().padded(0.1), drawn.get_size_inches()  # with legends and source
+    drawn.set_size_inches(*box.size)
+    for axes in drawn.axes:
+        axes.set_position(Bbox((axes.get_position().get_points() * size - box.p0) / box.size))
     return drawn
 
 

@@ -31,7 +31,9 @@ class Figures(list["matplotlib.figure.Figure"]):
     def _repr_mimebundle_(self, include: object = None, exclude: object = None) -> dict[str, str]:
         from gossip_jax.runner.report import static_charts
 
-        pictures = [base64.b64encode(static_charts.png(one)).decode() for one in self]
+        pictures = [
+            base64.b64encode(static_charts.encoded(one, "png", dpi=90)).decode() for one in self
+        ]
         bundle = {"image/png": pictures[0]} if pictures else {}
         if len(pictures) > 1:
             tags = (f'<p><img src="data:image/png;base64,{one}" alt="A plot"></p>' for one in pictures)

@@ -74,10 +74,11 @@ class Grid:
         )
         return "\n".join(
             [
-                "% Made by gossip-jax report; needs booktabs and graphicx.",
+                "% Made by gossip-jax report; needs booktabs. With graphicx, it is scaled to fit.",
                 r"\begin{table}",
                 r"\centering",
                 rf"\caption{{{escaping.latex(self.title)}. {escaping.latex(self.note)}}}",
+                r"\providecommand{\resizebox}[3]{#3}",
                 r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",
                 rf"\begin{{tabular}}{{l{'r' * (len(self.header) - 1)}}}",
                 r"\toprule",

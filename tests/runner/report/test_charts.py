@@ -51,6 +51,11 @@ def test_matplotlib_draws_each_series_and_names_it():
     assert (axes.get_xscale(), axes.get_xlim(), axes.get_ylim()) == ("log", CHART.x.limits, (0.8, 5.2))
 
 
+def test_a_plain_savefig_cuts_nothing_off():
+    drawn = static_charts.draw(Figure(CHART, "", "the source"))
+    assert drawn.bbox_inches.count_contains(drawn.get_tightbbox().corners()) == 4
+
+
 def test_plotly_gets_valid_figures_with_the_same_values():
     first, _ = json.loads(strict_json.dumps(html_page.plotly_figures(CHART)))
     figure = go.Figure(first)

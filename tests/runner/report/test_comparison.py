@@ -49,7 +49,7 @@ def test_short_runs_have_a_summary_of_their_own_without_published_scores(found):
     assert [line[0] for line in summaries[None].lines] == [*FULL]
     for label in ("SW-1", "EG-4-0.008"):  # never run, and run for five epochs
         line = line_of(comparison.not_run(found, MNIST), label)
-        assert (line["n"], line["worker 0: thesis"][:3], "ours" in line) == ("not run", "98.", False)
+        assert line["worker 0: published"].startswith("98.")
     short = line_of(summaries[Length(5)], "EG-4-0.008")
     assert (short["epochs"], short["worker 0"]) == ("5", "95.70")
     assert "difference" not in short

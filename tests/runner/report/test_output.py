@@ -127,7 +127,6 @@ def test_the_report_has_every_page_and_figure_that_it_links_to(document):
         assert all(f"| {row.label} |" in texts[table.name] for row in table.rows)
     assert {"REPORT", *re.findall(r"\]\((\w+)\.md\)", texts["REPORT"])} == {*texts}
     assert {*re.findall(r"\(figures/(.*?)\.png\)", "".join(texts.values()))} == {*document.figures}
-    assert re.findall(r"figures/(.*)-against-bytes", texts["bytes"]) == ["mnist_protocols-100-epochs"]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +138,7 @@ def test_the_first_page_calls_a_row_best_only_if_its_interval_agrees(others, is_
         write_run(tmp_path, gossip.table, baseline.row, 0.9, seed)
         write_run(tmp_path, gossip.table, gossip.row, accuracy, seed)
     _, headline, summary, plot, *_ = build(Results(tmp_path, [gossip.table])).pages["REPORT"].parts
-    assert re.match(r"Gossip has .* 25% of All-reduce's bytes", headline)
+    assert re.match(r"Gossip has .* All-reduce's: 25%", headline)
     assert ("best" in headline, "not separate it from Baseline" in headline) == (is_best, not is_best)
     assert "| Baseline |" in summary
     assert "against-bytes.png" in plot

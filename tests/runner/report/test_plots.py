@@ -16,7 +16,7 @@ from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Length
-from tests.runner.report.conftest import MNIST, PERIOD
+from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
 from tests.support.fabricated import rows_of, write_choices, write_run
 
 AGAINST_BYTES = {"x": "bytes", "y": "test_accuracy"}
@@ -99,6 +99,8 @@ def test_chosen_rows_are_drawn_on_a_users_axes(found):
     assert results.plot(**AGAINST_BYTES, rows=["EG-4-0.031", "EG-8-0.031"], ax=axes) is axes
     legend = [text.get_text() for text in axes.get_legend().get_texts()]
     assert legend[::2] == [f"Elastic Gossip, p = 1/32, W = {workers}" for workers in (4, 8)]
+    first, second = (line.get_marker() for line in axes.get_legend().get_lines()[::2])
+    assert first != second, "they would share a style in panels of their own"
     assert "s.d." in axes.get_legend().get_title().get_text()
     assert {text.get_text() for text in axes.texts} == {"p = 1/32"}
 
@@ -148,10 +150,16 @@ def test_a_row_has_one_style_in_all_plots_whichever_rows_they_show(tmp_path):
     )
 
 
+def test_a_line_has_one_style_in_all_panels(found):
+    four, eight = (series_of(found.of_length(ALPHA, Length(5)), "alpha", panel=n) for n in (0, 1))
+    ((name, line),) = eight.items()
+    assert [other for other, one in four.items() if one.color == line.color] == [name]
+
+
 def test_twenty_rows_can_be_told_apart_without_colour(tmp_path):
     lines = (f"R{number}.p = {0.5 / (1 + number // 2)}" for number in range(20))  # each occurs twice
     rows = table_file.parse("t", "[rows]\n" + "\n".join(lines))
-    assert len({(one.marker, one.is_hollow) for one, _ in labels.styles(rows).values()}) == 20
+    assert len({(one.marker, one.is_hollow) for one in labels.styles(rows).values()}) == 20
 
 
 @pytest.mark.slow
@@ -159,7 +167,7 @@ def test_no_two_rows_of_a_panel_of_the_projects_tables_look_alike_in_grey():
     for table in tables.load_all():
         styles = labels.styles(table)
         drawn = {
-            (row.config["workers"], labels.partition(row.config), styles[row.label][0][2:])
+            (row.config["workers"], labels.partition(row.config), styles[row.label][2:])
             for row in table.rows
         }
         assert len(drawn) == len(table.rows), table.name

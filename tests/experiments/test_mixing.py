@@ -3,11 +3,10 @@
 import numpy as np
 import pytest
 
-from experiments import tables
-from gossip_jax.runner.report import consensus
+from experiments import mixing, tables
 from gossip_jax.runner.sweep import table_file
 
-GRAPHS = {graph.name: graph for graph in consensus.of_table(tables.load("topologies"))}
+GRAPHS = {graph.name: graph for graph in mixing.of_table(tables.load("topologies"))}
 
 
 def test_base_2_is_exact_after_nine_rounds_of_one_message_where_others_never_are():
@@ -27,7 +26,7 @@ def test_disagreement_shrinks_by_the_factor_of_the_spectral_gap(name):
 
 
 def test_the_figure_has_theory_beside_every_graph_that_only_approaches_the_mean():
-    ((_, series),) = consensus.figure(list(GRAPHS.values())).chart.panels
+    ((_, series),) = mixing.figure(list(GRAPHS.values())).chart.panels
     dashed = [line for line in series if line.dash == "--"]
     assert len(series) - len(dashed) == len(GRAPHS)
     assert len(dashed) == len(GRAPHS) - 1
@@ -41,11 +40,11 @@ def test_a_complete_graph_in_turn_is_mixed_as_it_is_trained():
         *(f'{name} = {{ graph = "{name}" }}' for name in ("ring", "star")),
         "alone = { workers = 1 }",  # with whom there is nothing to mix
     )
-    graphs = consensus.of_table(table_file.parse("t", shared + "\n".join(lines)))
+    graphs = mixing.of_table(table_file.parse("t", shared + "\n".join(lines)))
     assert len(graphs) == 3
     (complete,) = (graph for graph in graphs if graph.name.startswith("complete"))
     assert (complete.exact_after, complete.messages) == (2, 1)
 
 
 def test_tables_that_do_not_compare_graphs_have_none():
-    assert not consensus.of_table(tables.load("heterogeneous"))
+    assert not mixing.of_table(tables.load("heterogeneous"))
