@@ -15,12 +15,13 @@ sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
 import notebooks  # noqa: E402
 import pages  # noqa: E402
 
-RESULTS = sorted(path for path in (ROOT / "results").glob("*.md") if path.name != "REPORT.md")
+_PAGES = (path for one in ("*.md", "studies/*.md") for path in sorted((ROOT / "results").glob(one)))
+RESULTS = [path for path in _PAGES if path.name != "REPORT.md"]
 MOVED = {
     "README.md": "index.md",
     "results/REPORT.md": "report.md",
     **{name: name.lower() for name in ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")},
-    **{f"results/{path.name}": f"results/{path.name}" for path in RESULTS},
+    **{path.relative_to(ROOT).as_posix(): f"results/{path.name}" for path in RESULTS},
 }
 """Pages from outside docs/, by their path in the repository."""
 SOURCES = [
