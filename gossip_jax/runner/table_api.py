@@ -28,12 +28,12 @@ from gossip_jax.runner.sweep.table_file import Source
 from gossip_jax.runner.sweep.versions import Matcher
 from gossip_jax.runner.tasks import hashing
 from gossip_jax.runner.tasks.task import Task
-from gossip_jax.runner.util.cli import require_devices
 from gossip_jax.runner.util.spelling import flag, in_python
 
 _Path = str | os.PathLike[str]
 TableSource = _Path | Mapping[str, Any]
 
+_PATHS = ("out", "data_dir")
 _OF_A_TASK = ("task", "task_args", "dataset", "model", "validation_examples", "aggregate_statistics")
 
 
@@ -102,24 +102,7 @@ def table(
       KeyboardInterrupt: an interrupt. The first saves the run, and a second does not wait for that.
       Failed: some runs have failed. All others have finished, and `load_results` reads them.
     """
-    flags = {
-        "seeds": _named(seeds),
-        "out": "runs" if out is None else out,
-        "rows": [rows] if isinstance(rows, str) else rows if rows is None else [*map(str, rows)],
-        "keep_models": keep_models,
-        "log": log,
-        "epochs": epochs,
-        "steps": steps,
-        "train_examples": train_examples,
-        "seeds_at_once": seeds_at_once,
-        "on_nan": on_nan,
-        "backend": backend,
-        "steps_per_launch": steps_per_launch,
-        "data_dir": data_dir,
-        "download": download,
-        "cache": cache,
-        "accept_changes": accept_changes,
-    }
+    arguments = locals()
     if jobs not in (1, "auto"):
         raise ValueError(
             f"table: jobs must be 1, since a table from Python runs in the process that holds the "
@@ -130,25 +113,27 @@ def table(
             "table: `callback` must be a function, and needs seeds_at_once=1, since it may end a run"
         )
     with caller.call(quiet) as console:
-        paths = {"out": Path | None, "data_dir": Path | None}
-        given: Any = {
-            name: values.as_declared(name, paths.get(name), one) for name, one in flags.items()
-        }
-        values.require_types(options := TableOptions(**given), "table")
-        return _table(_source_of(source, task), options, console, callback)
+        return _table(_source_of(source, task), _options(arguments), console, callback)
 
 
-def _named(seeds: object) -> object:
-    """Returns a list of seeds as the command names them."""
-    seeds = values.plain(seeds)
-    return f"{','.join(map(repr, seeds))}," if isinstance(seeds, tuple) else seeds
+def _options(arguments: Mapping[str, Any]) -> TableOptions:
+    """Returns the arguments of `table` as the command would have parsed them."""
+    given: dict[str, Any] = {
+        one.name: values.as_declared(one.name, Path | None if one.name in _PATHS else None, value)
+        for one in dataclasses.fields(TableOptions)
+        if (value := arguments.get(one.name)) is not None
+    }
+    if isinstance(seeds := given.get("seeds"), tuple):
+        given["seeds"] = f"{','.join(map(repr, seeds))},"
+    if (rows := arguments["rows"]) is not None:
+        given["rows"] = (rows,) if isinstance(rows, str) else (*map(str, rows),)
+    values.require_types(options := TableOptions(**given), "table")
+    return options
 
 
 def _table(
     source: Source, options: TableOptions, console: Console, callback: Callable[..., object] | None
 ) -> TableResults:
-    options.make_devices(source.max_workers)
-    require_devices()
     results, outlook = train_table(source, options, console, is_call=True, callback=callback)
     outlook.require_success()
     return TableResults(results)

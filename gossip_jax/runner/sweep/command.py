@@ -30,6 +30,7 @@ from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import either, flag
 
 Options = TypeVar("Options", bound=SweepOptions)
@@ -71,11 +72,8 @@ def train(
         plan, devices = start(), Devices.of_jax()
         may_idle = options.num_jobs == 1 and devices.platform != "cpu" and not is_call
         if may_idle and (best := devices.best_jobs(division.needs_of(options, plan, devices))) > 1:
-            hint = (
-                f"hint: runs leave some of the {devices} idle; {flag('jobs', 'auto')} trains {best} at "
-                "a time"
-            )
-            console.print(hint, soft_wrap=True)
+            auto = flag("jobs", "auto")
+            log.info(f"hint: runs leave some of the {devices} idle; {auto} trains {best} at a time")
         with Interrupts(console, resume, is_call) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:

@@ -206,12 +206,7 @@ class SweepOptions:
         return found
 
     def prepare(self, max_workers: int) -> None:
-        """Has JAX create its devices, as `make_devices` asks. Raises ValueError if it finds none."""
-        self.make_devices(max_workers)
-        require_devices()
-
-    def make_devices(self, max_workers: int) -> None:
-        """Enables the cache, and asks for CPU devices.
+        """Enables the cache, and has JAX create its devices. Raises ValueError if it finds none.
 
         `max_workers` counts all rows, selected or not, because rounding depends on the number of
         devices.
@@ -220,6 +215,7 @@ class SweepOptions:
             cache.use()
         if self.backend != "vmap":
             make_cpu_devices(max_workers)
+        require_devices()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
