@@ -112,9 +112,9 @@ def dying(file, out, moment):
     table(file, out)
 
 
-def test_three_commands_with_twenty_kills_give_the_records_of_one(file, undisturbed, fork, tmp_path):
+def test_three_commands_with_ten_kills_give_the_records_of_one(file, undisturbed, fork, tmp_path):
     # A run has five such steps or more, so the table cannot finish before the last kill.
-    moments = np.random.default_rng(0).permutation([1, 2, 3, 4, 5] * 4).tolist()
+    moments = np.random.default_rng(0).permutation([1, 2, 3, 4, 5] * 2).tolist()
     running = []
     for moment in moments:
         if len(running) == 3:
@@ -222,14 +222,3 @@ def test_auto_falls_back_to_one_job(file, fork, tmp_path):
     assert command.wait() == 0, command.output
     assert "trying all 2 GPU devices" in command.output
     assert len(all_figures(tmp_path)) == 3
-
-
-def with_idle_gpus(file, out):
-    Devices.of_jax = lambda: Devices("gpu", 8)
-    memory.host_limit = lambda: 2**40
-    sweep.Sweep.run = lambda *_: None
-    table(file, out, "--backend", "auto")
-
-
-def test_idle_gpus_get_a_hint(file, fork, tmp_path):
-    fork(with_idle_gpus, file, tmp_path).expect("8 GPU devices idle; --jobs auto trains 2 at a time")

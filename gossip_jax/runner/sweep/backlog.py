@@ -1,8 +1,6 @@
 """The runs that a process has yet to train. Each waits for its data and for its checks."""
 
 import contextlib
-import glob
-import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +20,6 @@ from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util.messages import log, redirected
-from gossip_jax.runner.util.spelling import either
 
 if TYPE_CHECKING:
     from gossip_jax.runner.sweep.download import Download
@@ -285,20 +282,6 @@ def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> I
             f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
             f"move their folders out of {results / 'runs' / group}"
         )
-
-
-def left_behind(table: Table, results: Path) -> Iterator[str]:
-    """Yields a warning for each earlier group of a table that has unfinished runs."""
-    for copy in table_file.copies(results):
-        is_earlier = copy.stem == table.name and copy.parent.name != table.group
-        begun = glob.iglob("*/seed-*[0-9]/[0-9]*", root_dir=results / "checkpoints" / copy.parent.name)
-        if is_earlier and any(begun):
-            words = shlex.join(["gossip-jax", "table", str(copy), "--out", str(results)])
-            call = f"table({str(copy)!r}, out={str(results)!r})"
-            yield (
-                f"an earlier version of {table.name} has unfinished runs, which are kept apart. To "
-                f"continue them as they began: {either(words, call)}, with the options that they had"
-            )
 
 
 def _place(config: Resolved) -> tuple[str, Path | None]:

@@ -6,15 +6,13 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
-from pathlib import Path
+from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from rich.console import Console
 
 from gossip_jax.runner.run.display import cell_of, has_bars
 from gossip_jax.runner.sweep import division
-from gossip_jax.runner.sweep.devices import Devices
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import (
     RESUME_HINT,
@@ -30,7 +28,6 @@ from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
-from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import either, flag
 
 Options = TypeVar("Options", bound=SweepOptions)
@@ -69,11 +66,7 @@ def train(
     if options.num_jobs != 1 and (divisions := division.choose(options, start, console)):
         outlook = _train_in_jobs(options, max_workers, make_plan, divisions, console, deadline)
     else:
-        plan, devices = start(), Devices.of_jax()
-        may_idle = options.num_jobs == 1 and devices.platform != "cpu" and not is_call
-        if may_idle and (best := devices.best_jobs(division.needs_of(options, plan, devices))) > 1:
-            auto = flag("jobs", "auto")
-            log.info(f"hint: runs leave some of the {devices} idle; {auto} trains {best} at a time")
+        plan = start()
         with Interrupts(console, resume, is_call) as interrupts:
             outlook = train_here(options, plan, console, deadline, lambda: bool(interrupts.received))
             if interrupts.received and outlook.has_missing_runs:
@@ -121,7 +114,7 @@ def _train_in_jobs(
 ) -> Outlook:
     command, draws_bars = secrets.token_hex(8), has_bars(console)  # a job's output is a pipe
 
-    def work(job: Job, send: Report, urgent: Collection[Path]) -> None:
+    def work(job: Job, send: Report) -> None:
         os.environ.update(job.share.variables)
         own, quiet = make_console(), Console(quiet=True, force_terminal=False)
         try:
@@ -132,7 +125,7 @@ def _train_in_jobs(
             return
         # auto is pmap too, for the rows that have a device for each worker.
         fitted = dataclasses.replace(options, backend="auto") if options.backend == "pmap" else options
-        plan = make_plan(fitted).starting_at(job.start)
+        plan = make_plan(fitted)
         has_failed = threading.Event()  # the process then ends, and the next one has fresh devices
 
         def report(event: Event) -> None:
@@ -150,7 +143,6 @@ def _train_in_jobs(
                 should_stop=lambda: has_failed.is_set() or bool(interrupts.received),
                 command=command,
                 skipped=job.skipped,
-                urgent=urgent,
             ).run()
 
     outlook = Outlook()

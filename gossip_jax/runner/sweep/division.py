@@ -51,7 +51,7 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
             # The jobs print the same again.
             with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
                 plan, devices = start(), Devices.of_jax()
-                return devices, needs_of(options, plan, devices)
+                return devices, _needs(options, plan, devices)
         except Exception as error:
             return Failure.before_training(error)
 
@@ -66,16 +66,16 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
         return []
     devices, needs = found
     shares = devices.divide(options.num_jobs, needs)
-    jobs, whole = _jobs(shares), _jobs(devices.divide(1, needs))
+    jobs, whole = [*map(Job, shares)], [*map(Job, devices.divide(1, needs))]
     console.print(_describe(devices, shares, needs), soft_wrap=True)
     if len(jobs) > 1:
         return [jobs, whole] if is_auto else [jobs]
     if is_auto and devices.platform != "cpu" and devices.chips > 1 and needs.runs:
-        return [whole, _jobs(devices.divide(2, needs._replace(runs=2))), whole]
+        return [whole, [*map(Job, devices.divide(2, needs._replace(runs=2)))], whole]
     return []
 
 
-def needs_of(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
+def _needs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
     """Returns those of the missing runs. Their memory, which is slow to estimate, only if needed."""
     runs = [run for run in distinct(plan.expected()) if not run.has_record(options.out)]
     workers = max((run.config.training.workers for run in runs), default=1)
@@ -142,10 +142,6 @@ def _activations(setup: Setup) -> int:
         sizes = lowered.compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0
     return total
-
-
-def _jobs(shares: Sequence[Share]) -> list[Job]:
-    return [Job(share, number / len(shares)) for number, share in enumerate(shares)]
 
 
 def _describe(devices: Devices, shares: Sequence[Share], needs: Needs) -> str:

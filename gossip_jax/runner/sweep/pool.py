@@ -5,7 +5,7 @@ imports, so the parent must have no JAX backend and no thread.
 
 An error does not tell whether the run or the device has caused it. So every job may try a failed run
 once, and a job is retired only when others have finished runs that failed in it. Until that is
-known, a job that keeps failing rests, and the others train its failed runs first.
+known, a job that keeps failing rests. All take the runs in one order, so its failed runs come next.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any
@@ -41,9 +41,6 @@ from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, stop_signals
 from gossip_jax.runner.util.messages import log, progress, redirected
 
-Work = Callable[[Report, Collection[Path]], object]
-"""The function of a process. It gets one that takes its events, and what it is told by `urge`."""
-
 FAILURES_IN_A_ROW = 3
 """After so many, a job rests."""
 
@@ -59,7 +56,6 @@ class Job:
 
     Attributes:
       share: the devices.
-      start: see `Plan.starting_at`.
       skipped: the records of the runs that it does not try again.
       streak: its failures since it last finished a run.
       is_done: whether it has seen all runs end, or the deadline pass.
@@ -67,7 +63,6 @@ class Job:
     """
 
     share: Share
-    start: float = 0.0
     skipped: set[Path] = dataclasses.field(default_factory=set)
     streak: list[Failure] = dataclasses.field(default_factory=list)
     is_done: bool = False
@@ -89,12 +84,6 @@ class Job:
         return bool(self.streak) and len(self.streak) % FAILURES_IN_A_ROW == 0
 
     @property
-    def in_doubt(self) -> set[Path]:
-        """The records that the runs of that series still lack."""
-        series = self.streak[-FAILURES_IN_A_ROW:]
-        return {run.record for one in series for run in one.runs if not run.has_record}
-
-    @property
     def is_at_fault(self) -> bool:
         """Whether it keeps failing, before any run or in runs that others can finish."""
         if sum(not one.runs for one in self.streak) >= FAILURES_IN_A_ROW:
@@ -103,15 +92,17 @@ class Job:
         return len(self.streak) >= FAILURES_IN_A_ROW and proofs >= _PROOFS
 
     def is_cleared_by(self, jobs: Sequence["Job"]) -> bool:
-        """Returns whether all runs `in_doubt` have failed in other jobs too."""
-        return self.in_doubt <= {path for job in jobs if job is not self for path in job.skipped}
+        """Returns whether all runs of its last series have finished, or failed in other jobs too."""
+        series = self.streak[-FAILURES_IN_A_ROW:]
+        in_doubt = {run.record for one in series for run in one.runs if not run.has_record}
+        return in_doubt <= {path for job in jobs if job is not self for path in job.skipped}
 
 
 class Pool:
     """Keeps a process running for each job, shows their runs, and passes signals on.
 
     Args:
-      work: the function of a job's process; see `Work`. It returns once a run has failed.
+      work: the function of a job's process, which reports events. It returns once a run has failed.
       outlook: gets all events.
       console: shows them.
       deadline: a time of `time.monotonic`, after which no process starts.
@@ -119,7 +110,7 @@ class Pool:
 
     def __init__(
         self,
-        work: Callable[[Job, Report, Collection[Path]], object],
+        work: Callable[[Job, Report], object],
         outlook: Outlook,
         console: Console,
         deadline: float,
@@ -183,14 +174,7 @@ class Pool:
         job.skipped |= self._outlook.hopeless
         self._has_failed.discard(job)
         self._running[job] = Process(functools.partial(self._work, job))
-        self._urge()
         self._outlook.processes = len(self._running)
-
-    def _urge(self) -> None:
-        """Has the running jobs try the runs for whose result others rest."""
-        resting = [job for job in self._jobs if job not in self._running and job.must_rest]
-        for process in self._running.values() if resting else ():
-            process.urge({path for job in resting for path in job.in_doubt})
 
     def _follow(self, job: Job) -> None:
         """Takes a process's events. If it has ended, its job is done, starts again or rests."""
@@ -214,9 +198,7 @@ class Pool:
                 self._say(f"warning: {job.share.name}: {failure.cause}")
         elif job not in self._has_failed:
             job.is_done = True
-        if job.must_rest:
-            self._urge()
-        elif not job.is_at_fault:
+        if not (job.must_rest or job.is_at_fault):
             self._start(job)
 
     def _take(self, job: Job, event: Event) -> None:
@@ -283,8 +265,8 @@ class Pool:
 class Process:
     """A process, with a pipe for typed messages and one for all that it prints."""
 
-    def __init__(self, work: Work):
-        self._messages, messages = _FORK.Pipe()
+    def __init__(self, work: Callable[[Report], object]):
+        self._messages, messages = _FORK.Pipe(duplex=False)
         self._output = children.Output()
         output = self._output.writer
         self._process = _FORK.Process(target=_serve, args=(work, messages, output, os.getpid()))
@@ -315,11 +297,6 @@ class Process:
             except (EOFError, OSError):
                 self._messages.close()
 
-    def urge(self, records: set[Path]) -> None:
-        """Tells it to train these runs first."""
-        with contextlib.suppress(OSError):  # it has just ended
-            self._messages.send(records)
-
     def stop(self) -> None:
         """Tells it to save its run and end."""
         self._process.terminate()
@@ -332,7 +309,9 @@ class Process:
         self._output.close()
 
 
-def _serve(work: Work, messages: Connection, output: Connection, parent: int) -> None:
+def _serve(
+    work: Callable[[Report], object], messages: Connection, output: Connection, parent: int
+) -> None:
     """The life of a process. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
     numbers = stop_signals()
     for number in numbers:
@@ -341,25 +320,23 @@ def _serve(work: Work, messages: Connection, output: Connection, parent: int) ->
     for descriptor in (1, 2):
         os.dup2(output.fileno(), descriptor)
     sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)
-    lock, urgent = threading.Lock(), set[Path]()  # the steps report from a thread of their own
+    lock = threading.Lock()  # the steps report from a thread of their own
 
     def send(event: Event) -> None:
         with lock, contextlib.suppress(ConnectionError):
             messages.send(event)
 
-    def listen() -> None:
-        with contextlib.suppress(EOFError, OSError):
-            while os.getppid() == parent:
-                if messages.poll(POLL_INTERVAL):
-                    urgent.update(messages.recv())
+    def end_with_parent() -> None:
+        while os.getppid() == parent:
+            time.sleep(POLL_INTERVAL)
         os.kill(os.getpid(), signal.SIGTERM)
 
     def note(text: str) -> None:
         send(Note(text, is_common=True))
 
-    threading.Thread(target=listen, daemon=True).start()
+    threading.Thread(target=end_with_parent, daemon=True).start()
     try:
         with redirected(log, note), redirected(progress, note):
-            work(send, urgent)
+            work(send)
     except Exception as error:
         send(Failure.before_training(error))

@@ -26,7 +26,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import claims
-from gossip_jax.runner.sweep.backlog import Backlog, Datasets, left_behind
+from gossip_jax.runner.sweep.backlog import Backlog, Datasets
 from gossip_jax.runner.sweep.claims import Claim, ClaimLost, Claims
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Ended, Expected, Failure, Note, Report, Training
@@ -58,21 +58,9 @@ class Plan(NamedTuple):
     datasets: Datasets = {}  # noqa: RUF012
     """Those that have been read already."""
     is_by_priority: bool = False
-    """Whether the most urgent runs come first. A run then gives way when the data of an earlier one
-    arrives. If not, each process may start at another row."""
+    """Whether a run gives way when the data of an earlier one arrives."""
     callback: Callable[..., object] | None = None
     """See `runner.table`."""
-
-    def starting_at(self, fraction: float) -> "Plan":
-        """Starts each stage at the row so far through it, so that processes compile different rows."""
-
-        def stages() -> Iterator[Sequence[PlannedRun]]:
-            for runs in filter(None, self.stages()):
-                labels = [run.label for run in runs]
-                first = labels.index(labels[int(fraction * len(runs))])
-                yield [*runs[first:], *runs[:first]]
-
-        return self if self.is_by_priority else self._replace(stages=stages)
 
 
 class Sweep:
@@ -87,7 +75,6 @@ class Sweep:
       should_stop: polled from any thread; True has the same effect.
       command: a word that the processes of one command have in common. Default: a new one.
       skipped: the records of runs to leave out.
-      urgent: the records of runs to train first. It may grow meanwhile.
     """
 
     def __init__(
@@ -101,11 +88,9 @@ class Sweep:
         should_stop: Callable[[], bool] = lambda: False,
         command: str | None = None,
         skipped: Collection[Path] = (),
-        urgent: Collection[Path] = (),
     ):
         self._plan, self._results, self._console, self._report = plan, options.out, console, report
-        self._options, self._urgent = options, urgent
-        self._deadline, self._should_stop = deadline, should_stop
+        self._options, self._deadline, self._should_stop = options, deadline, should_stop
         self._claims = Claims(command or secrets.token_hex(8))
         self._backlog = Backlog(options.out, plan.tables, plan.datasets, self._claims, report, skipped)
 
@@ -118,8 +103,6 @@ class Sweep:
         require_writable(self._results)
         backlog = self._backlog
         backlog.warn(self._plan.warnings)
-        for table in self._plan.tables:
-            backlog.warn(left_behind(table, self._results))
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
                 before = backlog.num_known, len(backlog)
@@ -166,11 +149,9 @@ class Sweep:
         return True
 
     def _train_next(self, queue: Iterable[Key]) -> bool:
-        """Trains the most urgent seeds that no process holds, and returns whether there were any."""
+        """Trains the first seeds that no process holds, and returns whether there were any."""
         backlog, results = self._backlog, self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
-        if self._urgent:
-            runs.sort(key=lambda run: run.record_path(results) not in self._urgent)
         awaited = set["Download"]()  # by more urgent runs
 
         def must_stop() -> bool:

@@ -20,12 +20,12 @@ pytestmark = pytest.mark.slow
 RUNS = 10
 
 
-def work(folder, fails, job, send, urgent):
+def work(folder, fails, job, send):
     """Trains as a sweep does. `fails(gpu, run)` says whether a run fails, or ends the process."""
     gpu, runs = int(job.share.name[-1]), [Entry(folder / f"{n}.json", "", "") for n in range(RUNS)]
     print("error: a task's own line")
     while missing := [run for run in runs if not (run.has_record or run.record in job.skipped)]:
-        for run in sorted(missing[:: 1 - 2 * gpu], key=lambda run: run.record not in urgent):
+        for run in missing:
             with contextlib.suppress(FileExistsError):
                 os.symlink(job.share.name, claim := run.record.with_suffix(".claim"))
                 break

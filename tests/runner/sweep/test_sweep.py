@@ -536,14 +536,6 @@ def test_a_deadline_stops_a_run_within_an_epoch(plain_outcome, monkeypatch, tmp_
     assert outcome_of(run, tmp_path) == plain_outcome(run)
 
 
-def test_jobs_start_at_different_rows_unless_those_have_priorities():
-    wanted = runs(GOSSIP, HEALTHY, seeds=(0, 1))
-    plan = sweep.Plan(lambda: [wanted], lambda: wanted)
-    assert [*plan.starting_at(0.25).stages()] == [wanted]
-    assert [*plan.starting_at(0.75).stages()] == [wanted[2:] + wanted[:2]]
-    assert [*plan._replace(is_by_priority=True).starting_at(0.75).stages()] == [wanted]
-
-
 def test_a_claimed_run_is_left_to_its_process_until_that_gives_it_up(monkeypatch, tmp_path):
     first, second = runs(ROWS["no_communication"], seeds=(0, 1))
     claim, finished = Claims("other").take(first.claims(tmp_path)), []
@@ -621,14 +613,10 @@ def test_an_unsupported_on_nan_falls_back_to_that_of_the_row():
     assert [run.config.faults.on_nan for run in both] == ["isolate", "stop"]
 
 
-def test_runs_of_a_table_that_has_moved_to_another_group_are_named_and_continue(tmp_path, monkeypatch):
+def test_the_copy_of_a_table_continues_its_runs(tmp_path, monkeypatch):
     table_file.save_copy(table(GOSSIP), tmp_path)
     leave_checkpoints(runs(GOSSIP)[0], tmp_path, monkeypatch)
-    moved = dataclasses.replace(table(GOSSIP), group="moved")
-    wanted, shown = SweepOptions(backend="vmap").runs(moved, moved.rows, [0]), io.StringIO()
-    run_missing(wanted, tmp_path, Console(file=shown), tables=[moved])
     copy = tmp_path / "runs" / "tiny" / "tiny.toml"
-    assert f"gossip-jax table {copy} --out {tmp_path}" in shown.getvalue()
     earlier = table_file.read(copy)
     (run,) = SweepOptions(backend="vmap").runs(earlier, earlier.rows, [0])
     finish([run], tmp_path)
