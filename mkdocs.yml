@@ -71,6 +71,7 @@ nav:
       - overlap.md
       - asynchronous.md
       - comparing.md
+      - figures.md
   - Library:
       - tutorial.md
       - rounds.md

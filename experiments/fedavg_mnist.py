@@ -57,7 +57,7 @@ class Options:
     gossip_seeds: int = 1
     """Number of runs of Elastic Gossip on each partition."""
 
-    out: Path = Path("results")
+    out: Path = Path("results/studies")
     """The results folder."""
 
 

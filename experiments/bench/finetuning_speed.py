@@ -1,4 +1,4 @@
-"""Writes results/finetuning_speed.md: `python -m experiments.bench.finetuning_speed --help`."""
+"""Writes results/studies/finetuning_speed.md: `python -m experiments.bench.finetuning_speed --help`."""
 
 import dataclasses
 import importlib.metadata
@@ -83,7 +83,7 @@ class Options:
     held_out: int = 12
     """Chats that their adapters are scored on."""
 
-    out: Path = Path("results/finetuning_speed.md")
+    out: Path = Path("results/studies/finetuning_speed.md")
     """The page, which is replaced at the end. Each part is also printed when it is ready."""
 
 

@@ -6,7 +6,7 @@ from experiments import fedavg_mnist
 from gossip_jax.runner.config import resolve
 from tests.support.commands import ROOT
 
-RECORDS = ROOT / "results" / "fedavg_mnist.jsonl"
+RECORDS = ROOT / "results" / "studies" / "fedavg_mnist.jsonl"
 
 
 def test_the_page_is_that_of_the_records():

@@ -88,7 +88,8 @@ def test_the_headline_of_the_readme_is_that_of_the_report():
 def test_the_report_links_every_study():
     report = ROOT / "results" / "REPORT.md"
     linked = re.findall(r"\]\(([^)]+)\)", report.read_text(encoding="utf-8"))
-    missing = {path.name for path in report.parent.glob("*.md")} - {report.name, *linked}
+    pages = [*report.parent.glob("*.md"), *report.parent.glob("studies/*.md")]
+    missing = {page.relative_to(report.parent).as_posix() for page in pages} - {report.name, *linked}
     assert not missing, "run python -m experiments.report"
 
 
