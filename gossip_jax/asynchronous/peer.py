@@ -72,7 +72,7 @@ class Peer:
         self._is_closed = False
         self._is_compiled = False
         self._worker = threading.current_thread()  # the last that used this peer
-        self._dispatch = DispatchLimit()
+        self._previous_step: Array | None = None  # ready when that step is
         self._negative: set[str] = set()  # the leaves that were reported
         epoch = time.time() - time.monotonic()
         self._machine = Machine(
@@ -130,8 +130,7 @@ class Peer:
         if not self._is_compiled:  # again, if the step has placed the parameters otherwise
             self._layout.compile(params, self._alpha)
             self._is_compiled = True
-        stats = self._machine.stats
-        self._dispatch.wait(params, stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1))
+        self._wait_for_device(params)
         with self._changed:
             self._machine.set_members(self._endpoint.members())
             action = self._machine.step()
@@ -222,6 +221,15 @@ class Peer:
         self._worker = threading.current_thread()
         if self._is_closed:
             raise RuntimeError(f"peer {self.name} has left its group; call join again")
+
+    def _wait_for_device(self, params: PyTree) -> None:
+        """JAX queues steps without waiting, and a snapshot is ready only after all that were queued."""
+        arrays, stats = jax.tree.leaves(params), self._machine.stats
+        pending = next((one for one in arrays if hasattr(one, "is_ready") and not one.is_ready()), None)
+        if pending is not None and stats.steps > _RUN_AHEAD_STEPS_PER_EXCHANGE * (stats.exchanges + 1):
+            pending, self._previous_step = self._previous_step, _marker(pending)
+        if pending is not None:
+            pending.block_until_ready()
 
     def _perform(self, action: Action, params: Params) -> Params:
         match action:
@@ -367,25 +375,6 @@ class Peer:
         except Exception as error:  # a full disk must not leave the machine between two states
             logger.warning("peer %s: the event log is incomplete from here on: %s", self.name, error)
             self._log = None
-
-
-class DispatchLimit:
-    """Lets a loop prepare its next step while the latest one runs, but no more.
-
-    JAX queues steps without waiting for them, and a snapshot is ready only after all that were queued.
-    """
-
-    def __init__(self) -> None:
-        self._previous: Array | None = None
-
-    def wait(self, params: PyTree, may_run_ahead: bool) -> None:
-        """Waits for the step that returned `params`, or if `may_run_ahead` for the one before it."""
-        arrays = (leaf for leaf in jax.tree.leaves(params) if hasattr(leaf, "is_ready"))
-        pending = next((leaf for leaf in arrays if not leaf.is_ready()), None)
-        if pending is not None and may_run_ahead:
-            pending, self._previous = self._previous, _marker(pending)
-        if pending is not None:
-            pending.block_until_ready()
 
 
 @functools.partial(jax.jit, keep_unused=True)

@@ -91,13 +91,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _checked(options: Options) -> ProcessOptions:
     if not 1 <= options.parameters <= 10**15:
-        raise ValueError(f"doctor: --parameters must be 1 to 1e15; got {options.parameters}")
+        raise ValueError(f"--parameters must be 1 to 1e15; got {options.parameters}")
     if not 1e-6 <= options.step_seconds <= 1e6:
-        raise ValueError(f"doctor: --step-seconds must be 1e-6 to 1e6; got {options.step_seconds}")
-    try:
-        return options.checked()
-    except ValueError as error:
-        raise ValueError(f"doctor: {str(error).removeprefix('train: ')}") from None
+        raise ValueError(f"--step-seconds must be 1e-6 to 1e6; got {options.step_seconds}")
+    return options.checked()
 
 
 def _examine_alone(options: Options, begin: children.OnStage) -> None:

@@ -23,8 +23,6 @@ from gossip_jax.cluster.messages import (
     Crashed,
     Data,
     Devices,
-    Endpoint,
-    Evict,
     Failed,
     Finished,
     Halt,
@@ -366,7 +364,7 @@ class _Coordinator:
             return
         self._failures_in_a_row = 0
         connection = self._members.pop(process).connection
-        connection.try_send(Evict(reason))
+        connection.try_send(Refused(reason))
         connection.close()
 
     def _latest_generation(self) -> int:
@@ -392,7 +390,7 @@ class _Coordinator:
         first = self._members[processes[0]]
         assert first.ready is not None
         port, names = first.ready.port, [self._members[process].hello.name for process in processes]
-        endpoints = _endpoints([self._members[process] for process in processes])
+        hosts = _addresses([self._members[process] for process in processes])
         with_coordinator = tuple(one for one in processes if not self._members[one].hello.route)
         for process, member in self._members.items():
             member.ready, member.is_training, member.generation = None, True, latest + 1
@@ -402,7 +400,7 @@ class _Coordinator:
                 generation=latest + 1,
                 processes=processes,
                 names=names,
-                endpoints=endpoints,
+                hosts=hosts,
                 with_coordinator=with_coordinator,
                 joining=[process for process in processes if process not in holders],
                 has_trained=self._has_trained,
@@ -484,26 +482,15 @@ def _hosts(hello: Hello, route: Route | None) -> list[str]:
     return [*filter(None, [hello.host]), *(hello.route or ()), *(route or ())]
 
 
-def _endpoints(members: list[_Member]) -> list[Endpoint]:
+def _addresses(members: list[_Member]) -> list[str]:
     """Returns each member's address: the one it was given, or that of its route to the coordinator.
 
     The members on the coordinator's machine get the address at which the others have reached it.
     """
-    routes = [(one.route, one.hello.route) for one in members if one.route and one.hello.route]
-    here = Endpoint(next(filter(None, (one.hello.host for one in members)), "127.0.0.1"), None)
-    if routes:
-        here = _endpoint(*routes[0])
-    endpoints = []
-    for member in members:
-        hello = member.hello
-        found = _endpoint(hello.route, member.route) if hello.route else here
-        endpoints.append(found if hello.host in (None, found.host) else Endpoint(hello.host, None))
-    return endpoints
-
-
-def _endpoint(own: Route, other: Route | None) -> Endpoint:
-    """Returns one end of a connection, given how it and the other end see the connection."""
-    return Endpoint(own.local, other.remote if other and other.remote != own.local else None)
+    reached = [one.route.local for one in members if one.route and one.hello.route]
+    here = next(filter(None, [*reached, *(one.hello.host for one in members)]), "127.0.0.1")
+    hellos = (member.hello for member in members)
+    return [one.host or (one.route.local if one.route else here) for one in hellos]
 
 
 def _mismatch(hellos: list[Hello]) -> str | None:

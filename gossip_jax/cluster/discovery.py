@@ -47,7 +47,7 @@ def resolve(options: ProcessOptions) -> ProcessOptions:
         cluster = children.ask(detect, "the detection of the cluster")
     except children.ChildEndedError:  # that runtime has aborted the child
         raise ValueError(
-            f"train: --coordinator auto: not all processes started within --join-timeout "
+            f"--coordinator auto: not all processes started within --join-timeout "
             f"{options.join_timeout:g} s. To rejoin a run, give the --coordinator HOST:PORT that "
             f"process 0 printed, with --num-processes and --process-id"
         ) from None
@@ -96,7 +96,7 @@ def _detect(method: str | None, timeout: float, trust_network: bool) -> _Cluster
         raise
     except Exception as error:
         raise ValueError(
-            f"train: --coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
+            f"--coordinator auto found no cluster here, such as SLURM, Open MPI, Kubernetes or "
             f"a TPU pod ({brief(error)}); give --coordinator HOST:PORT of process 0, with "
             f"--num-processes and --process-id"
         ) from error

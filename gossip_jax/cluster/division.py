@@ -25,7 +25,7 @@ def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: in
         return tuple(one * num_workers // sum(units) for one in units)
     unequal = f", or of {sum(units)} to use all devices" if len({*units}) > 1 else ""
     raise ValueError(
-        f"train: without --workers-per-process, --workers must be a multiple of --num-processes"
+        f"without --workers-per-process, --workers must be a multiple of --num-processes"
         f"{unequal}; got {num_workers} for {num_processes} processes"
     )
 

@@ -44,7 +44,7 @@ class DistributedGroup(ProcessGroup):
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
         self.size, self.rank = len(start.processes), start.processes.index(self._process)
-        self.hosts = {one: at.host for one, at in zip(start.processes, start.endpoints, strict=True)}
+        self.hosts = dict(zip(start.processes, start.hosts, strict=True))
         self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
         self.processes, self.snapshots = start.processes, snapshots
         self.has_snapshots = len(start.joining) < self.size

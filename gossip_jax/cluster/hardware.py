@@ -43,12 +43,6 @@ def pool_to_divide() -> Pool | None:
     return pool if pool.size else None
 
 
-def share_of_gpus(num_gpus: int, rank: int, num_processes: int) -> str | None:
-    """Returns a process's share as a value of JAX_LOCAL_DEVICE_IDS; None if there are too few GPUs."""
-    each = num_gpus // num_processes
-    return ",".join(map(str, range(rank * each, (rank + 1) * each))) or None
-
-
 def _list_with_driver() -> list[str]:
     """Returns a line with the UUID of each GPU. Under WSL, there are no device files to count."""
     try:

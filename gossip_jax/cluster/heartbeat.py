@@ -81,12 +81,13 @@ class HeartbeatClient:
             is_epoch_start=is_epoch_start,
         )
         self._supervisor.try_send(arrival)  # if this fails, the thread ends the process
-        return lambda: self._values_at(number)
 
-    def _values_at(self, number: int) -> list[Any]:
-        with self._on_release:
-            self._on_release.wait_for(lambda: number in self._released)
-            return self._released.pop(number)
+        def values() -> list[Any]:
+            with self._on_release:
+                self._on_release.wait_for(lambda: number in self._released)
+                return self._released.pop(number)
+
+        return values
 
     def _run(self) -> None:
         supervisor, clock, last_heard = self._supervisor, Clock(), 0.0

@@ -8,12 +8,14 @@ Each is a line of at most 256 KiB. T is the trainer, S the supervisor, C the coo
 | a survey | in place of `Hello`, S: `Devices` or `Data`, C: `Inventory` |
 | always | `Heartbeat` between T, S and C; T: `Transferring`; C: `Notice` |
 | training | T: `Interruptible`; at each barrier, T: `AtBarrier`, C: `Released` |
-| restarting | T or S: `Crashed`, C: `Halt`, S: `Ready`, C: `Start` or `Evict` |
+| restarting | T or S: `Crashed`, C: `Halt`, S: `Ready`, C: `Start` or `Refused` |
 | ending | T: `Finished`; or T: `Failed`, C: `Abort` |
 """
 
 import enum
+import functools
 import json
+import operator
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -55,13 +57,6 @@ class Route(NamedTuple):
     remote: str
 
 
-class Endpoint(NamedTuple):
-    """Where the other processes connect to a process."""
-
-    host: str  # an IP address of its machine
-    translated: str | None  # what NAT turns that into; None without NAT
-
-
 class Timeout(NamedTuple):
     """A limit on waiting."""
 
@@ -69,31 +64,31 @@ class Timeout(NamedTuple):
     flag: str  # that raises it
 
 
-class _Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+class Message(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     """A message; on the wire, the field `type` holds the name of its class."""
 
 
-class Heartbeat(_Message, frozen=True):
+class Heartbeat(Message, frozen=True):
     """Sent twice a second in both directions of every connection."""
 
 
 # Authentication
 
 
-class Challenge(_Message, frozen=True):
+class Challenge(Message, frozen=True):
     """Coordinator to a new connection: the coordinator's nonce."""
 
     nonce: str
 
 
-class Response(_Message, frozen=True):
+class Response(Message, frozen=True):
     """Supervisor to coordinator: the supervisor's nonce, and an HMAC of both nonces."""
 
     nonce: str
     proof: str
 
 
-class Accepted(_Message, frozen=True):
+class Accepted(Message, frozen=True):
     """Coordinator to supervisor: the coordinator's HMAC of both nonces."""
 
     proof: str
@@ -102,7 +97,7 @@ class Accepted(_Message, frozen=True):
 # Before a run whose workers depend on the devices
 
 
-class Devices(_Message, frozen=True):
+class Devices(Message, frozen=True):
     """Process to coordinator, in place of `Hello`: the devices that it sees."""
 
     process: _Count
@@ -110,7 +105,7 @@ class Devices(_Message, frozen=True):
     gpu_pool: str | None  # equal in processes that must divide the same GPUs
 
 
-class Data(_Message, frozen=True):
+class Data(Message, frozen=True):
     """Process to coordinator, in place of `Hello`: the training data that it has read."""
 
     process: _Count
@@ -121,7 +116,7 @@ class Data(_Message, frozen=True):
     context_is: Literal["fixed", "least", "most"] = "fixed"  # how it binds the run's context
 
 
-class Inventory(_Message, frozen=True):
+class Inventory(Message, frozen=True):
     """The answer to `Devices` or `Data`, after which the coordinator closes the connection."""
 
     reports: list[Devices | Data]  # of the processes that have asked lately, as before this question
@@ -131,14 +126,14 @@ class Inventory(_Message, frozen=True):
 # From a supervisor to the coordinator
 
 
-class Ready(_Message, frozen=True):
+class Ready(Message, frozen=True):
     """The supervisor has no trainer and can start one."""
 
     snapshot: Position | None  # that it holds in memory
     port: _Port  # for the coordination service of `jax.distributed`
 
 
-class Hello(_Message, frozen=True, kw_only=True):
+class Hello(Message, frozen=True, kw_only=True):
     """The first message after authentication. It holds all that a restarted coordinator needs."""
 
     process: _Count
@@ -166,7 +161,7 @@ class Hello(_Message, frozen=True, kw_only=True):
 # From a trainer, through its supervisor, to the coordinator
 
 
-class AtBarrier(_Message, frozen=True, kw_only=True):
+class AtBarrier(Message, frozen=True, kw_only=True):
     """The trainer waits at a barrier."""
 
     number: _Count  # counts the barriers of this generation
@@ -177,24 +172,24 @@ class AtBarrier(_Message, frozen=True, kw_only=True):
     is_epoch_start: bool  # all have a snapshot here, so waiting processes may join
 
 
-class Transferring(_Message, frozen=True):
+class Transferring(Message, frozen=True):
     """The trainer is sending or receiving data, so whoever waits for it is not waiting for a hang."""
 
 
-class Finished(_Message, frozen=True):
+class Finished(Message, frozen=True):
     """The trainer has ended its run in an orderly way."""
 
     exit_code: int
     result: str | None = None  # for its own supervisor
 
 
-class Failed(_Message, frozen=True):
+class Failed(Message, frozen=True):
     """The trainer met an error that a restart would not cure, such as bad input."""
 
     reason: str
 
 
-class Crashed(_Message, frozen=True):
+class Crashed(Message, frozen=True):
     """The trainer has ended unexpectedly, and should be restarted."""
 
     cause: Cause
@@ -204,7 +199,7 @@ class Crashed(_Message, frozen=True):
 # From a trainer to its supervisor
 
 
-class Interruptible(_Message, frozen=True):
+class Interruptible(Message, frozen=True):
     """From now on the trainer saves the run when it gets a signal."""
 
     resume_hint: str  # ends the supervisor's error messages
@@ -213,13 +208,13 @@ class Interruptible(_Message, frozen=True):
 # From the coordinator to a supervisor
 
 
-class Start(_Message, frozen=True, kw_only=True):
+class Start(Message, frozen=True, kw_only=True):
     """Start the trainer of a new generation."""
 
     generation: _Count  # from 1
     processes: list[_Count]  # its members, in ascending order
     names: list[str]  # of the members
-    endpoints: list[Endpoint]  # of the members
+    hosts: list[str]  # the IP addresses of the members
     joining: list[_Count]  # the members without a snapshot from the last generation
     has_trained: bool  # whether an earlier generation began an epoch
     proposal: str
@@ -230,66 +225,37 @@ class Start(_Message, frozen=True, kw_only=True):
     with_coordinator: tuple[_Count, ...] = ()  # the members on the coordinator's machine
 
 
-class Released(_Message, frozen=True):
+class Released(Message, frozen=True):
     """All trainers have reached a barrier. The supervisor forwards this to its trainer."""
 
     number: _Count
     values: list[Any]  # one for each member, in ascending order
 
 
-class Halt(_Message, frozen=True):
+class Halt(Message, frozen=True):
     """Kill the trainer and answer with `Ready`."""
 
 
-class Notice(_Message, frozen=True):
+class Notice(Message, frozen=True):
     """Print this line."""
 
     text: str
 
 
-class Refused(_Message, frozen=True):
-    """This process cannot join the run."""
+class Refused(Message, frozen=True):
+    """This process cannot join the run, or the run continues without it."""
 
     reason: str
 
 
-class Evict(_Message, frozen=True):
-    """The run continues without this process."""
-
-    reason: str
-
-
-class Abort(_Message, frozen=True):
+class Abort(Message, frozen=True):
     """The run has failed, and all processes exit."""
 
     reason: str
     saves: bool = True  # whether each first saves its snapshot
 
 
-Message = (
-    Heartbeat
-    | Challenge
-    | Response
-    | Accepted
-    | Devices
-    | Data
-    | Inventory
-    | Ready
-    | Hello
-    | AtBarrier
-    | Transferring
-    | Finished
-    | Failed
-    | Crashed
-    | Interruptible
-    | Start
-    | Released
-    | Halt
-    | Notice
-    | Refused
-    | Evict
-    | Abort
-)
+_ANY = functools.reduce(operator.or_, Message.__subclasses__())
 
 
 def encode(message: Message) -> bytes:
@@ -305,6 +271,6 @@ def decode(line: bytes) -> Message:
       ProtocolError: the line is not JSON, or a field is missing, unknown or invalid.
     """
     try:
-        return msgspec.convert(json.loads(line), Message)
+        return msgspec.convert(json.loads(line), _ANY)
     except (ValueError, msgspec.ValidationError, RecursionError) as error:
         raise ProtocolError("it sent an invalid message") from error

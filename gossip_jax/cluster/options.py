@@ -6,7 +6,6 @@ import shlex
 from collections.abc import Mapping
 from typing import Literal
 
-from gossip_jax._base import checks
 from gossip_jax.runner.util.address import Address, own_address, require_private
 from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.spelling import flag
@@ -83,7 +82,7 @@ class ProcessOptions:
         """
         for name in ("peer_timeout", "progress_timeout", "join_timeout"):
             if not 1 <= (seconds := getattr(self, name)) <= 1e6:
-                raise ValueError(f"train: {flag(name)} must be 1 to 1e6 seconds; got {seconds}")
+                raise ValueError(f"{flag(name)} must be 1 to 1e6 seconds; got {seconds}")
         self._check_network()
         if self.coordinator not in (None, AUTO):
             options = self._with_rank_from_environment()
@@ -93,20 +92,20 @@ class ProcessOptions:
             if getattr(self, name) in (None, ()):
                 continue
             if self.coordinator is None:
-                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
-            raise ValueError(f"train: {flag(name)} must be left out with --coordinator {AUTO}")
+                raise ValueError(f"{flag(name)} needs --coordinator HOST:PORT")
+            raise ValueError(f"{flag(name)} must be left out with --coordinator {AUTO}")
         return self
 
     def _check_network(self) -> None:
         for name in ("advertise_address", "jax_port"):
             if getattr(self, name) is not None and self.coordinator is None:
-                raise ValueError(f"train: {flag(name)} needs --coordinator HOST:PORT")
+                raise ValueError(f"{flag(name)} needs --coordinator HOST:PORT")
         if self.advertise_address is not None:
             host = own_address(self.advertise_address)
             if not self.trust_network:
                 require_private("this process (--advertise-address)", [host])
         if self.jax_port is not None and not 0 < self.jax_port < 2**16:
-            raise ValueError(f"train: --jax-port must be 1 to 65535; got {self.jax_port}")
+            raise ValueError(f"--jax-port must be 1 to 65535; got {self.jax_port}")
 
     def _with_rank_from_environment(self) -> "ProcessOptions":
         if self.num_processes is None and self.process_id is None:
@@ -121,27 +120,26 @@ class ProcessOptions:
             missing = [
                 flag(one) for one in ("num_processes", "process_id") if getattr(self, one) is None
             ]
-            raise ValueError(f"train: --coordinator {self.coordinator} needs {' and '.join(missing)}")
+            raise ValueError(f"--coordinator {self.coordinator} needs {' and '.join(missing)}")
         if Address.parse(self.coordinator or "").port == self.jax_port:
             raise ValueError(
-                f"train: --jax-port must differ from the port of --coordinator; got {self.jax_port}"
+                f"--jax-port must differ from the port of --coordinator; got {self.jax_port}"
             )
-        count = checks.at_least_one("train", "--num-processes", self.num_processes)
-        if count > _MAX_PROCESSES:
-            raise ValueError(f"train: --num-processes must be at most {_MAX_PROCESSES}; got {count}")
+        if not 1 <= (count := self.num_processes) <= _MAX_PROCESSES:
+            raise ValueError(f"--num-processes must be 1 to {_MAX_PROCESSES}; got {count}")
         if not 0 <= self.process_id < count:
             raise ValueError(
-                f"train: --process-id must be 0 to {count - 1}, since there are {count} processes; got "
+                f"--process-id must be 0 to {count - 1}, since there are {count} processes; got "
                 f"{self.process_id}"
             )
         if not {*self.without} <= {*range(count)} - {self.process_id}:
             raise ValueError(
-                f"train: --without takes the IDs of other processes, from 0 to {count - 1}; got "
+                f"--without takes the IDs of other processes, from 0 to {count - 1}; got "
                 f"{' '.join(map(str, self.without))} in process {self.process_id}"
             )
         if not 1 <= self.quorum <= count:
             raise ValueError(
-                f"train: --min-processes must be 1 to {count}, since there are {count} processes; got "
+                f"--min-processes must be 1 to {count}, since there are {count} processes; got "
                 f"{self.min_processes}"
             )
 
@@ -171,7 +169,7 @@ class ProcessOptions:
         if self.without or self.min_processes not in (None, self.num_processes):
             given = "--without" if self.without else "--min-processes"
             culprit = name if self.on_lost == "continue" else "--on-lost stop"
-            raise ValueError(f"train: {given} cannot be used with {culprit}, which needs every process")
+            raise ValueError(f"{given} cannot be used with {culprit}, which needs every process")
         if not self.is_distributed or self.on_lost == "stop":
             return self
         if not self.process_id:

@@ -17,7 +17,6 @@ from gossip_jax.runner.util.address import Address, listen
 
 _CONNECT_TIMEOUT = 10.0  # seconds, in which TCP tries four times
 _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_USE_VPN = "connect the machines by a VPN such as WireGuard, and give --coordinator an address in it"
 
 
 class Reachability:
@@ -26,7 +25,8 @@ class Reachability:
     def __init__(self, start: Start, options: ProcessOptions, group: ProcessGroup):
         self._start, self._options, self._group = start, options, group
         self._rank = start.processes.index(options.process_id or 0)
-        self._hosts = [ip_address(endpoint.host) for endpoint in start.endpoints]
+        self._is_joining = [process in start.joining for process in start.processes]
+        self._hosts = [*map(ip_address, start.hosts)]
 
     def require_service(self, address: Address) -> None:
         """Checks that all processes will reach JAX's coordination service, which the first one runs.
@@ -99,30 +99,21 @@ class Reachability:
             report = (
                 self._culprit(self._rank, rank),
                 f"{self._start.names[self._rank]} cannot connect to {self._start.names[rank]} at "
-                f"{address} ({error}): {self._remedy_for_nat(rank) or remedy}",
+                f"{address} ({error}): {remedy}. Across NAT, use a VPN",
             )
         for found in self._group.all_gather(report, "the end of the network check"):
             if found:
                 self._fail(*found)
 
-    def _remedy_for_nat(self, rank: int) -> str | None:
-        endpoint = self._start.endpoints[rank]
-        if endpoint.translated is None:
-            return None
-        return f"it is behind NAT, where {endpoint.host} appears as {endpoint.translated}; {_USE_VPN}"
-
     def _culprit(self, source: int, target: int) -> int:
         """Returns which end of a failed connection should leave: a newcomer, if there is one."""
-        return target if self._is_joining(target) and not self._is_joining(source) else source
-
-    def _is_joining(self, rank: int) -> bool:
-        return self._start.processes[rank] in self._start.joining
+        return target if self._is_joining[target] and not self._is_joining[source] else source
 
     def _fail(self, culprit: int, problem: str, is_transient: bool = False) -> NoReturn:
         """Raises in one process. The coordinator then tells the others, and ends their trainers."""
         while self._rank != culprit:
             self._group.barrier("the report of a network fault")
-        if is_transient or not self._is_joining(culprit):
+        if is_transient or not self._is_joining[culprit]:
             # An exit would end a run that is under way. As a failure of JAX's runtime, it is tried
             # again, and then costs only this process.
             raise RuntimeError(f"UNAVAILABLE: {problem}")

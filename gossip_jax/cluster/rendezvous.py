@@ -124,8 +124,6 @@ class Rendezvous:
         listener = listen(bound)
         if os.fork():
             listener.close()
-            if not self._has_served:
-                self._warn_if_confined()
             _served[self.address] = Address(bound.host or "localhost", bound.port)
             return
         try:
@@ -140,29 +138,6 @@ class Rendezvous:
             serve(listener, self._secret, options.join_timeout, options.trust_network)
         finally:
             os._exit(0)
-
-    def _warn_if_confined(self) -> None:
-        """SLURM kills the daemons of a node's last task, and a container those of its main process."""
-        if self._options.on_lost == "stop" or self.address.host in ("localhost", "127.0.0.1"):
-            return
-        if "SLURM_STEP_ID" in os.environ:
-            confinement = "SLURM step"
-        elif _is_in_container():
-            confinement = "container"
-        else:
-            return
-        announce(
-            f"note: the coordinator runs in the {confinement} of process 0 and can end with it. To "
-            f"survive the loss of process 0, run `gossip-jax launch --coordinator-only PORT` outside "
-            f"it, and pass that address as --coordinator"
-        )
-
-
-def _is_in_container() -> bool:
-    markers = ("/.dockerenv", "/run/.containerenv")
-    return (
-        os.getpid() == 1 or "KUBERNETES_SERVICE_HOST" in os.environ or any(map(os.path.exists, markers))
-    )
 
 
 class Survey(NamedTuple, Generic[Report]):

@@ -19,6 +19,7 @@ from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.address import Address
 from gossip_jax.runner.util.cli import reported, require_devices
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.interrupts import Stopped
@@ -117,13 +118,13 @@ def _join_network(
 ) -> None:
     """Initialises JAX at this process's address, and tries each kind of connection before JAX does."""
     start = assignment.start
-    host = start.endpoints[start.processes.index(options.process_id or 0)].host
+    host, service = start.hosts[group.rank], Address(start.hosts[0], start.port)
     transport.configure_gloo(host)
     is_nccl_at_host = transport.configure_nccl(host)
     reachability = Reachability(start, options, group)
-    reachability.require_service(assignment.jax_address)
+    reachability.require_service(service)
     with transport.without_proxy():
-        _initialize_jax(assignment, options)
+        _initialize_jax(assignment, options, service)
     platform = jax.default_backend()
     uses_gloo = platform == "cpu" or exchanges_on_cpu
     if platform == "gpu" and all(group.all_gather(is_nccl_at_host, "NCCL's interface")):
@@ -140,21 +141,19 @@ def _join_network(
         warm_up()
 
 
-def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
+def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Address) -> None:
     start, pool = assignment.start, assignment.gpu_pool
-    lacks_gpu = False
-    if pool and start.pool_size > 1:
-        share = hardware.share_of_gpus(pool.size, start.pool_rank, start.pool_size)
-        lacks_gpu = share is None
-        if share:
-            os.environ[hardware.LOCAL_DEVICES_VARIABLE] = share
+    each = pool.size // start.pool_size if pool else 0
+    if each and start.pool_size > 1:
+        own = range(start.pool_rank * each, (start.pool_rank + 1) * each)
+        os.environ[hardware.LOCAL_DEVICES_VARIABLE] = ",".join(map(str, own))
     on_terminate = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
-        str(assignment.jax_address),
+        str(service),
         len(start.processes),
         start.processes.index(options.process_id or 0),
         cluster_detection_method="deactivate",
-        coordinator_bind_address=str(assignment.jax_address),
+        coordinator_bind_address=str(service),
         initialization_timeout=int(options.join_timeout),
         # Longer than ours, so that the coordinator notices a loss before JAX aborts this trainer.
         heartbeat_timeout_seconds=int(2 * options.peer_timeout) + 10,
@@ -167,7 +166,7 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions) -> None:
         if error.__cause__ and is_runtime_failure(error.__cause__):
             raise error.__cause__ from None
         raise
-    if pool and lacks_gpu and jax.default_backend() == "gpu":
+    if pool and not each and jax.default_backend() == "gpu":
         announce(
             f"warning: {start.pool_size} processes on this host share {pool.size} GPU(s), but NCCL "
             f"needs one for each: start fewer processes here, or set JAX_PLATFORMS=cpu for all"

@@ -30,7 +30,6 @@ from gossip_jax.cluster.messages import (
     AtBarrier,
     Cause,
     Crashed,
-    Evict,
     Failed,
     Finished,
     Halt,
@@ -48,7 +47,7 @@ from gossip_jax.cluster.messages import (
 )
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
-from gossip_jax.runner.util.address import Address, free_port, own_address
+from gossip_jax.runner.util.address import free_port, own_address
 from gossip_jax.runner.util.awake import Clock
 from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import StopRequest, exit_code, stop_signals
@@ -64,7 +63,6 @@ class Assignment(NamedTuple):
     """What a new trainer gets from its supervisor."""
 
     start: Start
-    jax_address: Address  # of the coordination service of `jax.distributed`
     gpu_pool: hardware.Pool | None  # the GPUs to take a share of
     client: HeartbeatClient
     snapshots: SnapshotStore
@@ -282,7 +280,7 @@ class Supervisor:
                 announce(text)
             case Refused(reason) if not self._hello.generation:
                 raise ValueError(reason)
-            case Refused(reason) | Evict(reason):
+            case Refused(reason):
                 self._abort(reason, LEFT_BEHIND)
             case Abort(reason, saves):
                 self._abort(reason, PEER_LOST, saves)
@@ -296,8 +294,8 @@ class Supervisor:
         if process == start.processes[0] and (text := _describe(start, self._hello.num_processes)):
             announce(text)
         at_risk = () if process in start.with_coordinator else start.with_coordinator
-        members = zip(start.processes, start.endpoints, strict=True)
-        self._survivors = {one: at.host for one, at in members if one not in at_risk}
+        members = zip(start.processes, start.hosts, strict=True)
+        self._survivors = {one: host for one, host in members if one not in at_risk}
         self._is_rescued = False
         self._hello = msgspec.structs.replace(  # for a restarted coordinator
             self._hello,
@@ -328,9 +326,8 @@ class Supervisor:
             self._coordinator.close()  # that connection must end with the supervisor
             self._restore_handlers()
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            address = _service_address(start, self._hello.process)
             client = HeartbeatClient(Connection(supervisor, self._options.peer_timeout))
-            code = self._train(Assignment(start, address, self._gpu_pool, client, self._snapshots))
+            code = self._train(Assignment(start, self._gpu_pool, client, self._snapshots))
         except KeyboardInterrupt:
             code = 128 + signal.SIGINT
         except BaseException:
@@ -478,14 +475,6 @@ class Supervisor:
     def _restore_handlers(self) -> None:
         for number, handler in self._handlers.items():
             signal.signal(number, handler or signal.SIG_DFL)
-
-
-def _service_address(start: Start, process: int) -> Address:
-    """Returns where a process finds JAX's coordination service, which the first member runs."""
-    first, local = start.endpoints[0], start.with_coordinator
-    # Ports of the coordinator's machine may be forwarded from the address at which it was reached.
-    is_forwarded = start.processes[0] in local and process not in local
-    return Address(first.translated if first.translated and is_forwarded else first.host, start.port)
 
 
 def _describe(start: Start, num_processes: int) -> str | None:

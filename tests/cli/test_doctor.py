@@ -186,4 +186,4 @@ def test_overlap_is_not_suggested_if_accelerators_have_a_much_faster_link_than_t
 def test_bad_input_is_named(flags, called):
     code, _, message = called(doctor.main, *flags.split())
     assert code == 2
-    assert message.startswith(f"error: doctor: {flags.split()[0]} ")
+    assert message.startswith(f"error: {flags.split()[0]} ")

@@ -21,8 +21,6 @@ from gossip_jax.cluster.messages import (
     Cause,
     Crashed,
     Devices,
-    Endpoint,
-    Evict,
     Failed,
     Finished,
     Halt,
@@ -244,7 +242,7 @@ def test_a_run_that_cannot_begin_is_aborted_unless_fewer_processes_suffice(min_p
     if min_processes == 2:
         assert expect_all(peers, Abort).reason == reason
     else:
-        assert peers[0].expect(Evict).reason == reason
+        assert peers[0].expect(Refused).reason == reason
         assert peers[1].expect(Start).processes == [1]
 
 
@@ -305,7 +303,7 @@ def test_only_failures_without_an_epoch_between_them_count_as_in_a_row(epochs, i
             peer.send(CRASH)
             server.settle()
         halt(*peers, snapshots=[epoch])
-    assert isinstance(peers[0].expect(Evict | Start), Evict) == is_evicted
+    assert isinstance(peers[0].expect(Refused | Start), Refused) == is_evicted
 
 
 @pytest.mark.slow_but_one
@@ -342,14 +340,14 @@ DIRECT = None, Route("10.0.0.2", "10.0.0.1"), Route("10.0.0.1", "10.0.0.2")
 @pytest.mark.parametrize(
     ("members", "expected"),
     [
-        ([LOCAL, LOCAL], [("127.0.0.1", None)] * 2),
-        ([LOCAL, DIRECT], [("10.0.0.1", None), ("10.0.0.2", None)]),
-        ([DIRECT, LOCAL], [("10.0.0.2", None), ("10.0.0.1", None)]),
-        ([LOCAL, ("10.9.0.2", *DIRECT[1:])], [("10.0.0.1", None), ("10.9.0.2", None)]),
-        ([("10.9.0.1", None, None), LOCAL], [("10.9.0.1", None)] * 2),
+        ([LOCAL, LOCAL], ["127.0.0.1"] * 2),
+        ([LOCAL, DIRECT], ["10.0.0.1", "10.0.0.2"]),
+        ([DIRECT, LOCAL], ["10.0.0.2", "10.0.0.1"]),
+        ([LOCAL, ("10.9.0.2", *DIRECT[1:])], ["10.0.0.1", "10.9.0.2"]),
+        ([("10.9.0.1", None, None), LOCAL], ["10.9.0.1"] * 2),
         (
             [LOCAL, (None, Route("10.1.0.2", "10.5.0.1"), Route("10.0.0.1", "10.5.0.2"))],
-            [("10.0.0.1", "10.5.0.1"), ("10.1.0.2", "10.5.0.2")],
+            ["10.0.0.1", "10.1.0.2"],
         ),
     ],
     ids=["one machine", "two", "standalone", "advertised", "advertised on one machine", "NAT"],
@@ -362,7 +360,7 @@ def test_a_process_gets_the_address_of_its_route_to_the_coordinator(
     for process, (host, route, seen) in enumerate(members):
         monkeypatch.setattr(Connection, "route", seen)
         peers.append(server.connect(process, host=host, route=route))
-    assert expect_all(peers, Start).endpoints == [Endpoint(*one) for one in expected]
+    assert expect_all(peers, Start).hosts == expected
 
 
 PUBLIC = "203.0.113.2"  # only named in messages

@@ -36,7 +36,7 @@ def enter_epoch(schedule: Any, theirs: Any = None) -> Any:
         return [value, theirs or value]
 
     start = SimpleNamespace(processes=[0, 1], names=NAMES, joining=[], generation=1, has_trained=False)
-    start.endpoints = [SimpleNamespace(host="127.0.0.1")] * 2
+    start.hosts = ["127.0.0.1"] * 2
     group = DistributedGroup(
         start, ProcessOptions("a:1", 2, 0), SimpleNamespace(all_gather=all_gather), None
     )

@@ -15,7 +15,7 @@ from jaxlib import _jax
 
 from experiments.links import namespaces
 from gossip_jax.cluster import heartbeat, reachability, transport
-from gossip_jax.cluster.messages import PEER_LOST, Endpoint
+from gossip_jax.cluster.messages import PEER_LOST
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.runtime import supervise
@@ -110,7 +110,7 @@ class Waits(Exception):
     """The process leaves the report to another one."""
 
 
-def checks(process, endpoints, joining=(0, 1), reports=(), **options):
+def checks(process, hosts, joining=(0, 1), reports=(), **options):
     """The checks of one of two processes. The other one contributes the same, or `reports`."""
 
     def all_gather(value, name):
@@ -122,7 +122,7 @@ def checks(process, endpoints, joining=(0, 1), reports=(), **options):
     start = SimpleNamespace(
         processes=[0, 1],
         names=["process 0", "process 1"],
-        endpoints=[Endpoint(*one) for one in endpoints],
+        hosts=hosts,
         joining=joining,
     )
     group = SimpleNamespace(all_gather=all_gather, barrier=barrier)
@@ -137,12 +137,12 @@ def first_is_blocked(monkeypatch):
     monkeypatch.setattr(reachability, "_try_to_connect", connect)
 
 
-def test_nat_is_named_if_it_stands_in_the_way(first_is_blocked):
-    behind_nat = ("127.0.0.2", "127.0.0.9")
-    says = r"process 0 at 127.0.0.2:\d+ \(no answer\): .*NAT.* appears as 127.0.0.9; .*VPN"
+def test_a_blocked_port_is_named_if_a_connection_needs_it(first_is_blocked):
+    behind_nat = "127.0.0.2"
+    says = r"process 0 at 127.0.0.2:\d+ \(no answer\): .*NAT.*VPN"
     with pytest.raises(ValueError, match=says):
-        checks(1, [behind_nat, ("127.0.0.3", None)]).require_peers(is_gloo=True)
-    lower = checks(1, [behind_nat, ("127.0.0.1", None)])
+        checks(1, [behind_nat, "127.0.0.3"]).require_peers(is_gloo=True)
+    lower = checks(1, [behind_nat, "127.0.0.1"])
     lower.require_peers(is_gloo=True)  # the process behind NAT is the one that connects
     with pytest.raises(ValueError, match=says):
         lower.require_peers(is_gloo=False)
@@ -155,22 +155,22 @@ def test_nat_is_named_if_it_stands_in_the_way(first_is_blocked):
 )
 def test_a_blocked_connection_ends_no_run_that_is_under_way(joining, raised, first_is_blocked):
     with pytest.raises(raised):
-        checks(1, [("127.0.0.2", None), ("127.0.0.3", None)], joining).require_peers(is_gloo=True)
+        checks(1, ["127.0.0.2", "127.0.0.3"], joining).require_peers(is_gloo=True)
 
 
 def test_mixed_ipv4_and_ipv6_are_named_by_one_process():
-    endpoints, service = [("127.0.0.1", None), ("::1", None)], Address("localhost", free_port())
+    hosts, service = ["127.0.0.1", "::1"], Address("localhost", free_port())
     with pytest.raises(ValueError, match=r"port 7000 .* IPv6 address ::1, .* IPv4 address 127.0.0.1"):
-        checks(1, endpoints).require_service(service)
+        checks(1, hosts).require_service(service)
     with pytest.raises(Waits):
-        checks(0, endpoints).require_service(service)
+        checks(0, hosts).require_service(service)
 
 
 @pytest.mark.parametrize(("is_given", "raised"), [(True, ValueError), (False, RuntimeError)])
 def test_a_port_in_use_is_an_error_only_if_the_user_chose_it(is_given, raised):
     with listen(Address("localhost", 0)) as listener:
         port = listener.getsockname()[1]
-        own = checks(0, [("127.0.0.1", None)] * 2, jax_port=port if is_given else None)
+        own = checks(0, ["127.0.0.1"] * 2, jax_port=port if is_given else None)
         with pytest.raises(raised, match=f"port {port} cannot be used"):
             own.require_service(Address("localhost", port))
 

@@ -50,7 +50,7 @@ def no_cluster(monkeypatch):
             {"coordinator": "a:1", "num_processes": 2, "process_id": 0, "min_processes": 3},
             "--min-processes must be 1 to 2.*got 3",
         ),
-        ({"coordinator": "a:1", "num_processes": 10**9, "process_id": 0}, "at most 1000"),
+        ({"coordinator": "a:1", "num_processes": 10**9, "process_id": 0}, "must be 1 to 1000"),
         ({"min_processes": 1}, "--min-processes needs --coordinator HOST:PORT"),
         ({"peer_timeout": 0.0}, "--peer-timeout must be 1 to 1e6 seconds; got 0.0"),
         ({"join_timeout": float("nan")}, "--join-timeout must be 1 to 1e6 seconds; got nan"),
@@ -104,7 +104,7 @@ def test_auto_outside_a_cluster_says_what_to_give_instead(fork, tmp_path):
     process = fork(train.main, ["--coordinator", "auto", "--out", str(tmp_path / "out")])
     assert process.wait() == 2
     (line,) = process.output.splitlines()
-    assert line.startswith("error: train: --coordinator auto found no cluster here")
+    assert line.startswith("error: --coordinator auto found no cluster here")
     assert line.endswith(
         "give --coordinator HOST:PORT of process 0, with --num-processes and --process-id"
     )

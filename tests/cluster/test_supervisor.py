@@ -227,13 +227,6 @@ def test_a_standalone_coordinator_outlives_everything_of_process_0(fork, monkeyp
     run[1].expect("; process 1 continues from")
 
 
-def test_process_0_says_if_slurm_would_end_its_coordinator(fork, monkeypatch):
-    monkeypatch.setenv("SLURM_STEP_ID", "0")
-    run = Run(fork, "", host="127.0.0.2")
-    assert run.codes() == [0]
-    run[0].expect("SLURM step of process 0.*launch --coordinator-only PORT")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("is_standalone", [True, False])
 def test_after_a_restart_of_the_coordinator_nothing_is_lost(is_standalone, fork, monkeypatch):

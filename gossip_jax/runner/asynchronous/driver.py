@@ -6,6 +6,7 @@ stacks these copies, so that evaluation, checkpoints and export treat them like 
 synchronous run. Workers on Ray score themselves, and send their copy only if a checkpoint is due.
 """
 
+import collections
 import dataclasses
 import math
 import threading
@@ -16,9 +17,8 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from gossip_jax.asynchronous import Event
+from gossip_jax.asynchronous import Event, EventFile
 from gossip_jax.runner.asynchronous.pool import RayPool, ThreadPool
-from gossip_jax.runner.asynchronous.timeline import EventLog
 from gossip_jax.runner.asynchronous.worker import Order, Report, Status
 from gossip_jax.runner.storage import states
 from gossip_jax.runner.storage.journal import Journal
@@ -38,6 +38,7 @@ COUNTERS = "worker_counters"
 _LEAD = 2  # epochs that may be trained but not yet collected; each holds a copy of all states
 _GRACE_SECONDS = 0.5  # for a missing report, once another worker has finished the next epoch too
 _MAX_FRUITLESS_STARTS = 3
+_MAX_DRAWN_EVENTS = 20_000
 
 
 def epochs(
@@ -60,10 +61,12 @@ def epochs(
       Diverged: a worker became NaN or infinite, and --on-nan is stop.
       OSError: a worker failed, or the Ray head node was lost.
     """
-    setup, events = journal.setup, EventLog(out / "events.jsonl")
-    counters = _stored_counters(journal)
+    setup, events = journal.setup, EventFile(out / "events.jsonl")
+    stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
+    counters = stored[-1] if stored else [{} for _ in setup.workers]
     journal.provenance[-1][COUNTERS] = counters
-    if progress.epoch == setup.config.training.epochs:  # stopped between its checkpoint and its result
+    settings = setup.config.training
+    if progress.epoch == settings.epochs:  # stopped between its checkpoint and its result
         return
     enter("compiling")
     is_on_ray = setup.config.asynchrony.ray is not None
@@ -71,31 +74,24 @@ def epochs(
     with _Driver(setup, pool, _checkpoints(setup, progress, counters), events) as driver:
         driver.release()
         seconds_before = progress.seconds
-        for epoch in range(progress.epoch + 1, setup.config.training.epochs + 1):
+        for epoch in range(progress.epoch + 1, settings.epochs + 1):
             enter("training")
             reports = driver.collect(epoch)
             enter("scoring")
-            if is_on_ray and (is_saved(epoch) or _needs_mean(setup, epoch)):
+            needs_mean = settings.evaluate_mean == "always" and evaluation.is_due(setup, epoch)
+            if is_on_ray and (is_saved(epoch) or needs_mean or epoch == settings.epochs):
                 reports = driver.with_states(epoch, reports)
             after = _evaluate(setup, epoch, reports, seconds_before, progress.metrics)
             counters = journal.provenance[-1][COUNTERS] = [report.counters for report in reports]
             progress = after.progress
             yield [after]
-    events.draw(out / "timeline.png")
+    # Not at the top, since matplotlib takes a second to import.
+    from gossip_jax.runner.asynchronous.timeline import timeline
+    from gossip_jax.runner.storage import pictures
+
+    pictures.save(timeline([*driver.latest_events]), out / "timeline.png")
     for name in ("steps", "exchanges", "failures"):
         log.info(f"{name} of each worker: {' '.join(str(one.get(name, 0)) for one in counters)}")
-
-
-def _needs_mean(setup: Setup, epoch: int) -> bool:
-    settings = setup.config.training
-    return epoch == settings.epochs or (
-        settings.evaluate_mean == "always" and evaluation.is_due(setup, epoch)
-    )
-
-
-def _stored_counters(journal: Journal) -> list[dict[str, int]]:
-    stored = [entry[COUNTERS] for entry in journal.provenance if COUNTERS in entry]
-    return stored[-1] if stored else [{} for _ in journal.setup.workers]
 
 
 def _checkpoints(setup: Setup, progress: Progress, counters: list[dict[str, int]]) -> list[Report]:
@@ -169,6 +165,7 @@ class _Driver:
         record: Callable[[Event], object],
     ):
         self._pool, self._log = pool, record
+        self.latest_events = collections.deque[Event](maxlen=_MAX_DRAWN_EVENTS)
         self._timeout = setup.config.asynchrony.exchange_timeout
         self._links = [_Link([report], report) for report in start]
         self._steps = [report.counters.get("steps", 0) for report in start]
@@ -300,6 +297,7 @@ class _Driver:
         with self._changed:
             for event in status.events:
                 self._log(event)
+                self.latest_events.append(event)
             if status.steps > self._steps[worker]:  # a thread has written a newer number already
                 self._steps[worker] = status.steps
             link.is_ready = status.is_ready

@@ -9,7 +9,7 @@ import os
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -31,7 +31,6 @@ _SPELLINGS = {
     name.lower() + end: name for name in ("CPU", "memory", *ACCELERATORS) for end in ("", "s")
 }
 _HEAD_SECONDS = 30.0  # Ray itself ends the process, with a C++ message, after 60 s without its head
-_PENDING_SECONDS = 60.0  # between two reminders of workers that have not started
 
 _trust_network = False  # of the cluster to which this process is connected
 
@@ -105,11 +104,15 @@ class RayPool:
     def __init__(self, setup: Setup):
         ray = self._ray = import_ray()
         stated = parse_resources(setup.config.asynchrony.worker_resources)
-        needed = self._needed = with_defaults(stated, ray.cluster_resources())
-        self._pending = set(setup.workers)
-        log.info(f"each worker takes {_amounts(needed, needed)} ({flag('worker_resources')})")
-        if (room := self._room()) < len(setup.workers):
-            log.warning(f"only {room:.0f} of {len(setup.workers)} workers can start. {self._waiting()}")
+        needed = with_defaults(stated, ray.cluster_resources())
+        own, free = (
+            " ".join(f"{name}={amounts.get(name, 0):g}" for name in needed)
+            for amounts in (needed, ray.available_resources())
+        )
+        log.info(
+            f"each worker waits for a node with {own} free ({flag('worker_resources')}); all nodes "
+            f"together have {free} free"
+        )
         actor = ray.remote(Worker).options(
             num_cpus=needed["CPU"],
             num_gpus=needed.get("GPU", 0),
@@ -132,13 +135,11 @@ class RayPool:
         if self._closed.is_set():  # after ray.shutdown(), a call would start a new cluster
             raise ConnectionError("the run has ended")
         try:
-            result = self._ray.get(getattr(self._actors[worker], method).remote(*arguments))
+            return self._ray.get(getattr(self._actors[worker], method).remote(*arguments))
         except self._ray.exceptions.RayError as error:
             if getattr(error, "_actor_init_failed", False):  # Ray does not restart such an actor
                 raise OSError(f"worker {worker} cannot start: {str(error).splitlines()[-1]}") from error
             raise ConnectionError(str(error)) from error
-        self._pending.discard(worker)
-        return result
 
     def check(self) -> None:
         """Raises ConnectionError if the run cannot continue."""
@@ -161,28 +162,12 @@ class RayPool:
     def _is_head_lost(self) -> bool:
         return time.monotonic() - self._head_answered > _HEAD_SECONDS
 
-    def _room(self) -> float:
-        nodes = [node["Resources"] for node in self._ray.nodes() if node["Alive"]]
-        return capacity(self._needed, nodes, self._ray.available_resources())
-
-    def _waiting(self) -> str:
-        free, names = self._ray.available_resources(), self._needed
-        return (
-            f"A pending worker waits for a node with {_amounts(self._needed, names)} free; "
-            f"all nodes together have {_amounts(free, names)} free. See `ray status`"
-        )
-
     def _watch(self) -> None:
-        """Notes when the head node answers, and reminds of the workers that have not started."""
-        reminded = time.monotonic()
+        """Notes when the head node answers."""
         while not self._closed.wait(1):
             with contextlib.suppress(self._ray.exceptions.RayError, OSError):
                 self._ray.util.list_named_actors()
-                now = self._head_answered = time.monotonic()
-                if now > reminded + _PENDING_SECONDS and (pending := sorted(self._pending)):
-                    reminded = now
-                    why = "Ray has room, but is slow to start them" if self._room() else self._waiting()
-                    log.info(f"not started: worker {', '.join(map(str, pending))}. {why}")
+                self._head_answered = time.monotonic()
 
 
 def _exit_without_ray() -> None:
@@ -238,19 +223,3 @@ def with_defaults(stated: Resources, cluster: Resources) -> dict[str, float]:
     is_stated = any(name in stated for name in ACCELERATORS)
     kinds = [] if is_stated else [name for name in ACCELERATORS if cluster.get(name)]
     return dict.fromkeys(["CPU", *kinds[:1]], 1.0) | dict(stated)
-
-
-def capacity(needed: Resources, nodes: Iterable[Resources], free: Resources) -> float:
-    """Returns how many workers can start now, given each node's resources and the cluster's free."""
-
-    def fitting(offered: Resources) -> float:
-        # Rounded, because 1 // 0.1 is 9.
-        counts = (round(offered.get(name, 0) / n, 6) // 1 for name, n in needed.items() if n)
-        return min(counts, default=math.inf)
-
-    return min(sum(map(fitting, nodes)), fitting(free))
-
-
-def _amounts(resources: Resources, names: Iterable[str]) -> str:
-    """Returns the amounts of these names, as --worker-resources takes them."""
-    return " ".join(f"{name}={resources.get(name, 0):g}" for name in names)

@@ -50,15 +50,6 @@ def test_resources_that_could_never_be_met_are_refused(entries):
         pool.parse_resources(entries.split())
 
 
-def test_a_worker_must_fit_on_one_node_and_in_what_is_free():
-    nodes = [{"CPU": 3, "GPU": 1}, {"CPU": 3}]
-    free = {"CPU": 6, "GPU": 1}
-    assert pool.capacity({"CPU": 2}, nodes, free) == 2
-    assert pool.capacity({"CPU": 4}, nodes, free) == 0
-    assert pool.capacity({"CPU": 0, "GPU": 0.1}, nodes, free) == 10
-    assert pool.capacity({"CPU": 1}, nodes, {"CPU": 1}) == 1
-
-
 _DRIVER = """
 import sys
 from jax.extend import backend

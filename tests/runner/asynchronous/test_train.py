@@ -191,9 +191,10 @@ def test_the_timeline_joins_each_snapshot_to_the_partners_correction():
             asynchronous.Event("apply", peer, 5, 100 + applied, "x", partner),
         ]
 
-    ticks, lines = timeline(side("a", "b", 0, 4) + side("b", "a", 1, 3)).axes[0].collections
+    steps, lanes = timeline(side("a", "b", 0, 4) + side("b", "a", 1, 3)).axes
+    (lines,) = lanes.collections
     assert sorted(line.tolist() for line in lines.get_segments()) == [
         [[0, 0], [3, 1]],
         [[1, 1], [4, 0]],
     ]
-    assert [time for time, lane in ticks.get_offsets() if lane == 0] == [1, 2, 3, 4]
+    assert steps.lines[0].get_xydata().tolist() == [[0, 1], [4, 5]]
