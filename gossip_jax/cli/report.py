@@ -37,8 +37,8 @@ class Options:
     """A directory for all plots as PDF, and for all results, curves, trials and differences as CSV."""
 
     tables: tuple[Path, ...] = ()
-    """Table files to use instead of the folder's copies. A folder written by release 0.2.0 or earlier
-    has none; without its table, each of its run folders becomes a row."""
+    """Table files to use instead of the folder's copies. If it has neither, each of its run folders
+    becomes a row."""
 
     def check(self) -> None:
         """Raises ValueError if a path is a URL, or if the flags contradict each other."""

@@ -174,7 +174,10 @@ class Run:
         hooks, config = Hooks(enter, shown.step, self._saver.wish), self.setup.config
         folders = log_folders or ([self.directory.path] if self.directory else [])
         with contextlib.ExitStack() as held:
-            writers = [held.enter_context(self._log(*one)) for one in enumerate(folders)]
+            writers = [
+                held.enter_context(logs.Log(config.output.log, *of_seed))
+                for of_seed in zip(self.journals, self.progress, folders, strict=False)
+            ]
             held.enter_context(self._saved_after_errors())
             held.enter_context(shown)
             with (
@@ -203,12 +206,6 @@ class Run:
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
         return records
-
-    def _log(self, index: int, folder: Path) -> logs.Log:
-        """Returns the log of a seed. The folders of a table's runs all end in `seed-N`."""
-        name, journal = self.setup.config.output.log, self.journals[index]
-        title = None if self.directory else f"{folder.parent.name} {folder.name}"
-        return logs.make_log(name, journal, self.progress[index], folder, title=title)
 
     @contextlib.contextmanager
     def _saved_after_errors(self) -> Iterator[None]:

@@ -377,9 +377,11 @@ class Checkpoints:
 
     def _set_aside(self, name: str, suffix: str) -> Path | None:
         """Renames a folder, if it exists, and returns its new path."""
-        path = self.path / name
+        path, number = self.path / name, 1
+        while os.path.lexists(new := self.path / f"{name}.{suffix}{f'-{number}' * (number > 1)}"):
+            number += 1
         with contextlib.suppress(FileNotFoundError):  # another process has just renamed it
-            return self._rename(path, suffix) if path.is_dir() else None
+            return path.rename(new) if path.is_dir() else None
 
     def _delete(self, path: Path) -> None:
         """Deletes a checkpoint. If a reader prevents that, the next save removes the rest.
@@ -394,12 +396,6 @@ class Checkpoints:
             progress.warning(f"{foreign[0]} may be yours, so its folder was kept as {kept.name}")
         elif renamed := self._set_aside(path.name, "old.unfinished"):
             shutil.rmtree(renamed, ignore_errors=True)
-
-    def _rename(self, path: Path, suffix: str) -> Path:
-        number = 1
-        while os.path.lexists(new := self.path / f"{path.name}.{suffix}{f'-{number}' * (number > 1)}"):
-            number += 1
-        return path.rename(new)
 
     def _remove_unfinished(self, prefix: str = "*.unfinished", but: str | None = None) -> None:
         """Deletes the remains of interrupted saves and deletions. Names that start with `but` stay."""

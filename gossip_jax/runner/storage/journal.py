@@ -57,7 +57,7 @@ class Journal:
         self.provenance: list[dict[str, Any]] = []
         self.faults: list[dict[str, Any]] = []
         self.confirmed, self.is_unsaved = Position(), False
-        self._has_directory = has_directory
+        self.has_directory = has_directory
         self._last_saved: Position | None = None
         self._held: tuple[Progress, leaves.Arrays, int] | None = None  # with its number of faults
 
@@ -120,7 +120,7 @@ class Journal:
     @property
     def ranking(self) -> "Ranking":
         """Ranks the epochs whose checkpoints may be kept for their validation scores."""
-        metrics = self.metrics if self._has_directory and self.setup.has_validation else []
+        metrics = self.metrics if self.has_directory and self.setup.has_validation else []
         return Ranking(metrics, self.provenance, self.setup.config.task.metric)
 
     def add(self, progress: Progress, metrics: EpochMetrics | None) -> None:
@@ -252,7 +252,7 @@ class Journal:
             entry["from_offset"] = progress.offset
         entry |= describe_environment(setup.program.placement, dict(setup.group.device_kinds))
         entry["protocol_revision"] = setup.config.spec.revision
-        if self._has_directory:  # the seeds of a table have only one history
+        if self.has_directory:  # the seeds of a table have only one history
             entry[parts.START_ID] = setup.group.barrier("the start's name", secrets.token_hex(8))[0]
         if not setup.are_all_there:
             entry["lost"] = self._inactive(progress, are_present=False)

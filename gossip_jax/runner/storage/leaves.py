@@ -38,7 +38,8 @@ def raw(tree: Any) -> dict[str, Any]:
 
     Empty arrays are left out; `to_tree` puts them back.
     """
-    return {name: _without_key_type(leaf) for name, leaf in by_name(tree).items() if np.size(leaf)}
+    stored = {name: leaf for name, leaf in by_name(tree).items() if np.size(leaf)}
+    return {name: jax.random.key_data(leaf) if is_key(leaf) else leaf for name, leaf in stored.items()}
 
 
 def views(tree: Any) -> Arrays:
@@ -123,7 +124,3 @@ def nested(leaves: Mapping[tuple[str | int, ...], Any]) -> Any:
 def is_key(leaf: Any) -> bool:
     """Returns whether a leaf is an array of random keys."""
     return hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
-
-
-def _without_key_type(leaf: Any) -> Any:
-    return jax.random.key_data(leaf) if is_key(leaf) else leaf

@@ -27,26 +27,36 @@ _PACKAGES: dict[LogName, str] = {"tensorboard": "tensorboardX", "wandb": "wandb"
 class Log:
     """Logs the metrics of a run. If logging fails, it warns once, and training continues.
 
+    Without a name, and in all but the first process, it does nothing.
+
     Args:
-      writer: opens the logger.
-      step: the step at which the run starts or resumes.
-      seconds: the training time until that step.
+      name: the logger.
+      journal: the run.
+      progress: the point at which the run starts or resumes.
+      directory: the logger writes into a subfolder of it, with its name.
     """
 
-    def __init__(
-        self,
-        writer: contextlib.AbstractContextManager[Write],
-        step: int,
-        seconds: float,
-    ):
-        self._writer, self._previous = writer, (step, seconds)
+    def __init__(self, name: LogName | None, journal: Journal, progress: Progress, directory: Path):
+        self._name = name if journal.setup.group.is_first else None
+        self._journal, self._directory = journal, directory
+        self._previous = journal.setup.steps_done(progress), progress.seconds
         self._opened = contextlib.ExitStack()
         self._write: Write | None = None
         self._has_failed = False
 
     def __enter__(self) -> "Log":
+        journal, directory = self._journal, self._directory
         with self._guarded():
-            self._write = self._opened.enter_context(self._writer)
+            if self._name == "tensorboard":
+                writer = _tensorboard(directory / self._name, self._previous[0])
+                self._write = self._opened.enter_context(writer)
+            elif self._name == "wandb":
+                # The folder of a table's run is named only after its seed.
+                title = None if journal.has_directory else " ".join(directory.parts[-2:])
+                writer = _wandb(
+                    directory, journal.setup.config.settings(), journal.provenance[0], title
+                )
+                self._write = self._opened.enter_context(writer)
         return self
 
     def __exit__(self, *error: Any) -> None:
@@ -117,32 +127,6 @@ def require_installed(name: LogName | None) -> None:
     """Raises ValueError, with the install command, if the logger's package is missing."""
     if name is not None:
         extras.require(_PACKAGES[name], name, flag("log", name))
-
-
-def make_log(
-    name: LogName | None,
-    journal: Journal,
-    progress: Progress,
-    directory: Path,
-    title: str | None = None,
-) -> Log:
-    """Returns the log of a run. Without a name, and in all but the first process, it does nothing.
-
-    Args:
-      name: the logger.
-      journal: the run.
-      progress: the point at which the run starts or resumes.
-      directory: the run's directory; the logger writes into a subfolder with its name.
-      title: the name in wandb of a run that is one of several. Default: that of the directory.
-    """
-    step = journal.setup.steps_after(progress.epoch) + progress.offset
-    if name is None or not journal.setup.group.is_first:
-        writer = contextlib.nullcontext(lambda step, scalars: None)
-    elif name == "tensorboard":
-        writer = _tensorboard(directory / name, step)
-    else:
-        writer = _wandb(directory, journal.setup.config.settings(), journal.provenance[0], title)
-    return Log(writer, step, progress.seconds)
 
 
 @contextlib.contextmanager

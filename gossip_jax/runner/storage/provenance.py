@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import importlib.metadata
-import json
 import os
 import platform
 import subprocess
@@ -94,26 +93,18 @@ def commit() -> str | None:
 def commit_of(root: Path) -> str | None:
     """Returns the commit of the package in `root`, with "+changes" if its source was modified.
 
-    `root` is a checkout, or the directory into which pip installed the package. A repository that
-    merely contains the installation, such as a user's project with a virtual environment, is ignored.
+    It is None unless `root` is a checkout. A repository that merely contains the installation, such as
+    a user's project with a virtual environment, is ignored.
     """
     if not (root / ".git").exists():
-        return _installed_commit(root)
+        return None
     try:
         _git(root, "ls-files", "--error-unmatch", "gossip_jax/__init__.py")
         head = _git(root, "rev-parse", "HEAD")
         changes = _git(root, "status", "--porcelain", "--", "gossip_jax", "experiments")
     except (OSError, subprocess.CalledProcessError):
-        return _installed_commit(root)
+        return None
     return head.strip() + ("+changes" if changes else "")
-
-
-def _installed_commit(root: Path) -> str | None:
-    """Returns the commit that pip recorded when it installed from a git URL (PEP 610)."""
-    for distribution in importlib.metadata.distributions(name="gossip_jax", path=[str(root)]):
-        with contextlib.suppress(ValueError, KeyError, TypeError):
-            return json.loads(distribution.read_text("direct_url.json") or "")["vcs_info"]["commit_id"]
-    return None
 
 
 def _git(directory: Path, *arguments: str) -> str:

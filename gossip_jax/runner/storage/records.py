@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import json
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -65,26 +66,19 @@ def with_checksum(content: dict[str, Any]) -> dict[str, Any]:
     return content | {"sha256": _digest(content)}
 
 
-def read(path: Path) -> Record:
-    """Reads a record.
+def read(path: Path, upgraded: Callable[[Any], dict[str, Any] | None] = lambda _: None) -> Record:
+    """Reads a record. `upgraded` may return one in place of a content that has another form.
 
     Raises:
       ValueError: it is damaged, was edited, or has another format.
       OSError: it cannot be read.
     """
-    return from_json(path, read_json(path))
-
-
-def read_json(path: Path) -> Any:
-    """Returns the unchecked content of a record's file. Raises like `read`."""
     try:
-        return strict_json.read(path)
+        content = strict_json.read(path)
     except ValueError as error:
         raise ValueError(f"{path} is damaged: {brief(error)}; {_REMEDY}") from error
-
-
-def from_json(path: Path, content: Any) -> Record:
-    """Checks and converts the content of the file at `path`. Raises like `read`."""
+    if other := upgraded(content):
+        content = with_checksum(other)
     try:
         if content["format"] != FORMAT:
             raise ValueError(
@@ -95,7 +89,7 @@ def from_json(path: Path, content: Any) -> Record:
             raise ValueError(f"{path} was changed after it was written, or is damaged; {_REMEDY}")
         return Record(
             upgrade(content["settings"]),
-            result_from(content["result"]),
+            Result.of(_with_nan(content["result"])),
             tuple(metrics_from(metrics) for metrics in content["metrics"]),
             content["provenance"],
         )
@@ -124,11 +118,6 @@ def require_scored(path: Path, record: Record, metric: Metric) -> None:
 def metrics_from(stored: dict[str, Any]) -> EpochMetrics:
     """Converts an epoch's metrics from JSON."""
     return EpochMetrics.of(_with_nan(stored))
-
-
-def result_from(stored: dict[str, Any]) -> Result:
-    """Converts a run's result from JSON."""
-    return Result.of(_with_nan(stored))
 
 
 def _digest(content: dict[str, Any]) -> str:

@@ -103,10 +103,9 @@ def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
     names = group.barrier("the run's directory", marker.name)
     is_first = not any((path / name).exists() for name in names[: group.rank])
     group.barrier("the owners of the run's directories")
-    for one in (
-        path.glob(f"{LOCK}-{'[0-9a-f]' * 16}") if is_first else ()
-    ):  # with those of killed processes
-        one.unlink(missing_ok=True)
+    if is_first:
+        for one in path.glob(f"{LOCK}-{'[0-9a-f]' * 16}"):  # with those of killed processes
+            one.unlink(missing_ok=True)
     return is_first
 
 
@@ -153,9 +152,9 @@ class RunDirectory:
 
     def is_own(self) -> bool:
         """Returns whether this user has trained the run. Raises like `read_config`."""
-        return _is_signed(
-            self.read_config(), strict_json.read(self.path / "config.json").get(_SIGNATURE)
-        )
+        signature = _signature(self.read_config())
+        stored = strict_json.read(self.path / "config.json").get(_SIGNATURE)
+        return signature is not None and signature == stored
 
     def read_config(self) -> Resolved:
         """Returns the run's settings.
@@ -195,10 +194,7 @@ class RunDirectory:
         path = self.path / "result.json"
         if not self.has_result:
             raise ValueError(f"{self.path} holds no finished run: there is no {path}")
-        content = records.read_json(path)
-        if upgraded := upgrade_result(content, self.path, self.read_config):
-            content = records.with_checksum(upgraded)
-        return records.from_json(path, content)
+        return records.read(path, lambda content: upgrade_result(content, self.path, self.read_config))
 
     def last_metrics(self) -> list[EpochMetrics | None]:
         """Returns the last two lines of `metrics.jsonl`, with None for an incomplete or damaged one.
@@ -406,11 +402,6 @@ def sign(config: Config) -> str | None:
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 file.write(secrets.token_bytes(32))
     return _signature(config)
-
-
-def _is_signed(config: Config, signature: object) -> bool:
-    """Returns whether this user has trained a run with this task."""
-    return signature is not None and signature == _signature(config)
 
 
 def _signature(config: Config) -> str | None:

@@ -1,6 +1,5 @@
 """Versions, the commit, and revisions of protocols."""
 
-import json
 import subprocess
 from pathlib import Path
 
@@ -37,7 +36,6 @@ def test_all_records_of_the_project_are_current():
 def test_a_new_revision_outdates_runs_of_every_format(monkeypatch):
     starts = [{}, {"protocol_code": "92811ec897e20946"}, {"protocol_revision": 1}]
     assert not is_outdated(settings(), starts)
-    assert is_outdated(settings(), [{"protocol_code": "0" * 16}])
     monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
     assert not is_outdated(settings(), [{"protocol_revision": 2}])
     assert all(is_outdated(settings(), [start, {"protocol_revision": 2}]) for start in starts)
@@ -85,6 +83,3 @@ def test_an_installation_does_not_report_the_users_repository(tmp_path, target):
     git(tmp_path, "commit", "--allow-empty", "-m", "the user's")
     root = package_in(tmp_path / target)
     assert provenance.commit_of(root) is None
-    (info := root / "gossip_jax-0.3.0.dist-info").mkdir()
-    (info / "direct_url.json").write_text(json.dumps({"vcs_info": {"commit_id": "abc"}}))
-    assert provenance.commit_of(root) == "abc"

@@ -28,30 +28,6 @@ _CORNER = 32  # the values along each axis of a frozen array that were summed
 _TOLERANCE = 1e-5
 _ONLY_SOURCE = "its digest differs, and a release before 0.9.0 did not record what it computes"
 
-# Release 0.2.0 stored a digest of the protocol's source instead. These digests mean revision 1.
-_DIGESTS_OF_REVISION_1 = {
-    "no_communication": "14158fbc0e01e780",
-    "all_reduce": "2e776b2d8f929ccd",
-    "elastic_gossip": "92811ec897e20946",
-    "gossiping_sgd": "d5393938c506f275",
-    "elastic_averaging": "36c342b2a4ebcd26",
-    "dpsgd": "23bf52e029d01561",
-    "push_sum": "b83579c6d3f6e9c7",
-    "gosgd": "61691f1a202d0dd3",
-    "local_sgd": "9e2bf16de123fab8",
-    "post_local_sgd": "058c365064fc91b9",
-    "gossip_pga": "a13b43dee7127763",
-    "slowmo": "6190c71f372108f4",
-    "diloco": "554c1692b3eab215",
-    "streaming_diloco": "3e1036868597d169",
-    "noloco": "fcc1d0f140e4d251",
-    "sparse_loco": "3cdda9cf052da71b",
-    "quasi_global_momentum": "02589cc39d1cdb54",
-    "gradient_tracking": "1d727e97e24c1848",
-    "exact_diffusion": "ef225dafc423416c",
-    "choco": "92d0c3915f5467d8",
-}
-
 
 def upgrade_config(stored: Any, saved: Iterable[Mapping[str, Any]]) -> Any:
     """Returns the content of a `config.json`. `saved` yields the settings in the run's checkpoints.
@@ -145,11 +121,12 @@ def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, A
     protocol = settings["protocol"]
     if protocol not in SPECS:  # a user's own has a digest of its code instead
         return False
-    current = SPECS[protocol].revision
-    equivalent = {current}
-    if (protocol, current) == ("quasi_global_momentum", 2) and _has_constant_rate(settings):
+    equivalent = {SPECS[protocol].revision}
+    changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
+    is_constant = settings["schedule"] == "constant" and not any(changes)
+    if protocol == "quasi_global_momentum" and equivalent == {2} and is_constant:
         equivalent.add(1)  # revision 2 changed only the response to a changing learning rate
-    return any(_revision(protocol, start) not in equivalent for start in provenance)
+    return any(start.get("protocol_revision", 1) not in equivalent for start in provenance)
 
 
 def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -166,16 +143,3 @@ def _count_versions(digests: set[str]) -> int:
     parts = [digest.partition("-") for digest in digests]
     known = {text: syntax for text, _, syntax in parts if syntax}
     return len({syntax or known.get(text, text) for text, _, syntax in parts})
-
-
-def _revision(protocol: str, start: Mapping[str, Any]) -> int | None:
-    """Returns the revision of one provenance entry, or None for the digest of unreleased source."""
-    if "protocol_revision" in start:
-        return start["protocol_revision"]
-    digest, released = start.get("protocol_code"), _DIGESTS_OF_REVISION_1.get(protocol)
-    return 1 if digest is None or released in (None, digest) else None
-
-
-def _has_constant_rate(settings: Mapping[str, Any]) -> bool:
-    changes = (settings[name] for name in ("warmup", "halve_after", "tenth_after"))
-    return settings["schedule"] == "constant" and not any(changes)
