@@ -28,7 +28,7 @@ from gossip_jax.runner.storage.trained_model import TrainedModel
 from gossip_jax.runner.tasks.loading import UserCodeError
 from gossip_jax.runner.trainer.group import DisagreementError, ProcessGroup
 from gossip_jax.runner.util import memory, numerics, xla
-from gossip_jax.runner.util.awake import Stopwatch, seconds_of_process
+from gossip_jax.runner.util.awake import Stopwatch
 from gossip_jax.runner.util.cli import make_console, make_cpu_devices, reported, require_devices
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import announce, log, redirected
@@ -196,20 +196,18 @@ def _train(config: Resolved, out: Path, group: ProcessGroup, flags: str, defers_
     `flags` are those of the processes, for the command that resumes.
     """
     console = make_console(quiet=not group.is_first)
-    watch = Stopwatch("reading", seconds_of_process())
+    watch = Stopwatch("reading")
     with reported(ValueError, OSError):
         require_devices()
     with redirected(log, console):
         with contextlib.ExitStack() as held:
             with reported(ValueError, OSError):
-                started = frontend.prepare(config, out, console, held, watch.enter, group, flags)
+                run = frontend.prepare(config, out, console, held, watch.enter, group, flags)
                 hint = resume.hint(out, config, flags)
-                interrupts = held.enter_context(Interrupts(console, hint))
+                signals = held.enter_context(Interrupts(console, hint))
                 group.set_interruptible(hint)
             with reported(OSError, DisagreementError, UserCodeError, kept=out):
-                record = frontend.train(
-                    started, console, interrupts, watch.enter, flags, source=driver.epochs
-                )
+                record = frontend.train(run, console, signals, watch.enter, flags, source=driver.epochs)
         frontend.show_result(config, record, out, console)
         watch.enter("saving")
         exports = export.is_writer(config.output.export, group)

@@ -86,11 +86,9 @@ class Run:
         journal = Journal(setup, directory.checkpoints, has_directory=True)
 
         def hint(marks: tuple[str, ...]) -> str:
-            return (
-                plain_hint(marks)
-                if is_new
-                else resume.hint(directory.path, config, flags, abandon=marks)
-            )
+            if is_new:
+                return plain_hint(marks)
+            return resume.hint(directory.path, config, flags, abandon=marks)
 
         progress, left_behind, has_snapshot = restore.one_run(journal, directory.read_name(), hint)
         if progress.position > Position(config.training.epochs):
@@ -156,7 +154,7 @@ class Run:
           callback: gets each validation, and ends the run by returning True. It is for one seed in a
             single process.
           log_folders: where `--log` writes, for each seed. Default: the run's directory, if it has one.
-          source: trains the epochs. Default: the synchronous loop.
+          source: trains the epochs of an asynchronous run.
 
         Returns:
           The record of each seed, or an empty list if the run has stopped for either.

@@ -5,10 +5,6 @@ import math
 import os
 import threading
 import time
-from pathlib import Path
-
-STARTING = "starting"
-"""The phase before the stopwatch exists, mostly imports."""
 
 _TICK = 0.25  # seconds
 _SHORTEST_SUSPENSION = 1.0  # seconds; twice the longest interval at which a clock is updated
@@ -73,9 +69,8 @@ os.register_at_fork(after_in_child=_ticking.cache_clear)  # a child does not inh
 class Stopwatch:
     """Adds up the seconds spent in consecutive phases."""
 
-    def __init__(self, phase: str, seconds_before: float = 0.0):
-        """Starts in a phase. `seconds_before` are counted as `STARTING`."""
-        self._spent = {STARTING: seconds_before} if seconds_before else {}
+    def __init__(self, phase: str):
+        self._spent = dict[str, float]()
         self._phase, self._since = phase, seconds()
 
     def enter(self, phase: str) -> None:
@@ -85,17 +80,7 @@ class Stopwatch:
         self._phase, self._since = phase, now
 
     def __str__(self) -> str:
-        """Formats all phases, as in "3.0 s: starting 2.0, training 1.0"."""
+        """Formats all phases, as in "3.0 s: compiling 2.0, training 1.0"."""
         self.enter(self._phase)
         parts = ", ".join(f"{what} {spent:.1f}" for what, spent in self._spent.items())
         return f"{sum(self._spent.values()):.1f} s: {parts}"
-
-
-def seconds_of_process() -> float:
-    """Returns the age of this process in seconds, or 0 if the system does not tell."""
-    try:
-        after_name = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-        started = int(after_name[19]) / os.sysconf("SC_CLK_TCK")  # since boot; see proc(5)
-        return max(time.clock_gettime(time.CLOCK_BOOTTIME) - started, 0.0)
-    except (OSError, ValueError, IndexError, AttributeError):
-        return 0.0
