@@ -5,6 +5,7 @@ import functools
 import gc
 import inspect
 import io
+import runpy
 import signal
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ import numpy as np
 import optax
 import pandas as pd
 import pytest
+from matplotlib import pyplot
 
 import gossip_jax as gj
 from gossip_jax import runner
@@ -217,6 +219,25 @@ def test_an_argument_of_a_task_is_tuned_unless_it_changes_the_defaults(tmp_path,
     assert [*runner.load_results("runs").trials.query("chosen")["scale"]] == [1]
     with pytest.raises(ValueError, match="with warmup=5, the task has other metrics or defaults"):
         run_table({"rows": {"A": {"task_args": {"warmup": [0, 5]}}}}, "scaled.py:task")
+
+
+@slow
+def test_the_example_tunes_nine_rows_draws_two_figures_and_scores_a_model(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    example = runpy.run_path(str(ROOT / "examples" / "compare_protocols.py"))
+    label = "Elastic Gossip, workers = 4"
+    with jax.numpy_dtype_promotion("standard"):  # which optax's Adam needs
+        results = run_table(
+            example["TABLE"], example["TASK"], rows=label, seeds=2, epochs=1, keep_models=True
+        )
+    (copy,) = map(table_file.read_copy, table_file.copies(results.path))
+    assert [len(row.choices) for row in copy.rows] == [6] * 9
+    example["show"](results)
+    pyplot.close()
+    assert {path.name for path in tmp_path.glob("*.pdf")} == {"sensitivity.pdf", "workers.pdf"}
+    assert capsys.readouterr().out.endswith(f": {losses(results)[1]:.4f}\n")
 
 
 @slow

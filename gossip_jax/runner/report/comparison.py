@@ -22,8 +22,14 @@ from gossip_jax.runner.report.results import (
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
-from gossip_jax.runner.sweep import tuning
-from gossip_jax.runner.sweep.table import CHOSEN_BY, Choice, Length, Row, Table
+from gossip_jax.runner.sweep.table import (
+    CHOSEN_BY,
+    TUNING_SEED,
+    Choice,
+    Length,
+    Row,
+    Table,
+)
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
@@ -253,7 +259,7 @@ def choices(rows: Sequence[RowRuns]) -> Grid:
         f"{table.title}; tuning",
         ("row", *("validation" if rate is None else f"{rate:g}" for rate in rates), "chosen"),
         lines,
-        f"Final validation {_with_unit(metric)}, {CHOSEN_BY[table.chosen_by]}, with seed {tuning.SEED} "
+        f"Final validation {_with_unit(metric)}, {CHOSEN_BY[table.chosen_by]}, with seed {TUNING_SEED} "
         f"at each learning rate. The other seeds were run with the best choice."
         f"{' A worker that became NaN or infinite counts as 0%.' * metric.is_share}"
         + _footnotes(lines),

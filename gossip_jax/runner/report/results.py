@@ -14,9 +14,19 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.sweep import table_file, tuning
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.planned_run import expected_settings, model_path
-from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Choice, Length, Row, Table, digest, slug
+from gossip_jax.runner.sweep.table import (
+    LENGTH_IN_NAME,
+    TUNING_SEED,
+    Choice,
+    Length,
+    Row,
+    Table,
+    best_choice,
+    digest,
+    slug,
+)
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords, numerics
 from gossip_jax.runner.util.files import exists, files_below, require_local
@@ -306,9 +316,9 @@ class Results:
         """Returns a row's runs by length: the table's length first, then from the longest down."""
         found = []
         for length, some in self._by_row.get((table.group, table.name, row.label), {}).items():
-            first = [one for one in some if one.settings["seed"] == tuning.SEED] or some[:1]
-            every = RowRuns(table, row, length, (), tuning.scores(table, row, first), tuple(some))
-            found.append(every.of_choice(tuning.best(table.metric, every.tried)))
+            first = [one for one in some if one.settings["seed"] == TUNING_SEED] or some[:1]
+            every = RowRuns(table, row, length, (), table.validation_scores(row, first), tuple(some))
+            found.append(every.of_choice(best_choice(table.metric, every.tried)))
         return sorted(found, key=lambda runs: (runs.has_full_length, *_size(runs.length)), reverse=True)
 
     def of(self, *tables: Table) -> list[RowRuns]:

@@ -14,9 +14,8 @@ from gossip_jax.runner.config import LogName, OnNan, Resolved, resolve
 from gossip_jax.runner.config.groups import StepsPerLaunch
 from gossip_jax.runner.config.validation import check_steps_per_launch
 from gossip_jax.runner.storage import logs
-from gossip_jax.runner.sweep import tuning
 from gossip_jax.runner.sweep.planned_run import PlannedRun
-from gossip_jax.runner.sweep.table import Row, Table
+from gossip_jax.runner.sweep.table import TUNING_SEED, Row, Table, best_choice
 from gossip_jax.runner.util import cache, escaping
 from gossip_jax.runner.util.cli import make_cpu_devices, require_devices
 from gossip_jax.runner.util.spelling import either, flag
@@ -132,7 +131,7 @@ class SweepOptions:
     ) -> list[PlannedRun]:
         """Returns the runs of these rows and seeds, as far as they are known.
 
-        A row with a grid first needs a run of each choice with `tuning.SEED`. Its other seeds are known
+        A row with a grid first needs a run of each choice with `TUNING_SEED`. Its other seeds are known
         once those have finished; until then, `guess` gives them the first choice.
 
         Raises:
@@ -147,11 +146,11 @@ class SweepOptions:
         found: list[PlannedRun] = []
         for row in rows:
             if row.grid:
-                trials = [self._run(table, row.at(choice), tuning.SEED) for choice in row.choices]
+                trials = [self._run(table, row.at(choice), TUNING_SEED) for choice in row.choices]
                 records = [one for run in trials if (one := run.record(self.out)) is not None]
                 found += trials  # finished ones too, to warn if their protocol has changed since
                 if len(records) == len(trials):
-                    row = row.at(tuning.best(table.metric, tuning.scores(table, row, records)))
+                    row = row.at(best_choice(table.metric, table.validation_scores(row, records)))
                 elif guess:
                     row = row.at(row.choices[0])
                 else:

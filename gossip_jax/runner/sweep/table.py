@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import itertools
+import math
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -10,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import OnNan, Resolved, own, resolve
+from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.util import keywords
 from gossip_jax.runner.util.spelling import flag
@@ -26,6 +28,9 @@ Choice = tuple[Any, ...]
 
 Values = tuple[tuple[str, Any], ...]
 """Values by name: that of a setting, or of an entry such as "optimizer_args.b2", which holds text."""
+
+TUNING_SEED = 0
+"""The seed of the tuning runs. The other seeds are run with the best choice only."""
 
 CHOSEN_BY = {"mean": "the mean over workers", "aggregate": "of the mean replica"}
 """The validation scores by which a table can choose from a grid."""
@@ -223,6 +228,24 @@ class Table:
                 return other.label
         return None
 
+    def validation_scores(self, row: Row, records: Iterable[Record]) -> dict[Choice, float]:
+        """Returns the last validation score of each choice that has a record.
+
+        Raises:
+          ValueError: a record lacks the score that the table is `chosen_by`.
+        """
+        name, found = f"validation_{self.metric.name}_{self.chosen_by}", {}
+        for record in records:
+            choice, last = row.choice_of(record.settings), record.metrics[-1].scores
+            if row.grid and name not in last:
+                raise ValueError(
+                    f"table {self.name}: the run of {row.label} with {row.tuned_values(choice)} has no "
+                    f"{name} to choose by: move its record elsewhere to run it again, or give the "
+                    f"table another group"
+                )
+            found[choice] = self.metric.or_worst(last.get(name, math.nan))
+        return found
+
     def select(self, labels: Iterable[str] | None) -> tuple[Row, ...]:
         """Returns the rows with these labels or origins, in the table's order, or all for None.
 
@@ -238,6 +261,12 @@ class Table:
             if label not in known and not any(label == row.origin for row in self.rows):
                 raise ValueError(f"{self.name} has no row {label!r}; its rows are {', '.join(known)}")
         return tuple(row for row in self.rows if row.label in wanted or row.origin in wanted)
+
+
+def best_choice(metric: Metric, scores: Mapping[Choice, float]) -> Choice:
+    """Returns the choice with the best score; in a tie, the one with the lowest values."""
+    ordered = sorted(scores, key=lambda choice: [(isinstance(one, str), one) for one in choice])
+    return metric.best(ordered, key=lambda choice: scores[choice])
 
 
 def value_of(settings: Resolved | Mapping[str, Any], name: str) -> Any:

@@ -12,10 +12,10 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.report import comparison, labels, plots
 from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.sweep import table_file, tuning
+from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.planned_run import distinct
-from gossip_jax.runner.sweep.table import Length, Table
+from gossip_jax.runner.sweep.table import Length, Table, best_choice
 from gossip_jax.runner.tasks.images.classification import ACCURACY
 from gossip_jax.runner.tasks.text.language import LOSS
 from tests.support.fabricated import pages_of, write_choices, write_run
@@ -63,8 +63,8 @@ def read(path: Path) -> Results:
 
 def test_the_best_choice_follows_the_direction_of_the_metric():
     scores = {(0.01,): 0.5, (0.1,): 0.7, (1.0,): 0.7}
-    assert tuning.best(ACCURACY, scores) == (0.1,)  # ties go to the lowest rate
-    assert tuning.best(LOSS, scores) == (0.01,)
+    assert best_choice(ACCURACY, scores) == (0.1,)  # ties go to the lowest rate
+    assert best_choice(LOSS, scores) == (0.01,)
 
 
 def test_nan_is_the_worst_score():
@@ -303,7 +303,7 @@ def test_the_spelling_of_a_schedule_is_tuned_beside_a_number(tmp_path):
         "elastic_gossip-W4-p0.25-alpha0.5-20epochs",
     )
     assert "/" not in first.name
-    assert tuning.best(LOSS, dict.fromkeys(table.rows[0].choices, 1.0)) == (0.25,)
+    assert best_choice(LOSS, dict.fromkeys(table.rows[0].choices, 1.0)) == (0.25,)
 
 
 def test_tables_show_what_was_chosen(tmp_path):
