@@ -35,9 +35,8 @@ class Changes(NamedTuple):
 
     def __str__(self) -> str:
         is_plural = len(self.changed) > 1 or "".join(self.changed).endswith(("ers", "rds", "lts"))
-        found = [f"{_listed(self.changed)} {'have' if is_plural else 'has'} changed"] * bool(
-            self.changed
-        )
+        verb = "have" if is_plural else "has"
+        found = [f"{_listed(self.changed)} {verb} changed"] if self.changed else []
         for reason in dict.fromkeys(reason for _, reason in self.unknown):
             names = _listed([name for name, why in self.unknown if why == reason])
             found.append(f"{names} cannot be compared, since {reason}")
@@ -164,9 +163,8 @@ def _has_other_data(starts: Sequence[Start], now: Identity, workers: set[int], a
     for start in starts:
         if "data" in start:
             data = earlier.with_checksum(start["data"], now.about)
-            is_reordered = any_order and data.get("unordered_sha256", 0) == now.about.get(
-                "unordered_sha256"
-            )
+            unordered = data.get("unordered_sha256", 0)
+            is_reordered = any_order and unordered == now.about.get("unordered_sha256")
             before |= provenance.identities_by_worker(now.about if is_reordered else data, count)
     own = provenance.identity(now.about)
     return any(before.get(str(worker), own) != own for worker in workers)

@@ -58,10 +58,8 @@ class MetricBlocks:
         """Returns the notes to store, and a function that writes the files that they newly need."""
         metrics, names, new = notes.get("metrics", []), list[str](), list[Any]()
         for start in range(0, len(metrics) - _BLOCK, _BLOCK):  # the last entry may yet be replaced
-            (name, written), entries = (
-                self._written.get(start, ("", [])),
-                metrics[start : start + _BLOCK],
-            )
+            entries = metrics[start : start + _BLOCK]
+            name, written = self._written.get(start, ("", []))
             if written != entries:
                 text = strict_json.dumps(entries).encode()
                 name = _block_name(text)
@@ -84,13 +82,11 @@ class MetricBlocks:
             return notes
         metrics, gaps = list[Any](), list[str]()
         for name in filter(_BLOCK_NAME.fullmatch, names):
-            text = (self.path / name).read_bytes() if (self.path / name).is_file() else b""
+            text = path.read_bytes() if (path := self.path / name).is_file() else b""
             if _block_name(text) == name:
                 metrics += strict_json.loads(text)
             else:  # no reason to give up the state
-                gaps.append(
-                    f"{self.path / name} is missing or damaged, so some earlier scores are lost"
-                )
+                gaps.append(f"{path} is missing or damaged, so some earlier scores are lost")
         return notes | {"metrics": metrics + notes["metrics"], "gaps": gaps}
 
     def copy_to(self, checkpoints: Path) -> None:

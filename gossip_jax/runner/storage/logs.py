@@ -166,16 +166,12 @@ def _wandb(
         "id": identity.hexdigest()[:16],
     }
     with utf8_path(directory) as here:
-        arguments: dict[str, Any] = own | {
-            "project": "gossip_jax",
-            "resume": "allow",
-            "mode": "offline",
+        defaults = own | {"project": "gossip_jax", "resume": "allow", "mode": "offline", "dir": here}
+        # Arguments of `init` would override the user's environment.
+        variables = {name: f"WANDB_{name.upper()}" for name in defaults} | {"id": "WANDB_RUN_ID"}
+        arguments: dict[str, Any] = {
+            name: os.environ.get(variables[name]) or default for name, default in defaults.items()
         }
-        arguments["dir"] = here
-        for name, default in arguments.items():  # which would override the user's environment
-            arguments[name] = (
-                os.environ.get(f"WANDB_{'RUN_ID' if name == 'id' else name.upper()}") or default
-            )
         if wandb.run is not None or title:  # the environment names another run, which stays as it is
             arguments |= own | {"resume": "allow", "reinit": "create_new"}
         quiet = wandb.Settings(silent=True, console="off")

@@ -291,7 +291,7 @@ class RunDirectory:
             for folder in folders:
                 self.checkpoints.move(folder.name, aside / "checkpoints")
         except OSError as error:
-            if not any(aside.glob("checkpoints/*")):
+            if not any(aside.glob("checkpoints/[0-9]*")):
                 shutil.rmtree(aside, ignore_errors=True)
             raise OSError(f"checkpoints cannot be set aside in {aside}: {reason(error)}") from error
         quoted = shlex.quote(str(aside))

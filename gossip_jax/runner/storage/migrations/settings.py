@@ -10,7 +10,6 @@ from gossip_jax.runner.config.config import FIELDS, as_json
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.stored import STORED
 from gossip_jax.runner.tasks import registry, shards
-from gossip_jax.runner.tasks.registry import FINETUNE
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import numerics
 
@@ -25,7 +24,6 @@ BEFORE_0_9_0 = {
     "text_bytes": 200_000,
 }
 _THESIS = {"momentum": 0.99, "learning_rate": 0.001}  # for SGD, also where a protocol now has its own
-
 
 REQUIRED = (
     *("dataset", "augment", "validation_examples", "train_examples", "model", "width", "workers"),
@@ -128,7 +126,10 @@ def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> 
     }
     given["reader"] = str(min(reader for reader, fits in readers.items() if fits))
     given["uninspected_weights"] = str(is_on["legacy_weights"])
-    return settings | {"task": FINETUNE, "task_args": [f"{name}={one}" for name, one in given.items()]}
+    return settings | {
+        "task": registry.FINETUNE,
+        "task_args": [f"{name}={one}" for name, one in given.items()],
+    }
 
 
 def kept_defaults(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
