@@ -18,7 +18,9 @@ from gossip_jax.runner.util.spelling import flag
 
 SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
 
-_AIM, _LEAST_P = 0.8, 2**-10  # the share of the target that is aimed at; the p that can grow again
+# Random exchanges make the distance jump. So p aims well below the target, and falls slowly.
+_AIM, _LEAST_FACTOR, _LARGEST_FACTOR = 0.6, 0.85, 4.0
+_LEAST_P = 2**-10  # from which p can grow again
 _CHECKED_AT_ONCE = 2**20  # steps
 
 
@@ -70,8 +72,8 @@ def consensus_control(now: Measurement, target: float, budget: float | None = No
     """Sets p so that the consensus distance stays below a target, as far as a budget of bytes allows.
 
     The squared distance is about proportional to 1 / p. So p is multiplied by the square of the
-    distance over 0.8 times the target, but at least by ½ and at most by 4. It is then halved until the
-    next steps cost at most twice their share of the bytes that are left.
+    distance over 0.6 times the target, but at least by 0.85 and at most by 4. It is then halved until
+    the next steps cost at most twice their share of the bytes that are left.
 
     Args:
       now: the measurement.
@@ -85,8 +87,8 @@ def consensus_control(now: Measurement, target: float, budget: float | None = No
       Kong, Lin, Koloskova, Jaggi, Stich, *Consensus Control for Decentralized Deep Learning*, 2021
       (https://arxiv.org/abs/2102.04828)
     """
-    factor = min(max((now.distance / (_AIM * target)) ** 2, 0.5), 4.0) if now.step else 1.0
-    p = min(max(now.p * factor, _LEAST_P), 1.0)
+    factor = min(max((now.distance / (_AIM * target)) ** 2, _LEAST_FACTOR), _LARGEST_FACTOR)
+    p = min(max(now.p * factor if now.step else now.p, _LEAST_P), 1.0)
     if budget is None:
         return {"p": p}
     intervals, measuring = -(-(now.num_steps - now.step) // now.every), now.cost(0.0)

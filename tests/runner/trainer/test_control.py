@@ -161,13 +161,31 @@ def test_seeds_that_train_together_each_follow_their_own_decisions(tmp_path):
     np.testing.assert_allclose(together, apart, rtol=1e-5)
 
 
+def test_the_built_in_controller_keeps_a_random_walk_below_its_target(rng):
+    now, x, distances = (
+        control.Measurement(0, 0, 0, 0, 0, 1 / 8, 0.5, 50, float, ()),
+        np.zeros((W, 8)),
+        [],
+    )
+    for step in range(1, 3001):
+        x += 0.01 * rng.normal(size=x.shape)
+        pairs = rng.permutation(W).reshape(-1, 2)[rng.random(W // 2) < 1 - (1 - now.p) ** 2]
+        x[pairs] = x[pairs].mean(axis=1, keepdims=True)
+        if step % 50 == 0:
+            distances.append(float(x.var(axis=0).sum() ** 0.5))
+            now = now._replace(step=step, distance=distances[-1])
+            now = now._replace(**control.consensus_control(now, target=0.15))
+    assert np.mean(np.array(distances) > 0.15) < 0.1
+    assert now.p < 1 / 8
+
+
 def test_the_built_in_controller_approaches_its_target_from_below():
     now = control.Measurement(0, 1000, 0.0, 0.0, 0.0, 1.0, 0.5, 10, lambda p: p, ())
-    for step in range(10, 200, 10):
+    for step in range(10, 400, 10):
         p = control.consensus_control(now, target=1.0)["p"]
         now = now._replace(step=step, p=p, distance=0.1 / p**0.5)
         assert now.distance < 1
-    assert now.distance == pytest.approx(0.8)
+    assert now.distance == pytest.approx(0.6)
     with pytest.raises(ValueError, match="measurements alone"):
         control.consensus_control(now._replace(step=0, cost=lambda p: 1 + p), 1.0, budget=99)
 
