@@ -19,7 +19,7 @@ from jax.typing import DTypeLike
 from gossip_jax._base import checks, limits
 from gossip_jax.compression import _bitpack
 from gossip_jax.compression._bitpack import as_bytes
-from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise, largest_entries
+from gossip_jax.compression._blocks import Blocks, JoinedBlocks, blockwise
 
 Decode = Callable[[Array, Sequence[int], Any, Array], Array]
 """`(message, shape, dtype, key) -> array`"""
@@ -167,7 +167,8 @@ class _TopK(Generic[_Cut]):
         blocks = self.blocks(array.shape)
 
         def select(rows: Array) -> tuple[Array, Array]:
-            indices = largest_entries(rows, self.kept(blocks.size), self.is_packed)
+            _, indices = lax.top_k(jnp.abs(rows), self.kept(blocks.size))
+            indices = jnp.sort(indices, axis=1) if self.is_packed else indices
             return jnp.take_along_axis(rows, indices.view(jnp.uint32), 1, mode="clip"), indices
 
         values, indices = blockwise(select, blocks.split(array))

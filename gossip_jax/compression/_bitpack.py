@@ -3,19 +3,13 @@
 Through bytes, JAX would silently take a derivative of zero, so that is refused or gets a warning.
 """
 
-import functools
 import warnings
-from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import Array, lax
-from jaxtyping import Int32
 
-from gossip_jax._base import axis
-
-_MAX_COMPARED = 16  # up to so many candidates, comparing with each is faster than a search
 _REMEDY = "To treat it as a constant, apply jax.lax.stop_gradient to what is compressed"
 
 
@@ -77,11 +71,8 @@ def pack_indices(indices: Array, size: int) -> Array:
         return jnp.zeros(0, jnp.uint8)
     width, length = _elias_fano(count, size)
     ones = np.arange(count, dtype=np.uint32)[None] + (indices >> width).astype(jnp.uint32)
-    if length <= _MAX_COMPARED:
-        bitmap = pack((ones[:, None] == np.arange(length, dtype=np.uint32)[None, :, None]).any(2), 1)
-    else:
-        ones = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + ones).ravel()
-        bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
+    ones = (jnp.arange(rows, dtype=jnp.uint32)[:, None] * length + ones).ravel()
+    bitmap = jnp.zeros(packed_size(rows * length, 1), jnp.uint32).at[ones >> 3].add(1 << (ones & 7))
     return jnp.concatenate([pack(indices & (2**width - 1), width), bitmap.astype(jnp.uint8)])
 
 
@@ -93,75 +84,10 @@ def unpack_indices(message: Array, rows: int, count: int, size: int) -> Array:
     width, length = _elias_fano(count, size)
     end = packed_size(rows * count, width)
     low = unpack(message[:end], rows * count, width).reshape(rows, count)
-    if length <= _MAX_COMPARED:
-        bits = unpack(message[end:], rows * length, 1).reshape(rows, length)
-        ones = (lax.cumsum(bits[:, None], 2) <= ranks[..., None]).sum(2, jnp.int32)
-    else:
-        ones = first_ones(_words_of_rows(message[end:], rows, length), count)
+    seen = lax.cumsum(unpack(message[end:], rows * length, 1).reshape(rows, length), 1)
+    # Unrolled, since on a GPU a loop waits for the host.
+    ones = jax.vmap(lambda row: jnp.searchsorted(row, ranks[0], "right", method="scan_unrolled"))(seen)
     return ((ones - ranks) << width) | low
-
-
-def _words_of_rows(bitmap: Array, rows: int, length: int) -> Int32[Array, "rows n"]:
-    """Cuts packed bits into rows of words. Past its `length` bits, a row holds any bits."""
-    shape = rows, -(-length // 32), 5  # a word straddles five bytes
-    row, word, byte = (lax.broadcasted_iota(jnp.uint32, shape, i) for i in range(3))
-    start = row * length + 32 * word
-    pieces = bitmap.at[(start >> 3) + byte].get(mode="clip").astype(jnp.uint32)
-    shifted = lax.select(byte > 0, pieces << 1 << (8 * byte - (start & 7) - 1), pieces >> (start & 7))
-    return shifted.sum(2, jnp.uint32).view(jnp.int32)
-
-
-def as_words(bits: Array) -> Int32[Array, "rows n"]:
-    """Packs each row of zeros and ones into 32-bit words."""
-    runs = _runs(bits.astype(jnp.int32), 32)
-    return (runs << np.arange(32, dtype=np.int32)[None, None]).sum(2, jnp.int32)
-
-
-def first_ones(words: Int32[Array, "rows n"], count: int) -> Int32[Array, "rows count"]:
-    """The positions of the first ones in each row of a bitmap, which must have that many."""
-    before, last, shape = ones_before(words), words.shape[1] - 1, (len(words), count)
-    ranks, zeros = lax.broadcasted_iota(jnp.int32, shape, 1), jnp.zeros_like(words, shape=shape)
-
-    def at(table: Array, index: Array | int) -> Array:
-        if isinstance(index, int):
-            return lax.broadcast_in_dim(lax.index_in_dim(table, index, 1), shape, (0, 1))
-        return jnp.take_along_axis(table, index.view(jnp.uint32), 1, mode="clip")
-
-    if last < _MAX_COMPARED:
-        index, word, skipped = zeros, at(words, 0), zeros
-        for i in range(1, last + 1):
-            ones = at(before, i)
-            keep = functools.partial(lax.select, ones > ranks)
-            index, word, skipped = keep(index, zeros + i), keep(word, at(words, i)), keep(skipped, ones)
-    else:
-        index = highest(lambda i: (i <= last) & (at(before, i) <= ranks), last.bit_length(), zeros)
-        word, skipped = at(words, index), at(before, index)
-    return position_in_word(word, ranks - skipped, 32 * index)
-
-
-def ones_before(words: Int32[Array, "rows n"]) -> Int32[Array, "rows n"]:
-    """The number of ones in the earlier words of each row."""
-    ones = lax.population_count(words)
-    return lax.cumsum(ones, 1) - ones
-
-
-def position_in_word(words: Array, ranks: Array, starts: Array) -> Array:
-    """The highest position in each word that has at most `ranks` ones below it.
-
-    Positions count from `starts`, which are multiples of 32.
-    """
-    return highest(lambda bit: lax.population_count(words << (-bit & 31)) <= ranks, 5, starts)
-
-
-def highest(holds: Callable[[Array], Array], bits: int, start: Array) -> Array:
-    """A binary search in each entry: the last of 2^bits integers from `start` for which `holds`."""
-
-    def refine(found: Array, bit: Array) -> tuple[Array, None]:
-        return lax.select(holds(found + bit), found + bit, found), None
-
-    # On CPU, the loop keeps arithmetic from being fused with look-ups, which do not vectorise.
-    steps = jnp.asarray(2 ** np.arange(bits)[::-1], jnp.int32)
-    return lax.scan(refine, start, steps, unroll=not axis.is_on_cpu())[0]
 
 
 def packed_indices_size(rows: int, count: int, size: int) -> int:

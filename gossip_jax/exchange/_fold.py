@@ -149,63 +149,49 @@ def plan_exchange(
     indices = [list(range(len(leaves)))]
     if crosses_devices and (uses_all_routes or _keeps_conditionals_in_order()):
         indices = _groups.parts(leaves, part_bytes)
-    grouping = _Grouping(part_bytes, crosses_devices, uses_all_routes, has_wire_bits, is_elementwise)
+    # Between the CPU devices of one process a transfer is a copy, which joining would double.
+    transfer_is_copy = axis.is_on_cpu() and not uses_gloo()
+
+    def is_coded(leaf: Array) -> bool:
+        return has_wire_bits and _lattice.is_coded(leaf)
+
+    def kind_of_message(leaf: Array) -> Hashable | None:
+        """Arrays of one kind are joined, and kind None stays alone."""
+        if not (crosses_devices or is_coded(leaf)):  # a look-up needs no copy
+            return None
+        largest = _groups.MIN_BYTES if transfer_is_copy and not is_coded(leaf) else part_bytes
+        kind = _groups.kind_of(leaf, largest)
+        return kind and (kind, is_coded(leaf))
+
+    def kind_of_total(leaf: Array, total: Array) -> Hashable | None:
+        """Joined totals need less code, but no longer change in place, or fuse with the optimizer."""
+        if not is_elementwise or total.shape != leaf.shape:
+            return None
+        if is_coded(leaf):
+            return _groups.kind_of(total) if transfer_is_copy else None
+        return None if uses_all_routes else _groups.kind_of(total, _groups.MIN_BYTES)
+
+    def part(indices: list[int]) -> Part:
+        sent = [leaves[i] for i in indices]
+        lengths = [_lattice.padded_size(leaf) if is_coded(leaf) else leaf.size for leaf in sent]
+        messages = Groups.vectors(sent, [*map(kind_of_message, sent)], lengths)
+        joined = messages.of_one_kind([kind_of_total(leaves[i], totals[i]) for i in indices])
+        coded = [i for i, group in enumerate(messages.indices) if is_coded(sent[group[0]])]
+        return Part(indices, messages, joined, coded)
+
     if uses_all_routes:
         loop = "unrolled" if crosses_devices or max(round.num_routes) <= _MAX_UNROLLED_ROUTES else "all"
     else:  # a look-up within a device stays in a loop: fused with the update, it would copy parameters
         loop = "single" if max(round.num_routes) == 1 and crosses_devices else "in_use"
     has_idle_devices = not (round.graph.receives.all() or workers.replicas)
     return Plan(
-        parts=[grouping.part(one, leaves, totals) for one in indices],
+        parts=[*map(part, indices)],
         route_loop=loop,
         loops_once=len(indices) > 1 and not uses_all_routes,  # on a GPU, each loop waits for the host
         checks_vma=bool(axis.varying_over(leaves)),
         # Under FSDP the skipped work has collectives, and on a GPU a conditional waits for the host.
         skips_idle=has_idle_devices and not inner_axes() and axis.is_on_cpu(),
     )
-
-
-@dataclasses.dataclass(frozen=True)
-class _Grouping:
-    """The rules for joining arrays. Those of one kind are joined, and kind None stays alone."""
-
-    part_bytes: float
-    crosses_devices: bool
-    uses_all_routes: bool
-    has_wire_bits: bool
-    is_elementwise: bool
-
-    def part(self, indices: list[int], leaves: Sequence[Array], totals: Sequence[Array]) -> Part:
-        sent = [leaves[i] for i in indices]
-        lengths = [_lattice.padded_size(leaf) if self.is_coded(leaf) else leaf.size for leaf in sent]
-        messages = Groups.vectors(sent, [self.kind_of_message(leaf) for leaf in sent], lengths)
-        joined = messages.of_one_kind([self.kind_of_total(leaves[i], totals[i]) for i in indices])
-        coded = [i for i, group in enumerate(messages.indices) if self.is_coded(sent[group[0]])]
-        return Part(indices, messages, joined, coded)
-
-    def is_coded(self, leaf: Array) -> bool:
-        return self.has_wire_bits and _lattice.is_coded(leaf)
-
-    def kind_of_message(self, leaf: Array) -> Hashable | None:
-        is_coded = self.is_coded(leaf)
-        if not (self.crosses_devices or is_coded):  # a look-up needs no copy
-            return None
-        largest = _groups.MIN_BYTES if _transfer_is_copy() and not is_coded else self.part_bytes
-        kind = _groups.kind_of(leaf, largest)
-        return kind and (kind, is_coded)
-
-    def kind_of_total(self, leaf: Array, total: Array) -> Hashable | None:
-        """Joined totals need less code, but no longer change in place, or fuse with the optimizer."""
-        if not self.is_elementwise or total.shape != leaf.shape:
-            return None
-        if self.is_coded(leaf):
-            return _groups.kind_of(total) if _transfer_is_copy() else None
-        return None if self.uses_all_routes else _groups.kind_of(total, _groups.MIN_BYTES)
-
-
-def _transfer_is_copy() -> bool:
-    """Between the CPU devices of one process a transfer is a copy, which joining would double."""
-    return axis.is_on_cpu() and not uses_gloo()
 
 
 def _keeps_conditionals_in_order() -> bool:

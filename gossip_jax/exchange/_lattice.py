@@ -18,7 +18,6 @@ The two sides' estimates are exact negatives. Blocks are independent, so they ca
 import dataclasses
 import functools
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
@@ -28,7 +27,7 @@ from jax import Array, lax
 from jax.typing import ArrayLike
 from jaxtyping import Float32, Int32, Key, UInt8
 
-from gossip_jax._base import _finite, _groups, axis, keys
+from gossip_jax._base import _finite, _groups, keys
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax.exchange._transport import Read, Swap, Transport
 
@@ -38,7 +37,6 @@ BLOCK = _SIDE**2
 PROBES = 32
 """The rotated entries of a block that are sent in float32."""
 _RESOLUTION = 2.0**-22  # of a rotation in float32, relative to the largest probe
-_CACHED_BLOCKS = 8
 
 Blocks = Float32[Array, "B BLOCK"]
 Probes = Float32[Array, "B PROBES"]
@@ -84,14 +82,10 @@ def messages(leaf: Array | jax.ShapeDtypeStruct, bits: int) -> list[jax.ShapeDty
     ]
 
 
-def cut(leaf: Array) -> Blocks:
-    """Cuts a leaf into blocks, of which the last is padded with zeros."""
-    return jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)).reshape(-1, BLOCK)
-
-
 def rotate(leaf: Array, noise: Noise) -> Blocks:
-    """Cuts a leaf into blocks, and rotates each. Masks such as `-inf` count as zero."""
-    return _hadamard(_finite.without_masks(cut(leaf)) * noise.signs)
+    """Cuts a leaf into blocks, padded with zeros, and rotates each. Masks such as `-inf` count as 0."""
+    blocks = jnp.pad(leaf.astype(jnp.float32).ravel(), (0, -leaf.size % BLOCK)).reshape(-1, BLOCK)
+    return _hadamard(_finite.without_masks(blocks) * noise.signs)
 
 
 def unrotate(blocks: Blocks, noise: Noise, shape: tuple[int, ...]) -> Float32[Array, "..."]:
@@ -188,8 +182,7 @@ class Coder:
         return lambda: both
 
     def _rotate(self, arrays: list[Array], coded: list[int]) -> list[Array]:
-        rows = [cut(_no_derivative(arrays[i])) for i in coded]
-        return [_by_rows(_in_cache(lambda some: rotate(some, self.noise), one)) for one in rows]
+        return [_by_rows(rotate(_no_derivative(arrays[i]), self.noise)) for i in coded]
 
     def _swap(
         self, arrays: list[Array], coded: list[int], blocks: list[Array], route: ArrayLike
@@ -204,9 +197,9 @@ class Coder:
 
         def read() -> tuple[list[Array], list[Array]]:
             mine, estimates = [*arrays], [*theirs]
-            for i, like, *parts in zip(coded, blocks, codes, received, steps, strict=True):
-                rows = _in_cache(self._difference, jnp.zeros_like(like), *parts)
-                estimates[i] = rows.ravel()[: arrays[i].size].reshape(arrays[i].shape)
+            for i, own, other, step in zip(coded, codes, received, steps, strict=True):
+                rotated = _by_rows(decode(own, _by_rows(other), step, self.bits))
+                estimates[i] = unrotate(rotated, self.noise, arrays[i].shape)
                 mine[i] = jnp.zeros_like(estimates[i])
             return mine, estimates
 
@@ -225,10 +218,6 @@ class Coder:
         traced_once = jax.jit(codes)
         return lax.cond(is_paired, traced_once, lambda: [jnp.zeros_like(one) for one in traced_once()])
 
-    def _difference(self, _: Array, own: Array, other: Array, step: Array) -> Array:
-        rotated = _by_rows(decode(own, _by_rows(other), step, self.bits))
-        return unrotate(rotated, self.noise, rotated.shape)
-
     def _receive_joined(self, messages: list[Array], route: ArrayLike) -> list[Array]:
         """Like `Transport.receive`, for small messages: those of one dtype travel together."""
         kinds = [_groups.kind_of(one) if self.transport.crosses_devices else None for one in messages]
@@ -240,22 +229,6 @@ def shared_noise(round_step: Array) -> Noise:
     """The noise of a round's coded exchanges."""
     # Otherwise XLA compiles the generator into each kernel that needs the noise.
     return lax.optimization_barrier(draw_noise(keys.for_compression(round_step)))
-
-
-def _in_cache(function: Callable[..., Array], blocks: Array, *others: Array) -> Array:
-    """Returns `function(blocks, *others)`. A CPU takes a few rows at a time, in place."""
-    count = len(blocks)
-    if not axis.is_on_cpu() or inner_axes() or count < 8 * _CACHED_BLOCKS:
-        return function(blocks, *others)
-    size = max(size for size in range(1, _CACHED_BLOCKS + 1) if count % size == 0)
-
-    def replace(batches: Array, given: tuple[Array, ...]) -> tuple[Array, None]:
-        index, *rest = given
-        return lax.dynamic_update_index_in_dim(batches, function(batches[index], *rest), index, 0), None
-
-    batches, *rest = (one.reshape(count // size, size, -1) for one in (blocks, *others))
-    indices = jnp.arange(len(batches), dtype=jnp.uint32)
-    return lax.scan(replace, batches, (indices, *rest))[0].reshape(blocks.shape)
 
 
 def _by_rows(array: Array) -> Array:

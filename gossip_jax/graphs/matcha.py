@@ -67,7 +67,8 @@ def matcha(graph: Graph, budget: float) -> Matcha:
     entries = graph.num_routes * graph.num_workers**2
     limits.check("matcha", "routes times workers squared", entries, limits.MAX_MATCHA_WORKERS**3)
     sources = np.where(graph.receives, graph.sources, np.arange(graph.num_workers))
-    laplacians = np.array([*map(_laplacian, sources)])
+    identity = np.eye(graph.num_workers)
+    laplacians = identity - identity[sources]
     if not len(laplacians):
         return Matcha(graph, np.zeros(0), float(graph.num_workers > 1))
     probabilities = _maximise_connectivity(laplacians, budget * len(laplacians))
@@ -76,11 +77,6 @@ def matcha(graph: Graph, budget: float) -> Matcha:
     name = f"matcha({graph.name}, {budget:g})"
     weighted = Graph(name, sources, weights, graph.turns, weights)
     return Matcha(weighted, read_only(probabilities), norm)
-
-
-def _laplacian(sources: np.ndarray) -> np.ndarray:
-    swapped = np.eye(len(sources))[sources]
-    return np.eye(len(sources)) - swapped
 
 
 def _maximise_connectivity(laplacians: np.ndarray, total: float) -> np.ndarray:

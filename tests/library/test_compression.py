@@ -9,7 +9,7 @@ import optax
 import pytest
 
 from gossip_jax import compression
-from gossip_jax.compression import _bitpack, _blocks
+from gossip_jax.compression import _bitpack
 from gossip_jax.protocols import SPECS
 
 KEY = jax.random.key(0)
@@ -153,13 +153,3 @@ def test_bad_compression_options_are_named(options, message):
     defaults = {"compressor": "top_k", "fraction": 0.1, "bits": 4, "gamma": 0.2}
     with pytest.raises(ValueError, match=message):
         SPECS["choco"].build(**defaults | options)
-
-
-@pytest.mark.parametrize(("count", "size"), [(40, 100), (128, 4096), (64, 64)])
-@pytest.mark.slow_but_one
-def test_searching_for_a_threshold_selects_what_top_k_does(count, size, rng, monkeypatch):
-    monkeypatch.setattr(_blocks, "_CACHED", 8 * size)
-    rows = rng.standard_normal((2, 9, size), np.float32)
-    rows[0], rows[1, 0], rows[1, 1, -3:] = rows[0].round(), 0, [np.nan, -np.inf, np.inf]
-    found = jax.jit(jax.vmap(lambda rows: _blocks.largest_entries(rows, count, ascending=True)))(rows)
-    np.testing.assert_array_equal(found, np.sort(jax.lax.top_k(np.abs(rows), count)[1]))

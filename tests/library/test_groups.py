@@ -82,8 +82,8 @@ def test_grouped_arrays_give_the_results_of_separate_ones(name, monkeypatch, rng
 
 
 @pytest.mark.slow
-def test_coding_a_few_blocks_at_a_time_gives_the_result_of_all_at_once(monkeypatch, rng):
-    params, mesh = rng.standard_normal((3, 66, 4096), np.float32), gj.place(3, "pmap").mesh
+def test_a_cpu_that_skips_the_coding_without_a_peer_gives_the_result_of_a_gpu(monkeypatch, rng):
+    params, mesh = rng.standard_normal((3, 4, 4096), np.float32), gj.place(3, "pmap").mesh
 
     def moves():
         def step(own):
