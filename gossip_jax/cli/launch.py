@@ -51,7 +51,9 @@ class Options:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Runs the command. Exits with the code of the first process that failed, or 2 on bad input."""
     make_console()  # messages may hold any path
-    own, train_arguments = _split(sys.argv[1:] if arguments is None else list(arguments))
+    words = sys.argv[1:] if arguments is None else list(arguments)
+    at = words.index("--") if "--" in words else len(words)
+    own, train_arguments = words[:at], words[at + 1 :]
     options = tyro.cli(Options, prog="gossip-jax launch", args=own)
     with reported(ValueError, OSError):
         if options.coordinator_only is not None:
@@ -100,9 +102,3 @@ def _environment(count: int) -> dict[str, str]:
         announce(f"warning: {count} processes, but only {num_gpus} GPU(s): all use the CPU")
         environment["JAX_PLATFORMS"] = "cpu"
     return environment
-
-
-def _split(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Returns the arguments before and after `--`."""
-    at = arguments.index("--") if "--" in arguments else len(arguments)
-    return list(arguments[:at]), list(arguments[at + 1 :])
