@@ -113,7 +113,11 @@ def table(
             "table: `callback` must be a function, and needs seeds_at_once=1, since it may end a run"
         )
     with caller.call(quiet) as console:
-        return _table(_source_of(source, task), _options(arguments), console, callback)
+        results, outlook = train_table(
+            _source_of(source, task), _options(arguments), console, True, callback
+        )
+        outlook.require_success()
+    return TableResults(results)
 
 
 def _options(arguments: Mapping[str, Any]) -> TableOptions:
@@ -129,14 +133,6 @@ def _options(arguments: Mapping[str, Any]) -> TableOptions:
         given["rows"] = (rows,) if isinstance(rows, str) else (*map(str, rows),)
     values.require_types(options := TableOptions(**given), "table")
     return options
-
-
-def _table(
-    source: Source, options: TableOptions, console: Console, callback: Callable[..., object] | None
-) -> TableResults:
-    results, outlook = train_table(source, options, console, is_call=True, callback=callback)
-    outlook.require_success()
-    return TableResults(results)
 
 
 def train_table(

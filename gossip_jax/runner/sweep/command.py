@@ -28,6 +28,7 @@ from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
 from gossip_jax.runner.util.cli import make_console
 from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import either, flag
 
 Options = TypeVar("Options", bound=SweepOptions)
@@ -63,7 +64,7 @@ def train(
         options.prepare(max_workers)
         return make_plan(options)
 
-    if options.num_jobs != 1 and (divisions := division.choose(options, start, console)):
+    if options.num_jobs != 1 and (divisions := division.choose(options, start)):
         outlook = _train_in_jobs(options, max_workers, make_plan, divisions, console, deadline)
     else:
         plan = start()
@@ -153,7 +154,7 @@ def _train_in_jobs(
         if is_spent or all(failure.is_final for failure in outlook.failures):
             break
         names = " and ".join(job.share.name for job in jobs)
-        console.print(f"{flag('jobs')} auto: after these failures, trying {names}", soft_wrap=True)
+        log.info(f"{flag('jobs', 'auto')}: after these failures, trying {names}")
         pool.run(jobs, has_alternative=number < len(divisions))
     outlook.look_for_records(asks_server=True)
     if stopped := [one for one in outlook.failures if not one.runs and one.is_final]:

@@ -6,10 +6,9 @@ from collections.abc import Callable, Hashable, Sequence
 
 import jax
 from jaxtyping import PyTree
-from rich.console import Console
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.sweep.devices import Devices, Needs, Share
+from gossip_jax.runner.sweep.devices import Devices, Needs
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Failed, Failure
 from gossip_jax.runner.sweep.planned_run import PlannedRun, distinct
@@ -22,7 +21,7 @@ from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util import children, xla
 from gossip_jax.runner.util.interrupts import exit_code
-from gossip_jax.runner.util.messages import progress, redirected
+from gossip_jax.runner.util.messages import log, progress, redirected
 from gossip_jax.runner.util.spelling import flag
 
 _PROCESS = 2**30  # bytes of the interpreter, the libraries and the compiler
@@ -30,7 +29,7 @@ _STATES = 3  # a worker's state, its copy for a checkpoint, and its gradients an
 _DATASETS = 3  # the examples, their shards, and an epoch's batches
 
 
-def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -> list[list[Job]]:
+def choose(options: SweepOptions, start: Callable[[], Plan]) -> list[list[Job]]:
     """Returns the ways to divide the devices, to be tried in turn; none for one job in this process.
 
     With `auto`, several jobs that fail give way to one with all devices. A single job on several
@@ -39,7 +38,6 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
     Args:
       options: the command's flags.
       start: creates the devices and the plan. It is called in a forked process.
-      console: shows the choice.
 
     Raises:
       ValueError, Failed: the input is bad.
@@ -62,12 +60,12 @@ def choose(options: SweepOptions, start: Callable[[], Plan], console: Console) -
     if isinstance(found, Failure):
         if not is_auto or found.is_final:
             raise Failed([found])
-        console.print(f"warning: {flag('jobs', 'auto')} takes one job: {found.cause}", soft_wrap=True)
+        log.warning(f"{flag('jobs', 'auto')} takes one job: {found.cause}")
         return []
     devices, needs = found
     shares = devices.divide(options.num_jobs, needs)
     jobs, whole = [*map(Job, shares)], [*map(Job, devices.divide(1, needs))]
-    console.print(_describe(devices, shares, needs), soft_wrap=True)
+    log.info(f"jobs on the {devices}: {'; '.join(share.name for share in shares)}")
     if len(jobs) > 1:
         return [jobs, whole] if is_auto else [jobs]
     if is_auto and devices.platform != "cpu" and devices.chips > 1 and needs.runs:
@@ -142,15 +140,3 @@ def _activations(setup: Setup) -> int:
         sizes = lowered.compile(xla.quick_to_compile()).memory_analysis()
         total += sizes.temp_size_in_bytes if sizes else 0
     return total
-
-
-def _describe(devices: Devices, shares: Sequence[Share], needs: Needs) -> str:
-    if len(shares) == 1:
-        return f"1 job on {devices}"
-    if devices.platform == "cpu":
-        return f"{len(shares)} jobs share {devices}"
-    each = shares[0].devices
-    text = f"{len(shares)} jobs, each on {each}"
-    if idle := devices.number - len(shares) * each.number:
-        text += f", which leaves {idle} idle"
-    return text + "; runs with more workers put several on a device" * (needs.devices > each.number)

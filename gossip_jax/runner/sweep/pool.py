@@ -46,7 +46,6 @@ FAILURES_IN_A_ROW = 3
 
 POLL_INTERVAL = 0.1  # seconds
 _PROOFS = 2  # of its failed runs that others must finish; with one, it may have been chance
-_SECONDS_BETWEEN_COUNTS = 10.0  # of the records, which other commands may write too
 _FORK = multiprocessing.get_context("fork")
 
 
@@ -137,7 +136,7 @@ class Pool:
         """
         self._jobs, self._has_finished_a_run = jobs, False
         self._outlook.excuse([failure for _, failure in self._stopped])
-        self._stopped, counted_at = [], time.monotonic()
+        self._stopped = []
         with children.noting_signals(self._signals), RunsProgress(self._console) as shown:
             try:
                 for job in jobs:
@@ -147,9 +146,6 @@ class Pool:
                     self._pass_signals_on()
                     for job in [*self._running]:
                         self._follow(job)
-                    if time.monotonic() - counted_at > _SECONDS_BETWEEN_COUNTS:
-                        counted_at = time.monotonic()
-                        self._outlook.look_for_records()
                     gives_way = has_alternative and (len(jobs) == 1 or not self._has_finished_a_run)
                     self._judge_idle_jobs(gives_way)
                     training = [one for _, one in sorted(self._outlook.training.items())]

@@ -246,10 +246,8 @@ class Sweep:
             seeds = Run.of_seeds([*map(backlog.set_up, runs)], checkpoints)
             for line in arguments.describe(seeds.setup.config):
                 log.info(line)
-            shown, watch = (
-                EpochProgress(self._console, label, seeds.setup, seeds.step, show),
-                Stopwatch("compiling"),
-            )
+            shown = EpochProgress(self._console, label, seeds.setup, seeds.step, show)
+            watch = Stopwatch("compiling")
             if not (finished := seeds.train(shown, None, watch.enter, must_stop, callback, folders)):
                 return False
         ended = zip(runs, finished, checkpoints, seeds.journals, seeds.progress, strict=True)
