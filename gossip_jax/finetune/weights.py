@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import huggingface_hub
 import jax.numpy as jnp
 import numpy as np
 import safetensors
@@ -259,7 +260,8 @@ def unstack(tree: Any) -> dict[str, np.ndarray]:
     flat: Any = traverse_util.flatten_dict(tree)
     tensors = {}
     for path, leaf in flat.items():
-        tensors.update(zip(names_of(path, leaf.shape), _layers(path, leaf), strict=True))
+        layers = list(leaf) if path[0] == "layers" else [leaf]
+        tensors.update(zip(names_of(path, leaf.shape), layers, strict=True))
     return tensors
 
 
@@ -286,26 +288,17 @@ def save_sharded(
       tensor: computes the tensor of a name.
       shard_bytes: the limit of a file, which only a single larger tensor exceeds.
     """
-    shards = list(_shards(sizes, shard_bytes))
-    files = {}
-    for number, names in enumerate(shards, 1):
-        file = SINGLE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
+    shards = huggingface_hub.split_state_dict_into_shards_factory(
+        dict(sizes),
+        get_storage_size=int,
+        filename_pattern="model{suffix}.safetensors",
+        max_shard_size=shard_bytes,
+    )
+    for file, names in shards.filename_to_tensors.items():
         save(folder / file, {name: tensor(name) for name in names})
-        files |= dict.fromkeys(names, file)
-    if len(shards) > 1:
-        index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": files}
+    if shards.is_sharded:
+        index = {"metadata": shards.metadata, "weight_map": shards.tensor_to_filename}
         (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
-
-
-def _shards(sizes: Mapping[str, int], limit: int) -> Iterator[list[str]]:
-    names, total = [], 0
-    for name, size in sizes.items():
-        if names and total + size > limit:
-            yield names
-            names, total = [], 0
-        names.append(name)
-        total += size
-    yield names
 
 
 def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:
@@ -317,11 +310,6 @@ def names_of(path: tuple[str, ...], shape: tuple[int, ...]) -> list[str]:
     if path[0] == "layers":
         return [".".join(("model.layers", str(layer), *path[1:])) for layer in range(shape[0])]
     return [".".join(path if path[0] == "lm_head" else ("model", *path))]
-
-
-def _layers(path: tuple[str, ...], leaf: np.ndarray) -> list[np.ndarray]:
-    """Views of a leaf, one for each of its names."""
-    return list(leaf) if path[0] == "layers" else [leaf]
 
 
 def _weight_files(folder: Path) -> list[Path]:
