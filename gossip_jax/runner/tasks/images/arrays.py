@@ -1,4 +1,4 @@
-"""Turns a user's inputs and labels into a classification dataset.
+"""Turns a user's inputs and labels, such as those of an .npz file, into a classification dataset.
 
 Equivalent forms give identical datasets: pixels as bytes or as floats, with the channels first, last or
 missing; labels as numbers, strings or one-hot rows.

@@ -15,7 +15,7 @@ import numpy as np
 from gossip_jax._base import keys
 from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
-from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, prepared
+from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, prepared, published
 from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util.files import exists, reason
 from gossip_jax.runner.util.messages import progress
@@ -123,8 +123,6 @@ def _read_published(
     name: str, data_dir: Path | None
 ) -> tuple[Examples, Examples, dict[str, str | bool]]:
     """Like `_read`, for exactly the published files, which it downloads if they are not there."""
-    from gossip_jax.runner.tasks.images import published  # its HTTP client is slow to import
-
     place = published.download(name, data_dir)
     with _errors_named(f"{name} in {place}"):
         is_archive = name == "cifar10"

@@ -150,7 +150,7 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
 
 def _fetch(url: str, file: File, control: Control) -> bytes:
     """Returns a file's verified content. Raises OSError if that fails, or the download is stopped."""
-    import pooch
+    import pooch  # slow to import
     import requests
 
     pooch.get_logger().setLevel("WARNING")  # it would print a mirror's password
