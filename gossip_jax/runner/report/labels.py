@@ -44,28 +44,24 @@ def styles(table: Table, free: tuple[str, ...] = (), in_panels: bool = True) -> 
     panel = ("workers", *PARTITION) * in_panels
     if free:
         lines = grouped(table.rows, lambda row: kind(row, (*free, *panel))).values()
-        return {
-            row.label: styles(table, (), in_panels)[line[0].label] for line in lines for row in line
-        }
+        own = styles(table, (), in_panels)
+        return {row.label: own[line[0].label] for line in lines for row in line}
     rank = {"all_reduce": -1, "no_communication": 1}
     rows = sorted(table.rows, key=lambda row: rank.get(row.config["protocol"], 0))
     start = int(rows[0].config["protocol"] != "all_reduce")  # black is All-reduce's
     methods = grouped(rows, lambda row: kind(row, (*_AMOUNTS, *panel))).values()
     later = itertools.count(start + len(methods))  # the first row of each method comes before these
     numbers, seen, found = dict[tuple[Any, ...], int](), Counter(), {}
-    for method, own in enumerate(methods, start):
-        for row in own:
+    for method, alike in enumerate(methods, start):
+        for row in alike:
             seen[same := kind(row, ())] += 1
             if (key := (kind(row, panel), seen[same])) not in numbers:
-                numbers[key] = method if row is own[0] else next(later)
-            number, dash = (
-                numbers[key],
-                DASHES[max(method - 1, 0) % 3],
-            )  # dotted is for published scores
+                numbers[key] = method if row is alike[0] else next(later)
+            number = numbers[key]
+            dash = DASHES[max(method - 1, 0) % 3]  # the dotted one is for published scores
             color = COLORS[number and 1 + (number - 1) % (len(COLORS) - 1)]
-            found[row.label] = Style(
-                color, dash, MARKERS[number % len(MARKERS)], number // len(MARKERS) % 2 == 1
-            )
+            lap, marker = divmod(number, len(MARKERS))
+            found[row.label] = Style(color, dash, MARKERS[marker], is_hollow=lap % 2 == 1)
     return found
 
 
@@ -78,7 +74,8 @@ def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
         (name, repr(one)) for name, one in settings.items() if not {name, name.split(".")[0]} & skipped
     ]
     is_periodic = config.spec.needs_schedule and config["period"] > 1
-    return config["workers"] == 1, is_periodic and "p" in free, *kept
+    is_alone = config["workers"] == 1 and [*free] != ["workers"]  # a baseline, unless W is the axis
+    return is_alone, is_periodic and "p" in free, *kept
 
 
 def shown_settings(config: Resolved) -> dict[str, Any]:
@@ -137,11 +134,8 @@ def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ())
     def name(first: RowRuns, *others: RowRuns) -> str:
         if not (has_codes or others):
             return first.row.label
-        if (
-            not has_codes
-            and len(first.row.expanded) == 1
-            and all(one.row.origin == first.row.origin for one in others)
-        ):
+        is_expanded = len(first.row.expanded) == 1 and not has_codes
+        if is_expanded and all(one.row.origin == first.row.origin for one in others):
             return first.row.origin
         return _describe([first, *others], omit)
 
@@ -162,10 +156,8 @@ def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
         return {name for name in own if any(one.get(name) != own[name] for one in found)}
 
     alike = (row.config for row in first.table.rows if row.config["protocol"] == config["protocol"])
-    varied, hidden = (
-        differing(runs.config for runs in line),
-        {*omit, *_INCIDENTAL, *dict(first.row.grid)},
-    )
+    varied = differing(runs.config for runs in line)
+    hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid)}
     hidden -= {"workers"} if config["workers"] == 1 else set()  # it shares the panel of others
     shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}
     parts = [config.spec.label]

@@ -107,10 +107,10 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
 @matplotlib.rc_context({"text.parse_math": False})
 def draw_panel(axes: Axes, chart: Chart, panel: Panel, **of_legend: Any) -> None:
     """Draws a panel on axes, which may be a user's. `of_legend` are arguments of `Axes.legend`."""
-    axes.set(xscale="log" if chart.x.is_log else "linear", xlim=chart.x.limits)
-    if chart.y.is_log:  # by default, a line would fall to a zero at the point before it
-        axes.set_yscale("log", nonpositive="mask")
-    axes.set(ylim=chart.y.limits, title=panel.title or axes.get_title())
+    for set_scale, axis in ((axes.set_xscale, chart.x), (axes.set_yscale, chart.y)):
+        if axis.is_log:  # by default, a line would run off to a zero from the point beside it
+            set_scale("log", nonpositive="mask")
+    axes.set(xlim=chart.x.limits, ylim=chart.y.limits, title=panel.title or axes.get_title())
     for drawn, axis in ((axes.xaxis, chart.x), (axes.yaxis, chart.y)):
         drawn.set_label_text(axis.label)
         drawn.set_minor_locator(NullLocator())

@@ -31,9 +31,8 @@ class Figures(list["matplotlib.figure.Figure"]):
     def _repr_mimebundle_(self, include: object = None, exclude: object = None) -> dict[str, str]:
         from gossip_jax.runner.report import static_charts
 
-        pictures = [
-            base64.b64encode(static_charts.encoded(one, "png", dpi=90)).decode() for one in self
-        ]
+        encoded = (static_charts.encoded(one, "png", dpi=90) for one in self)
+        pictures = [base64.b64encode(one).decode() for one in encoded]
         bundle = {"image/png": pictures[0]} if pictures else {}
         if len(pictures) > 1:
             tags = (f'<p><img src="data:image/png;base64,{one}" alt="A plot"></p>' for one in pictures)
@@ -205,33 +204,33 @@ class TableResults:
 
     def _selected(self, labels: Sequence[str] | None, name: str | None) -> list[list[RowRuns]]:
         """Returns the first of the `parts` of each table that has runs of these rows."""
-        tables = {table: self._results.parts(table) for table in self._results.tables}
-        if name is not None and name not in (known := [table.name for table in tables]):
-            raise ValueError(f"there is no table {name!r}; there are {', '.join(known)}")
-        groups, run = [], dict[str, None]()
-        for parts in (parts for table, parts in tables.items() if name in (None, table.name)):
-            chosen = [
-                [one for one in rows if labels is None or {one.row.label, one.row.origin} & {*labels}]
-                for rows in parts.values()
-            ]
-            groups += [rows for rows in chosen if rows][:1]
-            run |= {
-                one: None
-                for rows in parts.values()
-                for runs in rows
-                for one in (runs.row.label, runs.row.origin)
-                if one
-            }
-        if (unknown := [label for label in labels or () if label not in run]) or not groups:
-            raise ValueError(f"no runs of the rows {unknown}; those with runs are {[*run]}")
+        if not (tables := [table for table in self._results.tables if name in (None, table.name)]):
+            known = ", ".join(table.name for table in self._results.tables)
+            raise ValueError(f"there is no table {name!r}; there are {known}")
+        run = {
+            one
+            for runs in self._results.of(*tables)
+            for one in (runs.row.label, runs.row.origin)
+            if one
+        }
+        wanted, groups = run if labels is None else {*labels}, []
+        if not wanted or wanted - run:
+            raise ValueError(
+                f"no runs of the rows {sorted(wanted - run)}; those with runs are {sorted(run)}"
+            )
+        for table in tables:
+            parts = self._results.parts(table).values()
+            chosen = (
+                [one for one in rows if {one.row.label, one.row.origin} & wanted] for rows in parts
+            )
+            groups += [*filter(None, chosen)][:1]
         return groups
 
 
 def _only(groups: Sequence[list[RowRuns]]) -> list[RowRuns]:
     if len(groups) > 1:
-        raise ValueError(
-            f"choose a table: table= one of {', '.join(rows[0].table.name for rows in groups)}"
-        )
+        names = ", ".join(rows[0].table.name for rows in groups)
+        raise ValueError(f"choose a table: table= one of {names}")
     return groups[0]
 
 

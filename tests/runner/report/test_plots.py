@@ -117,12 +117,12 @@ def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_other
 
 
 def test_expanded_rows_are_one_line_under_their_own_name(tmp_path):
-    text = "expand.workers = [4, 8]\n[settings]\nepochs = 1\n[rows]\nA = {}\nB.protocol = 'all_reduce'"
+    text = "expand.workers = [1, 4]\n[settings]\nepochs = 1\n[rows]\nA = {}\nB.protocol = 'all_reduce'"
     table = table_file.parse("t", text)
     for row in table.rows:
         write_run(tmp_path, table, row, 0.9)
     found = series_of(Results(tmp_path, [table]).of(table), "workers")
-    assert {name: one.x for name, one in found.items()} == {"A": (4, 8), "B": (4, 8)}
+    assert {name: one.x for name, one in found.items()} == {"A": (1, 4), "B": (1, 4)}
 
 
 def test_the_reports_plots_have_names_instead_of_codes_and_the_thesis_has_worker_0(document):
