@@ -125,7 +125,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
       origin: its label in the table's file.
       expanded: one value from each of its `expansions`. Those of the table that it does not use are
         left out of its label.
-      shared: the table's settings.
+      shared: the table's settings that reach it.
       row: its own.
       place: its `task_dir`, and its `task_info` and `protocol_info` if a copy has them.
     """
@@ -133,10 +133,8 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     require_known(own, SETTINGS)
     if "published" in row and expanded:
         raise ValueError("published scores are those of one row, and this one is expanded")
-    if "dataset" in (mine := own | dict(expanded)) and "task" not in mine:
-        shared = {key: value for key, value in shared.items() if key not in ("task", "task_args")}
     merged = with_moved_task({**shared, **own})
-    merged |= _protocol_args(mine.get("protocol", shared.get("protocol")), shared, own, place)
+    merged |= _protocol_args((merged | dict(expanded)).get("protocol"), shared, own, place)
     merged = {key: value for key, value in merged.items() if key not in dict(expanded)}
     grid = {name: values for name, values in grid_of(merged).items() if name not in dict(expanded)}
     if (count := math.prod(map(len, grid.values()))) > MAX_CHOICES:

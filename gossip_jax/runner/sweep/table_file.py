@@ -265,8 +265,11 @@ class Source:
         for origin, expanded in self._expanded:
             own, label = self._content["rows"][origin], rows.label_of(origin, expanded)
             with prefixed(f"{self._where}, row {label}"):
-                place = self._place(label, shared | own | dict(expanded), import_tasks)
-                row = rows.make(origin, expanded, shared, own, place)
+                mine = own | dict(expanded)
+                replaced = ("task", "task_args") if "dataset" in mine and "task" not in mine else ()
+                offered = {key: one for key, one in shared.items() if key not in replaced}
+                place = self._place(label, offered | mine, import_tasks)
+                row = rows.make(origin, expanded, offered, own, place)
                 row = dataclasses.replace(row, version=self.versions.get(row.label, ""))
                 made[label] = first = by_label.setdefault(row.label, row)
                 if (first.origin, first.expanded) != (origin, row.expanded):

@@ -526,3 +526,10 @@ def test_seeds_are_counted_or_named(given, seeds):
 def test_other_seeds_are_refused(given):
     with pytest.raises(ValueError, match="--seeds must be"):
         SweepOptions(seeds=given).check()
+
+
+def test_the_copy_of_a_row_whose_dataset_replaces_the_shared_task_is_read(tmp_path):
+    table = table_file.parse("t", table_of("A = { dataset = 'digits' }", settings="task = 'x.py:task'"))
+    table_file.save_copy(table, tmp_path)
+    (row,) = table_file.read_copy(table_file.copy_path(table, tmp_path)).rows
+    assert row.config["task"] is None
