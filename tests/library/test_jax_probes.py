@@ -8,7 +8,6 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from gossip_jax._base import _mesh, axis
-from gossip_jax._training.stacked import _required_mesh
 
 
 @pytest.fixture
@@ -67,13 +66,12 @@ def test_extra_mesh_axes_are_detected():
 def test_the_type_of_a_value_names_its_mesh_where_axes_are_explicit():
     explicit = jax.make_mesh((2,), ("workers",), axis_types=(AxisType.Explicit,))
     value = jax.device_put(np.zeros(4, np.float32), NamedSharding(explicit, P("workers")))
-    assert _required_mesh([value], "workers").shape == {"workers": 2}
+    assert _mesh.mesh_of([value]).shape == {"workers": 2}
     auto = jax.make_mesh((2,), ("workers",), axis_types=(AxisType.Auto,))
     plain = jnp.zeros(4)
     with jax.set_mesh(auto):
-        assert _required_mesh([plain], "workers").shape == {"workers": 2}
-    with pytest.raises(ValueError, match="there is no mesh"):
-        _required_mesh([plain], "workers")
+        assert _mesh.mesh_of([plain]).shape == {"workers": 2}
+    assert _mesh.mesh_of([plain]).empty
 
 
 def test_a_replicated_leaf_has_a_partition_spec():

@@ -31,7 +31,8 @@ MOST = {  # allowed ranges; an untrained model has 0.5, 3, or log(16) = 2.8
 def test_every_example_is_tested():
     names = {path.stem for path in (ROOT / "examples").glob("*.py")}
     tested_elsewhere = {"asynchronous_ray", "asynchronous_threads", "clipped_gossip", "own_task"}
-    assert names - tested_elsewhere == {*MOST, "compare_protocols", "nnx_mnist", "thesis_mnist"}
+    tested_elsewhere |= {"compare_protocols", "consensus_control", "nnx_mnist", "thesis_mnist"}
+    assert names - tested_elsewhere == {*MOST}
 
 
 @pytest.mark.slow
