@@ -29,7 +29,7 @@ SOURCES = [
     *(f"gossip_jax/protocols/{name}.py" for name in pages.PROTOCOLS),
     *(
         f"gossip_jax/{name}.py"
-        for name in ("functional", "rounds", "decentralise", "runner/trainer/loop")
+        for name in ("functional", "schedules/rounds", "_training/decentralise", "runner/trainer/loop")
     ),
     "CITATION.cff",
     "Dockerfile",
