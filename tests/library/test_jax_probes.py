@@ -40,12 +40,12 @@ def test_shard_map_axes_are_detected_as_device_axes_and_vmap_axes_are_not(mesh):
     def probe(own, shared):
         within = []
         jax.vmap(lambda x: within.append(axis.bound("inner")) or x, axis_name="inner")(shared)
-        return axis._is_across_devices("workers"), axis._is_across_devices("other"), within[0]
+        return axis._device_axes(), within[0]
 
-    across, other, inner = seen_in_shard_map(mesh, probe)
-    assert (across, other) == (True, False)
+    across, inner = seen_in_shard_map(mesh, probe)
+    assert across == ("workers",)
     assert (inner.devices, inner.replicas, inner.size) == (None, "inner", 3)
-    assert not axis._is_across_devices("workers"), "outside of it there is no such axis"
+    assert not axis._device_axes(), "outside of it there is no such axis"
     said = []
     jax.pmap(lambda x: said.append(axis.bound("workers")) or x, axis_name="workers")(jnp.zeros(2))
     assert (said[0].devices, said[0].replicas, said[0].size) == ("workers", None, 2)
