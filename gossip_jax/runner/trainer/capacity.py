@@ -206,8 +206,6 @@ def require_steps_fit(
         remedy = _smaller_state(placement)
         if config.communication.overlap:
             remedy = f"{flag('overlap', 0)}, {remedy}"
-        if _has_context(config) and held + fixed < available:
-            remedy = f"a shorter {flag('context')}, {remedy}"
         remedy = f"use {remedy}"
         if examples > settings.accumulate and activations:
             remedy = f"{flag('accumulate', examples)} is not enough: also {remedy}"
@@ -229,8 +227,6 @@ def require_evaluation_fit(
     examples = int(needed.examples * (available - fixed) / activations) if activations else 0
     if examples > 0 and config.data.task is not None:
         remedy = f"Task(eval_batch_size={examples})"
-    elif fixed < available and _has_context(config):
-        remedy = f"a shorter {flag('context')}, {_smaller_state(placement)}"
     else:
         remedy = _smaller_state(placement)
     raise DoesNotFitError(
@@ -238,13 +234,6 @@ def require_evaluation_fit(
         f"{decimal(activations)} for the activations of {needed.examples:,} example(s), and "
         f"{decimal(int(available))} are available{_where(placement, host)}; use {remedy}"
     )
-
-
-def _has_context(config: Resolved) -> bool:
-    return "context" in {
-        *config.task.options,
-        *(one.partition("=")[0] for one in config.data.task_args),
-    }
 
 
 def num_bytes(tree: Any) -> int:

@@ -110,7 +110,7 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
             found[name] = float(values[setup.rows(progress.workers)].mean())
     for name in own.RATES:
         if (rate := setup.control.at(name, np.array([setup.steps_done(progress)]))) is not None:
-            found[f"protocol_{name}"] = rate.item()
+            found.setdefault(f"protocol_{name}", rate.item())
     if setup.config["layer_metrics"] and has_mean:
         found |= _distances_by_layer(setup, progress)
     return found
