@@ -168,8 +168,8 @@ def test_the_hint_for_resuming_is_a_command_or_a_call():
     )
     with spelling.in_python():
         assert resume.hint(Path("my run"), config, **changed) == (
-            "resume with: train(config=Config(resume='my run', on_nan='isolate', abandon=('a', 'b')), "
-            "graph=...)"
+            "resume with: train(config=Config(resume='my run', on_nan='isolate', abandon=('a', 'b'), "
+            "graph=...))"
         )
 
 

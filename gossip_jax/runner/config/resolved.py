@@ -126,16 +126,12 @@ class Resolved(Config):
         if not self.spec.needs_schedule:
             return communication_schedule(workers, 0.0, 1, None, to.graph, None)
         if self.has_own_peers:
-            return self._own_schedule
+            function = own.function("peers", self["peers"], self.data.task_dir)
+            return OwnSchedule(function, flag("peers", self["peers"]), workers)
         graph = to.graph
         if self.has_own_graph:
             graph = own.graph(graph, self.data.task_dir, workers)
         return communication_schedule(workers, p, period, to.peers, graph, to.routes)
-
-    @functools.cached_property
-    def _own_schedule(self) -> OwnSchedule:
-        function = own.function("peers", self["peers"], self.data.task_dir)
-        return OwnSchedule(function, flag("peers", self["peers"]), self.training.workers)
 
     @property
     def has_own_peers(self) -> bool:

@@ -183,4 +183,4 @@ def hint(out: Path, config: Config, flags: str = "", **changed: Any) -> str:
     named = ", ".join(flag(name, value) for name, value in settings.items())
     objects = "".join(f", {name}=..." for name in own.SETTINGS if isinstance(config[name], own.Given))
     line = f"{shlex.join(map(str, command))} {flags}".strip()
-    return f"resume with: {either(line, f'train({first}Config({named}){objects})')}"
+    return f"resume with: {either(line, f'train({first}Config({named}{objects}))')}"
