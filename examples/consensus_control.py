@@ -6,6 +6,8 @@ Run `python examples/consensus_control.py`; it writes `consensus_control/over_by
 
 import functools
 
+import matplotlib.pyplot as plt
+
 from gossip_jax import runner
 
 TARGET, RARELY = 1.0, 1 / 64
@@ -27,7 +29,8 @@ def main(steps: int = 600, out: str = "consensus_control") -> runner.TableResult
         controller = functools.partial(in_phase, phase)
         rows[f"phase {phase + 1}"] = {"controller": controller, "control_every": steps // 30}
     results = runner.table({"settings": settings, "rows": rows}, seeds=1, out=out, backend="vmap")
-    (figure,) = results.plot(x="bytes", y="test_accuracy", of="aggregate")
+    figure, ax = plt.subplots(layout="constrained")
+    results.plot(x="bytes", y="test_accuracy", of="aggregate", ax=ax)
     figure.savefig(f"{out}/over_bytes.png")
     return results
 

@@ -15,6 +15,8 @@ from scipy import stats
 
 from gossip_jax import runner
 
+Frame = Any  # a pandas.DataFrame, whose indexing has no usable types
+
 STEPS, REPLICA_BYTES, SEEDS = 1000, 4 * 27_562, range(1, 11)
 SETTINGS = {"dataset": "mnist", "validation_examples": 5000, "width": 32, "dropout": 0.0, "workers": 8}
 SETTINGS |= {"peers": "pairing", "steps": STEPS, "eval_every": STEPS}
@@ -43,7 +45,7 @@ class Options:
 
 def candidates() -> dict[str, list[dict[str, Any]]]:
     """Returns the settings to try for each row. Those of one 1 / p expect the same bytes."""
-    found = {f"constant {n}": [{"p": 1 / n}] for n in CONSTANT}
+    found: dict[str, list[dict[str, Any]]] = {f"constant {n}": [{"p": 1 / n}] for n in CONSTANT}
     for n, target in TARGETS.items():
         contact = 1 - (1 - 1 / n) ** 2  # the chance that a pair exchanges
         for percent, ratio in BURSTS:
@@ -56,7 +58,7 @@ def candidates() -> dict[str, list[dict[str, Any]]]:
     return found
 
 
-def study(partition: str, options: Options) -> pd.DataFrame:
+def study(partition: str, options: Options) -> Frame:
     """Tunes and trains the rows of one partition, and returns a line for each fresh run."""
 
     def table(name: str, rows: dict[str, Any], seeds: list[int]) -> runner.TableResults:
@@ -71,15 +73,15 @@ def study(partition: str, options: Options) -> pd.DataFrame:
 
     rows = candidates()
     tried = {f"{row} {i}": one for row, each in rows.items() for i, one in enumerate(each)}
-    scores = table("tuning", tried, [0]).curves.set_index("row")["validation_accuracy_aggregate"]
+    scores: Frame = table("tuning", tried, [0]).curves.set_index("row")["validation_accuracy_aggregate"]
     best = {row: max(range(len(rows[row])), key=lambda i: scores[f"{row} {i}"]) for row in rows}
-    runs = table("fresh", {row: rows[row][i] for row, i in best.items()}, [*SEEDS]).runs
+    runs: Frame = table("fresh", {row: rows[row][i] for row, i in best.items()}, [*SEEDS]).runs
     runs["tuning_accuracy"] = [scores[f"{row} {best[row]}"] for row in runs["row"]]
     columns = ["row", "p", "target_distance", "seed", "tuning_accuracy", "bytes_sent_per_worker"]
     return runs[[*columns, *SCORES]].assign(partition=partition)
 
 
-def paired(runs: pd.DataFrame, row: str, other: str, score: str) -> str:
+def paired(runs: Frame, row: str, other: str, score: str) -> str:
     """Returns the mean difference in points over equal seeds, with its 95% interval."""
     by_seed = 100 * runs.pivot(index="seed", columns="row", values=score)
     difference = by_seed[row] - by_seed[other]
@@ -87,7 +89,7 @@ def paired(runs: pd.DataFrame, row: str, other: str, score: str) -> str:
     return f"{difference.mean():+.2f} ± {half:.2f}"
 
 
-def show(partition: str, runs: pd.DataFrame) -> None:
+def show(partition: str, runs: Frame) -> None:
     """Prints the table of a partition as Markdown."""
     means = runs.groupby("row").mean(numeric_only=True)
     best = str(means.loc[[f"constant {n}" for n in CONSTANT], "tuning_accuracy"].idxmax())
@@ -114,7 +116,7 @@ def show(partition: str, runs: pd.DataFrame) -> None:
         print(f"| {' | '.join(cells)} |")
 
 
-def draw(runs: pd.DataFrame, path: Path) -> None:
+def draw(runs: Frame, path: Path) -> None:
     """Plots the test error over bytes, with a panel for each partition and score."""
     figure, panels = plt.subplots(2, 2, figsize=(9, 6.5), sharex=True, layout="constrained")
     for column, partition in enumerate(PARTITIONS):
@@ -127,6 +129,8 @@ def draw(runs: pd.DataFrame, path: Path) -> None:
                 half = 100 * stats.t.ppf(0.975, len(SEEDS) - 1) * rows[score].sem()[sent.index]
                 ax.errorbar(sent, error, half, marker=marker, capsize=2, label=kind)
             ax.set(xscale="log", title=f"{partition}, {name}", ylabel="test error (%)")
+            ax.set_xticks((2, 5, 10, 20, 50), ("2", "5", "10", "20", "50"))
+            ax.minorticks_off()
             ax.grid(alpha=0.3)
         panels[1, column].set_xlabel("MB sent by a worker (log scale)")
     panels[0, 0].legend(title="p")
