@@ -24,6 +24,12 @@ MOVED = {
     **{path.relative_to(ROOT).as_posix(): f"results/{path.name}" for path in RESULTS},
 }
 """Pages from outside docs/, by their path in the repository."""
+ATTACHED = {
+    f"results/studies/{path.name}": f"results/{path.name}"
+    for path in (ROOT / "results" / "studies").iterdir()
+    if path.suffix in (".png", ".csv")
+}
+"""The figures and data of studies, likewise."""
 SOURCES = [
     *(f"examples/{path.name}" for path in (ROOT / "examples").glob("*.py")),
     *(f"gossip_jax/protocols/{name}.py" for name in pages.PROTOCOLS),
@@ -71,6 +77,7 @@ def on_files(files: Files, config: Any) -> Files:
     for path, content in texts.items():
         files.append(File.generated(config, path, content=content))
     copies = {f"figures/{path.name}": path for path in (ROOT / "results" / "figures").glob("*.png")}
+    copies |= {to: ROOT / origin for origin, to in ATTACHED.items()}
     copies |= {f"source/{name}.txt": ROOT / name for name in SOURCES}
     for path, origin in copies.items():
         files.append(File.generated(config, path, abs_src_path=str(origin)))
@@ -98,8 +105,8 @@ def _resolved(target: str, origin: str, path: str) -> str:
     if ":" in target:
         return target
     found = posixpath.normpath(posixpath.join(posixpath.dirname(origin), target))
-    if found in MOVED:
-        page = MOVED[found]
+    if found in (known := MOVED | ATTACHED):
+        page = known[found]
     elif found in SOURCES:
         page = f"source/{found}.txt"
     elif found.startswith(("docs/", "results/figures/")):
