@@ -150,11 +150,8 @@ class Blocks:
 
     def _resident_rows(self) -> Rows | None:
         """Returns the shards of this process's workers on the devices, if they can stay there."""
-        setup, local, sets = (
-            self._setup,
-            self._setup.program.local,
-            [one.shards for one in self._setups],
-        )
+        setup, local = self._setup, self._setup.program.local
+        sets = [one.shards for one in self._setups]
         if (rows := setup.resident.get(*sets)) is not None:
             return rows
         if setup.is_streamed or self._is_sampled or setup.config.training.devices_per_worker > 1:

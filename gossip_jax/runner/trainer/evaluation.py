@@ -42,6 +42,7 @@ from gossip_jax.runner.util.packing import digest
 from gossip_jax.schedules import traffic
 
 _ROUNDING = 0.01  # relative; a mean in bfloat16 may be off by half of that
+_PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
 
 
 def is_due(setup: Setup, epoch: int) -> bool:
@@ -102,9 +103,8 @@ def _of_state(setup: Setup, progress: Progress, has_mean: bool) -> dict[str, flo
     """Returns the measurements that are taken at a validation, as means over the active workers."""
     found = dict[str, float]()
     if progress.state is not None and (parts := measurements.reporting(progress.state.opt_state)):
-        every = setup.group.barrier(
-            "the protocol's values", measurements.reported_by_worker(setup.program.to_local(parts))
-        )
+        stacked = jax.vmap(measurements.reported)(setup.program.to_local(parts))
+        every = setup.group.barrier("the protocol's values", {x: stacked[x].tolist() for x in stacked})
         for name in every[0]:
             values = np.array([value for of_process in every for value in of_process[name]], float)
             found[name] = float(values[setup.rows(progress.workers)].mean())
@@ -294,14 +294,10 @@ def _score(setup: Setup, state: WorkerState | None, mean: MeanReplica | None, ex
         total = sums[setup.rows(equals)[0]]
     finish = functools.partial(program.scorer.finished, like=setup.sums)
     of_workers = [*map(finish, sums)]
-    return Scores(
-        {
-            one.name: np.array([row[one.name] for row in of_workers])
-            for one in setup.config.task.metrics
-        },
-        np.array([row[-1] for row in sums]) if has_own_data else None,
-        mean and finish(np.asarray(total)),
-    )
+    names = [one.name for one in setup.config.task.metrics]
+    by_metric = {name: np.array([row[name] for row in of_workers]) for name in names}
+    counts = np.array([row[-1] for row in sums]) if has_own_data else None
+    return Scores(by_metric, counts, mean and finish(np.asarray(total)))
 
 
 def mean_replica(setup: Setup, progress: Progress) -> MeanReplica:
@@ -345,9 +341,6 @@ def place_validation(setups: Sequence[Setup]) -> None:
             program.memory = capacity.Memory(held + size, temporary), host
 
 
-_PART_BYTES = 2**26  # of a replica: a larger one is averaged in parts, to bound temporary memory
-
-
 def _form_mean(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica | None:
     """Forms the mean replica; with `may_skip`, only if the run can afford its bytes."""
     placement, state, rows = setup.program.placement, progress.state, setup.rows(progress.workers)
@@ -378,18 +371,11 @@ def _form_mean(setup: Setup, progress: Progress, may_skip: bool) -> MeanReplica 
 
 def _distances_by_layer(setup: Setup, progress: Progress) -> dict[str, float]:
     """Returns each layer's consensus distance. All processes must call it."""
-    weights, stacked = (
-        setup.mean_weights(progress),
-        setup.config.task.stacked(setup.worker_state.params),
-    )
+    shapes, weights = setup.worker_state._replace(model_state={}), setup.mean_weights(progress)
     active = _select(progress.state.params, setup.rows(progress.workers))
     if setup.group.spans_hosts:
-        setup.bill.add(
-            bytes_of_mean(
-                setup.worker_state._replace(model_state={}), len(setup.workers), setup.group.size
-            )
-        )
-    found = {}
+        setup.bill.add(bytes_of_mean(shapes, len(setup.workers), setup.group.size))
+    found, stacked = {}, setup.config.task.stacked(shapes.params)
     for name, layer in measurements.layers_by_name(active, stacked, axis=1).items():
         center = metrics.mean_replica(layer, None if weights is None else weights[progress.workers])
         found[f"consensus_distance/{name}"] = float(metrics.consensus_distance(layer, center))

@@ -105,10 +105,8 @@ class Identity:
     def of_communication(self) -> Parts:
         """Returns the parts of a user's protocol, compressor, graph, schedules and controller."""
         config, found = self.config, Parts()
-        if (
-            names := ["protocol"] * own.is_own(config["protocol"])
-            + ["compressor"] * config.has_own_compressor
-        ):
+        is_own = {"protocol": own.is_own(config["protocol"]), "compressor": config.has_own_compressor}
+        if names := [name for name in is_own if is_own[name]]:
             key = config.compiled(), *config.select(config.spec.traced).values()
             found[" or ".join(names)] = self._once(self._protocol, names, key=key)
         if config.has_own_graph:
@@ -166,11 +164,8 @@ class Identity:
         task = self.config.task
         classify = task.groups if self.config.data.shards == "by_group" else task.labels
         found = classify and classify(dataset.train)
-        return {
-            "shards": None
-            if found is None
-            else hashing.of_arrays(np.unique(found, return_inverse=True)[1])
-        }
+        classes = None if found is None else np.unique(found, return_inverse=True)[1]
+        return {"shards": None if classes is None else hashing.of_arrays(classes)}
 
     def _parameter_shapes(self, dataset: Dataset) -> PyTree:
         def init(frozen: PyTree) -> PyTree:

@@ -249,10 +249,8 @@ class Loop:
             wish = max(wish, polls.poll(carry.step))
             if wish is Wish.STOP:
                 stopped.set()
-            elif wish is Wish.CHECKPOINT and not isinstance(
-                carry.exchange, InFlight
-            ):  # which would wait
-                break
+            elif wish is Wish.CHECKPOINT and not isinstance(carry.exchange, InFlight):
+                break  # such a pause waits for no message
         report.send(carry)
         with polls.waiting():
             carry = steps.close(carry)
@@ -284,7 +282,7 @@ class _LossReport:
         self._step, self._loss, self._sent_at = carry.step, loss, awake.seconds()
 
     def _total(self, carry: Carry) -> float:
-        return sum(_local_losses(self._setup, carry).ravel().tolist())
+        return sum(_local_sums(self._setup, carry)[..., 0].ravel().tolist())
 
 
 def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: bool) -> Carry:
@@ -294,30 +292,21 @@ def _carry_of(setups: Sequence[Setup], runs: Sequence[Progress], is_watched: boo
     sums = stack([_sums(setup, _loss_before(setup, one))[[*setup.workers]] for one in runs], axis=1)
     tally = Tally(sums[..., 0], None, sums[..., 1:] if program.measured else None)
     if is_watched:
-        tally = tally._replace(
-            first_nonfinite=np.zeros(sums.shape[:-1], np.int32), infinite=infinite(setup)
-        )
+        never = np.zeros(sums.shape[:-1], np.int32)
+        tally = tally._replace(first_nonfinite=never, infinite=infinite(setup))
     state = stack([one.state for one in runs], axis=1)
     state, tally = program.for_steps(program.placement.scatter((state, tally)))
     return Carry(state, tally, setup.steps_done(first), first.shares, first.exchange)
 
 
-def _local_losses(setup: Setup, carry: Carry) -> np.ndarray:
-    """Waits for the steps, and returns the epoch's sums of this process's losses: [rows, seeds]."""
-    program = setup.program
-    sums = program.local.gather(layout.view(carry.tally.loss, program.stepping, program.local))
-    return sums.reshape(program.local.num_workers, -1)
-
-
 def _local_sums(setup: Setup, carry: Carry) -> np.ndarray:
-    """Like `_local_losses`, with the measurements after the loss: [rows, seeds, 1 + n]."""
-    program, sums = setup.program, _local_losses(setup, carry)[..., None]
-    if carry.tally.measurements is None:
-        return sums
-    others = program.local.gather(
-        layout.view(carry.tally.measurements, program.stepping, program.local)
+    """Waits for the steps, and returns this process's sums, the loss first: [rows, seeds, 1 + n]."""
+    program, tally = setup.program, carry.tally
+    found = program.local.gather(
+        layout.view((tally.loss, tally.measurements), program.stepping, program.local)
     )
-    return np.concatenate([sums, others.reshape(*sums.shape[:2], -1)], axis=2)
+    shape = program.local.num_workers, found[0].size // program.local.num_workers, -1
+    return np.concatenate([one.reshape(shape) for one in found if one is not None], axis=2)
 
 
 def _progress_of(
@@ -342,10 +331,8 @@ def _progress_of(
     for seed, (setup, before) in enumerate(zip(setups, runs, strict=True)):
         present = {worker: row[seed] for worker, row in zip(setup.workers, losses, strict=True)}
         earlier = _loss_before(setup, before)
-        rows = [
-            present.get(worker, row)
-            for worker, row in enumerate(_sums(setup, earlier).astype(str).tolist())
-        ]
+        kept = _sums(setup, earlier).astype(str).tolist()  # for the lost workers
+        rows = [present.get(worker, row) for worker, row in enumerate(kept)]
         sums, *measured = zip(*rows, strict=True)
         named = dict(zip(program.measured, measured, strict=True)) or None
         after.append(

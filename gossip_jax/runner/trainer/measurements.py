@@ -117,11 +117,6 @@ def reported(opt_state: PyTree) -> dict[str, Array]:
     return found
 
 
-def reported_by_worker(parts: list[PyTree]) -> dict[str, list[float]]:
-    """Returns each worker's values, given the stacked result of `reporting`."""
-    return {name: values.tolist() for name, values in jax.vmap(reported)(parts).items()}
-
-
 def sent_by_worker(parts: list[PyTree]) -> np.ndarray:
     """Returns [workers, 2]: the exchanges and bytes so far, by the method `sent` of stacked states."""
     found = []

@@ -78,17 +78,11 @@ def finished(
         return {
             one.name: float(total / sums[-1]) for one, total in zip(metrics, sums[:-1], strict=True)
         }
-    scores = learner.finish(totals(sums[:-1], like))
-    return {one.name: float(scores[one.name]) for one in metrics}
-
-
-def totals(sums: np.ndarray, like: PyTree) -> PyTree:
-    """Cuts sums that lie end to end into arrays of these shapes."""
     leaves, structure = jax.tree.flatten(like)
-    parts = np.split(sums, np.cumsum([leaf.size for leaf in leaves])[:-1])
-    return structure.unflatten(
-        [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
-    )
+    parts = np.split(sums[:-1], np.cumsum([leaf.size for leaf in leaves])[:-1])
+    totals = [part.reshape(leaf.shape) for part, leaf in zip(parts, leaves, strict=True)]
+    scores = learner.finish(structure.unflatten(totals))
+    return {one.name: float(scores[one.name]) for one in metrics}
 
 
 class Scorer:

@@ -126,11 +126,9 @@ class Compiled(abc.ABC):
             temporary = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
             if name != "gradient":  # which alone is not given the state to overwrite
                 temporary -= sizes.alias_size_in_bytes
-            most = max(
-                most,
-                temporary
-                + self._runs_beside_gradient(name) * on_device(self._grads_like(state.params)),
-            )
+            if self._runs_beside_gradient(name):
+                temporary += on_device(self._grads_like(state.params))
+            most = max(most, temporary)
         return Memory(on_device((state, inputs)), most)
 
     def _grads_like(self, params: PyTree) -> PyTree:
