@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
 """Each dataset with the programs compiled for it, by `Resolved.source`."""
 
+_Errors = list[tuple[list[PlannedRun], Exception]]
+
 
 class Backlog:
     """The missing runs of a plan, as far as its stages have been added.
@@ -41,6 +43,8 @@ class Backlog:
 
     Attributes:
       missing: the runs that have neither finished nor failed.
+      unchecked: the keys of those that may not train yet.
+      known: the keys of all runs that were ever added.
       expected: all runs of the plan, also those of stages that are yet to be added.
       datasets: those that have been read.
     """
@@ -59,20 +63,12 @@ class Backlog:
         self.datasets: Datasets = dict(datasets)
         self._results, self._tables, self._claims = results, tables, held
         self._report, self._skipped = report, skipped
-        self._known, self._unchecked = set[Key](), set[Key]()
+        self.known, self.unchecked = set[Key](), set[Key]()
         self._downloads: dict[tuple[str, Path | None], Download] = {}
         self._collected: set[Download] = set()
         self._unreadable: dict[object, Exception] = {}  # by `Resolved.source`
         self._warned: set[str] = set()
         self._compiled: dict[Key, Resolved] = {}
-
-    def __len__(self) -> int:
-        return len(self.missing)
-
-    @property
-    def num_known(self) -> int:
-        """The number of runs that were ever added."""
-        return len(self._known)
 
     def add(self, runs: Sequence[PlannedRun]) -> None:
         """Adds the new runs of a stage, and checks those whose data is there. It starts downloads.
@@ -85,9 +81,9 @@ class Backlog:
             data, or no dataset can be read.
           OSError: a file cannot be read or written.
         """
-        results, is_first = self._results, not self._known
-        new = {run.key for run in runs} - self._known
-        if not (new or any(run.key in self._unchecked and not self.awaited(run) for run in runs)):
+        results, is_first = self._results, not self.known
+        new = {run.key for run in runs} - self.known
+        if not (new or any(run.key in self.unchecked and not self.awaited(run) for run in runs)):
             return
         finished = {run: record for run in runs if (record := run.record(results)) is not None}
         if new & {run.key for run in finished}:
@@ -100,8 +96,8 @@ class Backlog:
                 claims.remove(run.claims(results))
             elif run.key in new and run.record_path(results) not in self._skipped:
                 self.missing[run.key] = run
-                self._unchecked.add(run.key)
-        self._known |= new
+                self.unchecked.add(run.key)
+        self.known |= new
 
         missing = [self.missing[run.key] for run in runs if run.key in self.missing]
         for config in {run.config.source: run.config for run in missing}.values():
@@ -112,14 +108,12 @@ class Backlog:
         checked = [run for run in missing if run.config.source in self.datasets]
         warnings, errors = self._check(checked)
         for failed, error in errors if is_first else ():
+            if isinstance(error, ValueError) and is_bad_input(error):
+                raise ValueError(f"{failed[0].label}: {error}")
             if is_bad_input(error):
-                raise (
-                    ValueError(f"{failed[0].label}: {error}")
-                    if isinstance(error, ValueError)
-                    else error
-                )
+                raise error
         self.warn([*_outdated_records(finished, results), *warnings])
-        self._unchecked -= {run.key for run in checked}
+        self.unchecked -= {run.key for run in checked}
         for failed, error in errors:
             self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
@@ -130,14 +124,10 @@ class Backlog:
         """Sets up a run whose data has been read."""
         return set_up(run.config, *self.datasets[run.config.source])
 
-    def is_ready(self, run: PlannedRun) -> bool:
-        """Returns whether a missing run may train."""
-        return run.key not in self._unchecked
-
     def awaited(self, run: PlannedRun) -> "Download | None":
         """Returns the download that a run waits for, until that has been collected."""
-        download = self._downloads.get(_place(run.config))
-        return None if self.is_ready(run) or download in self._collected else download
+        download = self._downloads.get((run.config.data.dataset, run.config.data.data_dir))
+        return download if run.key in self.unchecked and download not in self._collected else None
 
     def collect_downloads(self) -> None:
         """Lets `add` see the downloads that have ended."""
@@ -171,7 +161,7 @@ class Backlog:
         """Forgets runs that this process need not train."""
         for run in runs:
             self.missing.pop(run.key, None)
-            self._unchecked.discard(run.key)
+            self.unchecked.discard(run.key)
 
     def free_programs(self, runs: Iterable[PlannedRun]) -> bool:
         """Drops the programs of these runs that no later one shares. Returns whether there were any."""
@@ -181,7 +171,7 @@ class Backlog:
                 self._compiled[run.key] = run.config.compiled()
             return self._compiled[run.key]
 
-        later = [*self.missing.values(), *(run for run in self.expected if run.key not in self._known)]
+        later = [*self.missing.values(), *(run for run in self.expected if run.key not in self.known)]
         last = [run for run in runs if not any(compiled(other) == compiled(run) for other in later)]
         for run in last:
             self.datasets[run.config.source][1].drop(run.config)
@@ -209,11 +199,9 @@ class Backlog:
                 self._warned.add(warning)
                 self._report(Note(f"warning: {warning}", is_common=True))
 
-    def _check(
-        self, runs: Sequence[PlannedRun]
-    ) -> tuple[list[str], list[tuple[list[PlannedRun], Exception]]]:
+    def _check(self, runs: Sequence[PlannedRun]) -> tuple[list[str], _Errors]:
         """Returns the warnings about missing runs, and the seeds that cannot start, with the reason."""
-        warnings, errors = list[str](), list[tuple[list[PlannedRun], Exception]]()
+        warnings, errors = list[str](), _Errors()
         rows: dict[tuple[str, str], list[PlannedRun]] = {}
         for run in runs:
             rows.setdefault((run.group, run.name), []).append(run)
@@ -242,7 +230,7 @@ class Backlog:
 
     def _read(self, config: Resolved) -> None:
         """Reads a dataset, notes why that fails, or starts its download."""
-        download = self._downloads.get(_place(config))
+        download = self._downloads.get(place := (config.data.dataset, config.data.data_dir))
         is_known = config.source in self.datasets or config.source in self._unreadable
         if is_known or (download and download not in self._collected):
             return
@@ -259,16 +247,13 @@ class Backlog:
                 return
             from gossip_jax.runner.sweep.download import Download  # its HTTP client is slow to import
 
-            self._downloads[_place(config)] = Download(
-                *_place(config), self._results, self._claims.command
-            )
+            self._downloads[place] = Download(*place, self._results, self._claims.command)
 
     def _give_up_unreadable(self) -> None:
         for source, error in self._unreadable.items():
             if runs := [run for run in self.missing.values() if run.config.source == source]:
-                self.give_up(
-                    runs, Failure.before_training(error, f"the runs on {runs[0].config.task.name}")
-                )
+                label = f"the runs on {runs[0].config.task.name}"
+                self.give_up(runs, Failure.before_training(error, label))
 
 
 def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:
@@ -282,7 +267,3 @@ def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> I
             f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
             f"move their folders out of {results / 'runs' / group}"
         )
-
-
-def _place(config: Resolved) -> tuple[str, Path | None]:
-    return config.data.dataset, config.data.data_dir

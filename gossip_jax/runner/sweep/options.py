@@ -167,16 +167,11 @@ class SweepOptions:
             )
         config = self.config_of(row, seed)
         name, *old_names = row.names(config)
+        values = row.tuned_values(row.choice_of(config.settings()))
+        choice = "".join(f" {setting} = {value}" for setting, value in values.items())
+        config = resolve(self.placed(config.replace(**dict(row.kept))))
         return PlannedRun(
-            escaping.one_line(row.label),
-            table.group,
-            name,
-            resolve(self.placed(config.replace(**dict(row.kept)))),
-            "".join(
-                f" {name} = {value}"
-                for name, value in row.tuned_values(row.choice_of(config.settings())).items()
-            ),
-            tuple(old_names),
+            escaping.one_line(row.label), table.group, name, config, choice, (*old_names,)
         )
 
     def config_of(self, row: Row, seed: int = 0) -> Resolved:

@@ -1,6 +1,5 @@
 """`PlannedRun`: one run of a table, with the places of its record and checkpoints."""
 
-import contextlib
 import os
 from collections.abc import Iterable
 from pathlib import Path
@@ -8,8 +7,8 @@ from typing import Any, NamedTuple
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.storage import records
-from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
-from gossip_jax.runner.storage.migrations.settings import kept_defaults, upgrade
+from gossip_jax.runner.storage.checkpoints import Checkpoints
+from gossip_jax.runner.storage.migrations.settings import kept_defaults
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer import arguments
 from gossip_jax.runner.util import numerics
@@ -79,18 +78,7 @@ class PlannedRun(NamedTuple):
 
 def model_path(record: Path) -> Path:
     """Returns the run directory with the model of a table's record, which exists if that was kept."""
-    *_, group, name, _ = record.parts
-    return record.parents[3] / "models" / group / name / record.stem
-
-
-def last_notes(checkpoints: Checkpoints) -> dict[str, Any] | None:
-    """Returns the notes of an unfinished run, if it has readable ones. Resuming reports the others."""
-    with contextlib.suppress(OSError):
-        for position in reversed(checkpoints.positions()):
-            with contextlib.suppress(ValueError, KeyError, TypeError):
-                notes = checkpoints.notes(position, WHOLE)
-                return {"settings": upgrade(notes["settings"]), "provenance": notes["provenance"]}
-    return None
+    return record.parents[3].joinpath("models", *record.parts[-3:-1], record.stem)
 
 
 def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:

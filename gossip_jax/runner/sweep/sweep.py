@@ -105,12 +105,12 @@ class Sweep:
         backlog.warn(self._plan.warnings)
         with contextlib.closing(self._claims), contextlib.closing(backlog):
             while True:
-                before = backlog.num_known, len(backlog)
+                before = len(backlog.known), len(backlog.missing)
                 self._go_through_stages()
-                has_changed = backlog.has_news or before != (backlog.num_known, len(backlog))
-                if not (backlog or has_changed):
+                has_changed = backlog.has_news or before != (len(backlog.known), len(backlog.missing))
+                if not (backlog.missing or has_changed):
                     return
-                is_stopped = bool(backlog) and self._is_stopped()
+                is_stopped = bool(backlog.missing) and self._is_stopped()
                 if is_stopped or not (has_changed or self._wait()):
                     if time.monotonic() >= self._deadline:
                         backlog.give_up_downloads(is_idle=not is_stopped)
@@ -130,19 +130,19 @@ class Sweep:
             queue |= dict.fromkeys(run.key for run in stage)
             while self._train_next(queue):
                 pass
-            if backlog.has_news or (backlog and self._is_stopped()):
+            if backlog.has_news or (backlog.missing and self._is_stopped()):
                 return
 
     def _wait(self) -> bool:
         """Waits until a run has ended, or there is one to train. Returns False if it is stopped."""
-        backlog, count = self._backlog, len(self._backlog)
+        backlog, count = self._backlog, len(self._backlog.missing)
         runs = backlog.missing.values()
         for name in dict.fromkeys(run.config.task.name for run in runs if backlog.awaited(run)):
             self._report(Note(f"waiting for the download of {name}", is_common=True))
-        if others := sum(map(backlog.is_ready, runs)):
+        if others := len(backlog.missing.keys() - backlog.unchecked):
             text = f"waiting for {others} run{'s' * (others > 1)} of other processes"
             self._report(Note(text, is_common=True))
-        while len(backlog) == count and not (backlog.has_news or self._train_next([*backlog.missing])):
+        while len(runs) == count and not (backlog.has_news or self._train_next([*backlog.missing])):
             if self._is_stopped():
                 return False
             time.sleep(claims.POLL_INTERVAL)
@@ -163,7 +163,9 @@ class Sweep:
                 awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
-            ready = [run for run in batch if run.key in backlog.missing and backlog.is_ready(run)]
+            ready = [
+                run for run in batch if run.key in backlog.missing and run.key not in backlog.unchecked
+            ]
             if held := {run: claim for run in ready if (claim := self._claim(run))}:
                 try:
                     for together in _batches([*held], results, len(held)):

@@ -123,18 +123,17 @@ class Row:
             # Validation should not take longer than training on so few examples.
             validation_examples = min(validation_examples, max(train_examples // 5, 1))
         is_supported = config.spec.tolerates_dropout or on_nan in ("stop", "continue")
-        return resolve(
-            config.replace(
-                seed=seed,
-                on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
-                epochs=epochs,
-                steps=steps,
-                eval_every=self.eval_every,
-                train_examples=train_examples,
-                validation_examples=validation_examples,
-                validate_every=1 if steps else max(1, epochs // _POINTS_PER_CURVE),
-            )
+        shortened = config.replace(
+            seed=seed,
+            on_nan=on_nan if on_nan and is_supported else config.faults.on_nan,
+            epochs=epochs,
+            steps=steps,
+            eval_every=self.eval_every,
+            train_examples=train_examples,
+            validation_examples=validation_examples,
+            validate_every=1 if steps else max(1, epochs // _POINTS_PER_CURVE),
         )
+        return resolve(shortened)
 
     @property
     def choices(self) -> list[Choice]:

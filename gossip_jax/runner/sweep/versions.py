@@ -4,6 +4,7 @@ A row's `version` is a part of its folders' names. It is chosen by comparing the
 folders hold, so that an upgrade, which may change every digest, never starts a row anew by itself.
 """
 
+import contextlib
 import dataclasses
 import functools
 import os
@@ -17,12 +18,11 @@ from jaxtyping import PyTree
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
-from gossip_jax.runner.storage.checkpoints import Checkpoints
-from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults
+from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults, upgrade
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
 from gossip_jax.runner.sweep.options import SweepOptions
-from gossip_jax.runner.sweep.planned_run import last_notes
 from gossip_jax.runner.sweep.table import LENGTH_IN_NAME, Length, Row, Table, digest
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.identity import Identity
@@ -79,9 +79,8 @@ class Matcher:
             for text in filter(None, (note, describe_kept(kept, config))):
                 notes.setdefault(text, []).append(row.label)
         for text, named in notes.items():
-            self.warnings.append(
-                f"{'all rows' if len(named) == len(rows) > 1 else ', '.join(named)}: {text}"
-            )
+            labelled = "all rows" if len(named) == len(rows) > 1 else ", ".join(named)
+            self.warnings.append(f"{labelled}: {text}")
         self._frozen.clear()
         return dataclasses.replace(table, rows=(*rows,))
 
@@ -91,11 +90,9 @@ class Matcher:
         """Returns the version that a row has now, and a note if that is not simply the latest one."""
         if not stored:
             return self._new_version(row, ()) if is_selected else "", ""
-        if latest not in stored:
-            latest = max(
-                stored, key=lambda one: max(run.provenance[-1]["began"] for run in stored[one])
-            )
-        assert latest is not None
+        if latest is None or latest not in stored:
+            began = {one: max(run.provenance[-1]["began"] for run in stored[one]) for one in stored}
+            latest = max(began, key=began.__getitem__)
         if not (found := Changes.of_all(map(self._changes, stored[latest]))):
             return latest, ""
         for version, runs in stored.items():
@@ -109,11 +106,7 @@ class Matcher:
                 found.refusal(f"row {row.label}", f"train anew with another {flag('out')} or group")
             )
         for run in stored[latest] if is_selected else ():
-            if (
-                run.record
-                and (own := self._changes(run))
-                and (now := self._identity_or_none(run.config))
-            ):
+            if run.record and (own := self._changes(run)) and (now := self._traced(run.config)):
                 records.write(run.record, changes.accepted_later(records.read(run.record), own, now))
         return latest, f"{found}. The stored runs are used"
 
@@ -123,7 +116,7 @@ class Matcher:
         is_ours = registry.is_published(config.data.task, config.data.dataset, config.data.text_file)
         if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
             return ""
-        now = self._identity_or_none(config)
+        now = self._traced(config)
         version = digest(
             repr(now and [changes.described(now), now.about.get("sha256"), config["task_info"]])
         )
@@ -135,13 +128,9 @@ class Matcher:
         if run.settings["task_info"] != run.config.settings()["task_info"]:
             return Changes(("task's metrics or defaults",))
         try:
-            now = self._identity(run.config)
-            workers = range(run.config.training.workers)
-            return (
-                Changes()
-                if now is None
-                else changes.since(run.provenance, now, workers, any_order=True)
-            )
+            if (now := self._identity(run.config)) is None:
+                return Changes()
+            return changes.since(run.provenance, now, range(run.config["workers"]), any_order=True)
         except (ValueError, OSError) as error:
             return changes.unreadable(error)
 
@@ -159,8 +148,8 @@ class Matcher:
         frozen = self._frozen.setdefault(source, functools.cache(config.task.frozen))
         return Identity(config, dataset, frozen, programs.digests)
 
-    def _identity_or_none(self, config: Resolved) -> Identity | None:
-        """Also None if the task fails. Its runs will report that, and spare those of other rows."""
+    def _traced(self, config: Resolved) -> Identity | None:
+        """Like `_identity`, but None if the task fails. Its runs report that, and spare the others."""
         try:
             if now := self._identity(config):
                 changes.described(now)
@@ -203,5 +192,12 @@ def _runs_in(
         record = records.read(path)
         yield record.settings, record.provenance, path
     for path in sorted((out / "checkpoints" / group / folder).glob("seed-*[0-9]")):
-        if path.name not in {one.stem for one in paths} and (notes := last_notes(Checkpoints(path))):
-            yield notes["settings"], notes["provenance"], None
+        if path.name in {one.stem for one in paths}:
+            continue
+        checkpoints = Checkpoints(path)
+        with contextlib.suppress(OSError):  # resuming reports what cannot be read
+            for position in reversed(checkpoints.positions()):
+                with contextlib.suppress(ValueError, KeyError, TypeError):
+                    notes = checkpoints.notes(position, WHOLE)
+                    yield upgrade(notes["settings"]), notes["provenance"], None
+                    break
