@@ -91,7 +91,9 @@ class Rope:
         """Returns cosines and sines for positions int [B, T], each float32 [B, T, 1, head_dim / 2]."""
         frequencies = jnp.asarray(self._frequencies(head_dim), jnp.float32)
         angles = positions.astype(jnp.float32)[:, :, None, None] * frequencies[None, None, None]
-        return self._amplitude * jnp.cos(angles), self._amplitude * jnp.sin(angles)
+        of_yarn = self.attention_factor or 1 + 0.1 * math.log(max(self.factor, 1))
+        amplitude = of_yarn if self.rope_type == "yarn" else 1.0
+        return amplitude * jnp.cos(angles), amplitude * jnp.sin(angles)
 
     def _frequencies(self, head_dim: int) -> np.ndarray:
         pairs = np.arange(head_dim // 2)
@@ -111,12 +113,6 @@ class Rope:
         else:  # "dynamic" scales only beyond max_position_embeddings, which a context cannot exceed
             scaled = 0.0
         return plain * (1 - scaled + scaled / self.factor)
-
-    @property
-    def _amplitude(self) -> float:
-        if self.rope_type != "yarn":
-            return 1.0
-        return self.attention_factor or 1 + 0.1 * math.log(max(self.factor, 1))
 
 
 @dataclasses.dataclass(frozen=True)

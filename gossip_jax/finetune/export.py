@@ -125,9 +125,8 @@ def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, fold
     if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)])]:
         _write_json(path, sampling | {"eos_token_id": ends})
     for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
-        if (path := folder / name).exists() and (
-            kept := _without_paths(found := hub.read_json(path))
-        ) != found:
+        found = hub.read_json(path) if (path := folder / name).exists() else {}
+        if (kept := _without_paths(found)) != found:
             _write_json(path, kept)
 
 

@@ -51,11 +51,14 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
         ("text_file", request.text.text_file),
         ("eval_file", request.finetuning.eval_file),
     ):
-        if path and not (Path(path).exists() or datasets.is_name(Path(path))):
+        if path and not (Path(path).exists() or datasets.parsed_name(Path(path))):
             raise ValueError(f"{flag(name)} {path} does not exist")
     if None not in (request.training.steps, request.training.epochs):
         raise ValueError("give --steps or --epochs, not both")
-    request = _with_commits(request)
+    # The owners of the Hub's datasets may change them before the run is resumed.
+    request = request.changed("text", text_file=datasets.pinned(request.text.text_file))
+    if eval_file := request.finetuning.eval_file:
+        request = request.changed("finetuning", eval_file=str(datasets.pinned(Path(eval_file))))
     finetuning, own = _read(request)
     _fetch_weights(finetuning, request.text.dry_run, is_new=begun is None)  # before others wait for it
     config = request.config(request.training.steps)
@@ -169,13 +172,6 @@ def _with_warmup(request: Request, default: int) -> Request:
     return request if is_given else request.changed("optimization", warmup=default)
 
 
-def _with_commits(request: Request) -> Request:
-    """Pins the Hub's datasets, whose owners may change them before the run is resumed."""
-    text_file, eval_file = request.text.text_file, request.finetuning.eval_file
-    request = request.changed("text", text_file=text_file and datasets.pinned(text_file))
-    return request.changed("finetuning", eval_file=eval_file and str(datasets.pinned(Path(eval_file))))
-
-
 def _show_data(
     finetuning: Finetuning, config: Config, request: Request, must_fit: bool = False
 ) -> passes.Reading:
@@ -262,7 +258,7 @@ def _with_moved_paths(arguments: Sequence[str], given: dict[str, Any]) -> tuple[
 
 def _as_stored(own: FinetuneConfig) -> FinetuneConfig:
     """Lets the run be resumed and exported from any directory."""
-    if own.eval_file and not datasets.is_name(Path(own.eval_file)):
+    if own.eval_file and not datasets.parsed_name(Path(own.eval_file)):
         own = dataclasses.replace(own, eval_file=str(Path(own.eval_file).absolute()))
     adapter = own.adapter and hub.absolute(own.adapter)
     return dataclasses.replace(with_template_text(own), adapter=adapter)
@@ -307,7 +303,9 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
             f"to stop; give a {flag('chat_template')} that writes {{{{ eos_token }}}} after each answer"
         )
     shown = [f"{name}: {value}".replace(": \n", ":\n", 1) for name, value in lines.items() if value]
-    return _printable("\n".join(shown + [f"warning: {one}" for one in warnings]))
+    text = "\n".join(shown + [f"warning: {one}" for one in warnings])
+    # Control characters are escaped, since a terminal would obey them.
+    return "".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in text)
 
 
 def _data_warnings(text: Text, context: int) -> Iterator[str]:
@@ -356,8 +354,3 @@ def _example(text: Text, encoder: Encoder) -> str:
 def _listed(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
     return ", ".join(names[:_MAX_NAMES]) + more
-
-
-def _printable(text: str) -> str:
-    """Escapes control characters, which a terminal would obey."""
-    return "".join(one if one.isprintable() or one in "\n\t" else ascii(one)[1:-1] for one in text)

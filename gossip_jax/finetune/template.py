@@ -105,14 +105,12 @@ def read_file(path: Path) -> str:
     except UnicodeError as error:
         raise ValueError(f"the chat template {path} is not UTF-8") from error
     if path.suffix == ".json":
-        return _named(hub.read_json(path).get("chat_template")).get("default") or _no_template(path)
-    if len(content) > _MAX_BYTES:
+        text = _named(hub.read_json(path).get("chat_template")).get("default", "")
+    elif len(content) > _MAX_BYTES:
         raise ValueError(f"the chat template {path} exceeds {_MAX_BYTES:,} bytes, which is the limit")
-    return text if text.strip() else _no_template(path)
-
-
-def _no_template(path: Path) -> NoReturn:
-    raise ValueError(f"{path} holds no chat template")
+    if not text.strip():
+        raise ValueError(f"{path} holds no chat template")
+    return text
 
 
 def _json(path: Path) -> dict[str, Any]:

@@ -256,11 +256,8 @@ def _modules_of(directory: Path, but: str = "") -> Iterator[None]:
     sys.path[:] = [str(directory), *(entry for entry in sys.path if entry != str(directory))]
     importlib.invalidate_caches()
     shadowed = set()
-    for name in {name for name in list(sys.modules) if "." not in name} - {
-        "__main__",
-        "gossip_jax",
-        but,
-    }:
+    top_level = {name for name in list(sys.modules) if "." not in name}
+    for name in top_level - {"__main__", "gossip_jax", but}:
         beside = importlib.machinery.PathFinder.find_spec(name, [str(directory)])
         if not (beside and beside.origin):  # a folder without __init__.py, such as wandb/, is no module
             continue

@@ -127,7 +127,10 @@ def examples(builder: Any, split: str) -> Iterator[dict[str, Any]]:
         records = (record for file in info.filepaths for record in _tf_records(Path(file)))
         found = map(builder.info.features.deserialize_example_np, records)
     else:
-        found = _in_order(builder.as_data_source(split=split))
+        source = builder.as_data_source(split=split)
+        indices = range(len(source))
+        blocks = (indices[start : start + _READ_AT_ONCE] for start in indices[::_READ_AT_ONCE])
+        found = (one for block in blocks for one in source.__getitems__(block))
     for count, example in enumerate(found, 1):
         if count > info.num_examples:
             break
@@ -149,11 +152,6 @@ def order(split: str, num_examples: int) -> list[int]:
         return hashed.digest()
 
     return sorted(range(num_examples), key=key)
-
-
-def _in_order(source: Any) -> Iterator[dict[str, Any]]:
-    for start in range(0, len(source), _READ_AT_ONCE):
-        yield from source.__getitems__(range(start, min(start + _READ_AT_ONCE, len(source))))
 
 
 def _tf_records(file: Path) -> Iterator[bytes]:

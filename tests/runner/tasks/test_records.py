@@ -413,7 +413,7 @@ def test_a_mistyped_local_path_is_not_looked_up(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "data").mkdir()
     for path in ("data/absent", "absent/train.jsonl", "absent", "/owner/name", "../name"):
-        assert not hub.is_name(Path(path))
+        assert not hub.parsed_name(Path(path))
 
 
 @pytest.mark.parametrize(

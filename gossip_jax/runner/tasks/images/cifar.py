@@ -53,11 +53,6 @@ _ARRAY_PARTS = re.compile(
 )
 
 
-def keras_dir() -> Path:
-    """Returns the directory in which Keras keeps datasets."""
-    return Path(os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras"), "datasets")
-
-
 def find(data_dir: Path) -> Path | None:
     """Returns the archive or the folder with the most batches. `data_dir` may itself be either."""
 

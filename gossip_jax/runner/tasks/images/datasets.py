@@ -91,7 +91,8 @@ def _read(name: str, data_dir: Path | None) -> tuple[Examples, Examples, dict[st
     if name == "cifar10":
         reader, found = cifar, cifar.find(where)
         if not (found or version or data_dir):
-            found = cifar.find(cifar.keras_dir())
+            keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
+            found = cifar.find(Path(keras, "datasets"))
     else:
         reader, found = idx, idx.find(name, where)
     # The published files need no extra, and give the same examples in the same order.

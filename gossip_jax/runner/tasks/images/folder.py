@@ -112,7 +112,8 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         images = np.empty(shape, tones.dtype)
         for index, image in enumerate(_each(decode, files, threads)):
             images[index] = image
-    return pixels.without_equal_channels(images)
+    is_grey_in_colour = channels == 3 and all((one == one[..., :1]).all() for one in images)
+    return images[..., :1].copy() if is_grey_in_colour else images
 
 
 def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int) -> Iterator[T]:
@@ -142,7 +143,8 @@ def _header(file: Path) -> _Header:
         size = (image.height, image.width) if orientation in (5, 6, 7, 8) else image.size
         # The further frames of a photo (MPO) are previews or depth maps.
         has_frames = getattr(image, "is_animated", False) and image.format != "MPO"
-        return _Header(size, pixels.is_grey(image), needs_survey, has_frames)
+        is_grey = image.mode in ("1", "L", "LA") or pixels.is_deep_grey(image)
+        return _Header(size, is_grey, needs_survey, has_frames)
 
 
 @contextlib.contextmanager
@@ -174,7 +176,11 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
     Raises:
       ValueError: there are no classes, the splits are ambiguous, or an image has no place in them.
     """
-    folder = _unwrapped(folder.resolve())
+    folder = folder.resolve()
+    while (
+        len(inner := _subfolders(folder)) == 1 and not inner[0].is_symlink() and _subfolders(inner[0])
+    ):
+        folder = inner[0]  # unpacking an archive often adds an enclosing folder
     roots = _split_folders(folder)
     if not roots or (len(roots) == 1 and not _subfolders(roots["train"])):
         roots = {"train": folder}  # a class may be called "train"
@@ -196,15 +202,6 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
     for root in () if is_partial else roots.values():
         _check_images(root)
     return {split: files for split, files in found.items() if files}
-
-
-def _unwrapped(folder: Path) -> Path:
-    """Unpacking an archive often adds an enclosing folder."""
-    while len(inner := _subfolders(folder)) == 1 and not inner[0].is_symlink():
-        if not _subfolders(inner[0]):
-            break
-        folder = inner[0]
-    return folder
 
 
 def _split_folders(folder: Path) -> dict[str, Path]:

@@ -53,11 +53,6 @@ def common_size(sizes: Sequence[Size], image_size: int | None) -> Size:
     return size
 
 
-def is_grey(image: Image.Image) -> bool:
-    """Whether an image's mode has no colours."""
-    return image.mode in ("1", "L", "LA") or is_deep_grey(image)
-
-
 def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
     """Returns an opaque image as [height, width, channels], scaled and centre-cropped."""
 
@@ -70,12 +65,6 @@ def to_array(image: Picture, size: Size, channels: int) -> np.ndarray:
         bands = [fitted(Image.fromarray(band)) for band in np.moveaxis(image, -1, 0)]
         return np.broadcast_to(np.stack(bands, axis=-1), (size[1], size[0], channels))
     return fitted(image.convert("L" if channels == 1 else "RGB")).reshape(size[1], size[0], channels)
-
-
-def without_equal_channels(images: np.ndarray) -> np.ndarray:
-    """Returns one channel if all images are grey, although some were saved in colour."""
-    is_coloured = images.shape[-1] == 1 or any((image != image[..., :1]).any() for image in images)
-    return images if is_coloured else images[..., :1].copy()
 
 
 class Survey(NamedTuple):

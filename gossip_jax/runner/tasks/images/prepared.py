@@ -63,7 +63,9 @@ def _decode(
                 name, data_dir, f"it has no split train, only {list(builder.info.splits)}"
             )
         inputs, labels = _feature_names(builder.info, name, data_dir)
-        splits = _stored_names(list(builder.info.splits), is_partial)
+        named = {} if is_partial else {arrays.split_named(one): one for one in builder.info.splits}
+        named |= {split: split for split in _SPLITS if split in builder.info.splits}
+        splits = {split: named[split] for split in _SPLITS if split in named}  # as validation: dev
         shape, dtype = _input_type(builder, inputs, image_size)
         total = sum(builder.info.splits[stored].num_examples for stored in splits.values())
         try:
@@ -91,13 +93,6 @@ def _decode(
     if others:
         progress.info(f"{name}: left out the split(s) {', '.join(others)}")
     return found
-
-
-def _stored_names(names: list[str], is_partial: bool) -> dict[str, str]:
-    """The dataset's name of each split, such as dev for validation."""
-    found = {} if is_partial else {arrays.split_named(name): name for name in names}
-    found |= {split: split for split in _SPLITS if split in names}
-    return {split: found[split] for split in _SPLITS if split in found}
 
 
 def _feature_names(info: Any, name: str, data_dir: Path) -> tuple[str, str]:

@@ -29,6 +29,7 @@ MAX_EXPANSION = 500
 ALWAYS_ALLOWED_BYTES = 2**29
 """For a file named like JSON, which takes longer to read, it is a sixteenth of this."""
 
+_ZIP = (b"PK\x03\x04", b"PK\x05\x06")
 _OFFICE_MEMBERS = {"[Content_Types].xml", "mimetype"}  # .docx, .odt and .epub are zip files
 
 
@@ -64,13 +65,6 @@ class _Budget:
             yield chunk
 
 
-class _Entry(NamedTuple):
-    """A file in an archive."""
-
-    size: int
-    open: Callable[[], Any]
-
-
 def members(file: Path, choose: Choose, split: str | None = None) -> Iterator[Member]:
     """Yields a file or, of an archive, the chosen files in the natural order of their names.
 
@@ -104,7 +98,8 @@ def require_expansion(name: str, stored: int, expanded: int) -> None:
 
 def is_archive(head: bytes) -> bool:
     """Whether a file that starts with these bytes is a zip or tar file."""
-    return _archive_reader(head) is not None
+    is_tar = head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]
+    return is_tar or head.startswith(_ZIP)
 
 
 def _unpack(
@@ -119,7 +114,7 @@ def _unpack(
             chunks, member = budget.counted(chunks), member._replace(file=None)
         head = next(chunks, b"")
         chunks = itertools.chain([head], chunks)
-        if (read_archive := _archive_reader(head)) is None:
+        if not is_archive(head):
             yield member._replace(chunks=chunks)
             return
         if depth == MAX_NESTING:
@@ -129,41 +124,31 @@ def _unpack(
             stream.writelines(chunks)
         stream.seek(0)
         with _damage_reported(member.name):
-            inner = read_archive(stream)
+            inner = _entries(stream, is_zip=head.startswith(_ZIP))
         if _OFFICE_MEMBERS & inner.keys():
             yield member._replace(chunks=iter([head]))  # the caller finds that it is binary
             return
-        budget.require(sum(entry.size for entry in inner.values()))
+        budget.require(sum(size for size, _ in inner.values()))
         visible = [name for name in inner if not paths.is_hidden(PurePosixPath(name))]
         visible.sort(key=lambda name: [*map(paths.natural_key, name.split("/"))])
         for name, own in choose(member.name, visible).items():
             split = own if member.split == TRAIN else member.split
             within = Member(f"{member.name}/{name}", iter(()), False, split)
+            _, open_entry = inner[name]
             with _damage_reported(within.name):
-                entry = inner[name].open()
+                entry = open_entry()
             with entry:
                 yield from _unpack(entry, within, choose, budget, depth + 1)
 
 
-def _archive_reader(head: bytes) -> Callable[[IO[bytes]], dict[str, _Entry]] | None:
-    if head.startswith((b"PK\x03\x04", b"PK\x05\x06")):
-        return _zip_members
-    return _tar_members if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257] else None
-
-
-def _zip_members(stream: IO[bytes]) -> dict[str, _Entry]:
-    archive = zipfile.ZipFile(stream)
-    files = (info for info in archive.infolist() if not info.is_dir())
-    return {info.filename: _Entry(info.file_size, partial(archive.open, info)) for info in files}
-
-
-def _tar_members(stream: IO[bytes]) -> dict[str, _Entry]:
-    archive = tarfile.TarFile(fileobj=stream)
-    return {
-        info.name: _Entry(info.size, partial(archive.extractfile, info))
-        for info in archive
-        if info.isfile()
-    }
+def _entries(stream: IO[bytes], is_zip: bool) -> dict[str, tuple[int, Callable[[], Any]]]:
+    """Returns the size of each file in an archive, and the function that opens it."""
+    if is_zip:
+        archive = zipfile.ZipFile(stream)
+        files = (one for one in archive.infolist() if not one.is_dir())
+        return {one.filename: (one.file_size, partial(archive.open, one)) for one in files}
+    tar = tarfile.TarFile(fileobj=stream)
+    return {one.name: (one.size, partial(tar.extractfile, one)) for one in tar if one.isfile()}
 
 
 def _chunks(stream: IO[bytes], name: str) -> Iterator[bytes]:

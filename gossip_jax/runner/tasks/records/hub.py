@@ -23,18 +23,17 @@ _SUFFIXES = (*layout.RECORD_SUFFIXES, *layout.TEXT_SUFFIXES, *layout.PACKED_SUFF
 Kind = Literal["model", "dataset"]
 
 
-def is_name(path: Path) -> bool:
-    """Whether a path is OWNER/NAME[@REVISION][/PART], and not a mistyped local path."""
+def parsed_name(path: Path) -> re.Match[str] | None:
+    """Returns the parts of OWNER/NAME[@REVISION][/PART]; None for a local path, even if mistyped."""
     found = _NAME.fullmatch(path.as_posix())
     if found is None or ".." in path.parts or os.path.lexists(path.parts[0]):
-        return False
-    return bool(found["scheme"]) or Path(found["repo"]).suffix[1:].lower() not in _SUFFIXES
+        return None
+    return found if found["scheme"] or Path(found["repo"]).suffix[1:].lower() not in _SUFFIXES else None
 
 
 def pinned(path: Path) -> Path:
     """Returns the name of a Hub dataset with its present commit, and a local path as it is."""
-    found = _NAME.fullmatch(path.as_posix())
-    if found is None or not is_name(path):
+    if not (found := parsed_name(path)):
         return path
     commit = fetch("dataset", found["repo"], found["revision"], [layout.CARD]).name
     return Path(f"{found['scheme'] or ''}{found['repo']}@{commit}", found["part"] or "")
@@ -54,8 +53,7 @@ def locate(path: Path, train_split: str | None = None) -> Path:
     Raises:
       ValueError: there is no such dataset, or it cannot be downloaded.
     """
-    found = _NAME.fullmatch(path.as_posix())
-    if found is None or not is_name(path):
+    if not (found := parsed_name(path)):
         return path
     extras.require("huggingface_hub", "finetune", f"{path} does not exist, and a Hub dataset")
     repo, part = found["repo"], found["part"]

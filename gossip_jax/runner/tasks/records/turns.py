@@ -97,12 +97,10 @@ def _message(turn: object, place: str) -> Message:
 def _text(content: object, role: str, place: str) -> object:
     if content is None or isinstance(content, str):
         return content or ""
-    if isinstance(content, list) and all(map(_is_text_part, content)):
+    if isinstance(content, list) and all(
+        isinstance(part, Mapping) and isinstance(part.get("text"), str) for part in content
+    ):
         return "".join(part["text"] for part in content)
     if role in ("tool", "ipython"):  # templates write a result as JSON
         return content
     raise ValueError(f"{place}: the content must be text; got {content!r:.60}")
-
-
-def _is_text_part(part: object) -> bool:
-    return isinstance(part, Mapping) and isinstance(part.get("text"), str)

@@ -3,7 +3,7 @@
 import dataclasses
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -107,37 +107,30 @@ def _load_shakespeare(data_dir: Path | None, text_bytes: int, context: int) -> D
     return to_dataset(corpus.tiny_shakespeare(data_dir), text_bytes, context)
 
 
-def _task(
-    name: str, load: Callable[..., Dataset], reads: tuple[str, ...], uses_data_dir: bool
-) -> TaskSpec:
-    return TaskSpec(
-        name=name,
-        metrics=(LOSS, BITS),
-        models=("transformer",),
-        load=load,
-        make=language,
-        options=("context", "layers", "features"),
-        reads=(*reads, "text_bytes", "context"),
-        uses_data_dir=uses_data_dir,
-        labels=lambda examples: examples.part,
-        defaults={
-            "optimizer": "adamw",
-            "learning_rate": 0.003,
-            "schedule": "cosine",
-            "warmup": 20,
-            "clip": 1.0,
-        },
-    )
-
+_SHAKESPEARE = TaskSpec(
+    name="tiny_shakespeare",
+    metrics=(LOSS, BITS),
+    models=("transformer",),
+    load=_load_shakespeare,
+    make=language,
+    options=("context", "layers", "features"),
+    reads=("text_bytes", "context"),
+    labels=lambda examples: examples.part,
+    defaults={
+        "optimizer": "adamw",
+        "learning_rate": 0.003,
+        "schedule": "cosine",
+        "warmup": 20,
+        "clip": 1.0,
+    },
+)
+_TEXT_READS = ("text_file", "text_encoding", "text_field", "reader", *_SHAKESPEARE.reads)
 
 TASKS = (
-    _task(
-        "text",
-        _load_text,
-        ("text_file", "text_encoding", "text_field", "reader"),
-        uses_data_dir=False,
+    dataclasses.replace(
+        _SHAKESPEARE, name="text", load=_load_text, reads=_TEXT_READS, uses_data_dir=False
     ),
-    _task("tiny_shakespeare", _load_shakespeare, (), uses_data_dir=True),
+    _SHAKESPEARE,
 )
 """A user's text (by default, the source of Python's standard library), and Shakespeare."""
 
