@@ -90,17 +90,7 @@ class Group(abc.ABC):
         layout.compile(params, alpha)
         if wire_bits:
             CodedSnapshot(layout.snapshot(params), wire_bits, "").compile()
-        peer = Peer(
-            self.connect(name),
-            layout,
-            p=p,
-            alpha=alpha,
-            seed=seed,
-            timeout=timeout,
-            log=log,
-            step=int(step),
-            max_lag=max_lag,
-        )
+        peer = Peer(self.connect(name), layout, p, alpha, seed, timeout, log, int(step), max_lag)
         return self._joined(peer)
 
     def _joined(self, peer: Peer) -> Peer:
@@ -128,7 +118,6 @@ class LocalGroup(Group):
         """Creates an empty group."""
         self._lock = threading.Lock()
         self._inboxes: dict[str, queue.SimpleQueue[Message | None]] = {}
-        self._members: frozenset[str] = frozenset()
         self._peers: dict[str, Peer] = {}
         self._numbers = itertools.count()
 
@@ -140,7 +129,6 @@ class LocalGroup(Group):
             while name is None or name in self._inboxes:
                 name = f"peer-{next(self._numbers)}"
             self._inboxes[name] = queue.SimpleQueue()
-            self._members = frozenset(self._inboxes)
             return _LocalEndpoint(self, name)
 
     def run(self, work: Callable[[int], Result], workers: int | None = None) -> list[Result]:
@@ -184,12 +172,6 @@ class LocalGroup(Group):
         self._peers[peer.name] = peer
         return peer
 
-    def _remove(self, name: str) -> None:
-        with self._lock:
-            del self._inboxes[name]
-            self._peers.pop(name, None)
-            self._members = frozenset(self._inboxes)
-
 
 class _LocalEndpoint:
     """Passes messages by reference: a chunk is a view of the sender's snapshot."""
@@ -198,7 +180,7 @@ class _LocalEndpoint:
         self.name, self._group, self._inbox = name, group, group._inboxes[name]
 
     def members(self) -> frozenset[str]:
-        return self._group._members
+        return frozenset(self._group._inboxes.copy())
 
     def post(self, to: str, message: Message) -> None:
         with contextlib.suppress(ConnectionError):
@@ -218,5 +200,7 @@ class _LocalEndpoint:
         return [] if message is None else [message]
 
     def close(self) -> None:
-        self._group._remove(self.name)
+        with self._group._lock:
+            del self._group._inboxes[self.name]
+            self._group._peers.pop(self.name, None)
         self._inbox.put(None)  # wakes the receiver

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
+from gossip_jax.asynchronous import messages
 from gossip_jax.asynchronous.events import Event, Kind
 from gossip_jax.asynchronous.exchange import (
     BEFORE_TRANSFER,
@@ -21,19 +22,7 @@ from gossip_jax.asynchronous.exchange import (
     Role,
     TakeSnapshot,
 )
-from gossip_jax.asynchronous.messages import (
-    Abort,
-    Accept,
-    Chunk,
-    Message,
-    Ping,
-    Pong,
-    Reason,
-    Refuse,
-    Request,
-    Signature,
-    Start,
-)
+from gossip_jax.asynchronous.messages import Abort, Accept, Chunk, Reason, Refuse, Signature, Start
 from gossip_jax.asynchronous.screening import Progress, Summary
 from gossip_jax.asynchronous.stats import RateCheck, Stats
 
@@ -51,6 +40,7 @@ _MAX_DUE_CONTACTS = 3  # that wait until the peer is free
 # An initiator withdraws after this many of its own steps, but waits at least these times for Accept
 # and for Start. Both times grow with the delays that it observes.
 _PATIENCE_STEPS, _ACCEPT_SECONDS, _START_SECONDS = 4, 0.5, 0.02
+_UNAVAILABLE = Reason.BUSY, Reason.AWAY, Reason.INACTIVE  # an abort for these is a refusal
 _RESERVED_SECONDS = 0.5  # the longest that a donor stays free for a fetch that it had to refuse
 
 
@@ -78,7 +68,7 @@ class Machine:
     timeout: float
     rng: random.Random
     clock: Callable[[], float]
-    post: Callable[[str, Message], object]
+    post: Callable[[str, messages.Message], object]
     log: Callable[[Event], object]
     id_prefix: str
     first_step: int = 0
@@ -126,7 +116,7 @@ class Machine:
             self.record("step")
         while self._pinged_by:
             self._pinged_by.remove(other := min(self._pinged_by))
-            self.post(other, Pong(self.name, is_training=True))
+            self.post(other, messages.Pong(self.name, is_training=True))
         has_partners = any(self.pongs.get(other, True) for other in self.others)
         if has_partners and (low_rate := self._rate.count_step(self.stats, self.p)):
             self._warn(self.name, Reason.BUSY, low_rate)
@@ -135,7 +125,11 @@ class Machine:
         if (exchange := self.open) and exchange.phase is Phase.REQUESTED:
             step, time = exchange.patience
             if self.stats.steps >= step and now >= time:
-                self._give_up_waiting(exchange)
+                if not exchange.is_accepted:  # its process is frozen, or the link is slow
+                    waited = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
+                    self._accept_seconds[exchange.partner] = 2 * waited
+                self._withdraw(Reason.AWAY)
+                self._avoid(exchange.partner)
         return self.due() if self.open else self._initiate(now)
 
     def due(self) -> Action:
@@ -163,14 +157,14 @@ class Machine:
         """Refuses new exchanges until the next step, and withdraws from one that has sent nothing."""
         self.is_training = False
         for other in sorted(self._pinged_by):
-            self.post(other, Pong(self.name, is_training=False))
+            self.post(other, messages.Pong(self.name, is_training=False))
         self._withdraw(Reason.INACTIVE)
 
     def ping_all(self) -> None:
         """Asks every peer whether it is training; `pongs` collects the answers in order of arrival."""
         self.pongs = {}
         for other in sorted(self.others):
-            self.post(other, Ping(self.name))
+            self.post(other, messages.Ping(self.name))
 
     def fetch(self, donor: str, magnitudes: Sequence[float]) -> Exchange:
         """Asks a peer for its replica, given those of the own. There must be no open exchange."""
@@ -200,7 +194,9 @@ class Machine:
             return
         exchange.phase, is_fetch = Phase.REQUESTED, exchange.role is Role.FETCH
         self._be_patient(exchange, self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS))
-        self.post(exchange.partner, Request(self.name, exchange.id, self.signature, is_fetch, own))
+        self.post(
+            exchange.partner, messages.Request(self.name, exchange.id, self.signature, is_fetch, own)
+        )
 
     def sent(self, exchange: Exchange, chunk: Chunk) -> None:
         """Notes that a chunk was delivered. Chunks are sent in order."""
@@ -253,7 +249,7 @@ class Machine:
         for other, next_ping in self._avoided.items():
             if other in self.others and now >= next_ping:
                 self._avoided[other] = now + self.timeout
-                self.post(other, Ping(self.name))
+                self.post(other, messages.Ping(self.name))
                 if other in self._silent:
                     self._report_silent(other)
                     self.stats.failures += 1
@@ -261,20 +257,20 @@ class Machine:
                         Event("failure", self.name, self.stats.steps, now, None, other, Reason.TIMEOUT)
                     )
 
-    def receive(self, message: Message) -> None:
+    def receive(self, message: messages.Message) -> None:
         """Handles a message. One that belongs to a closed exchange is dropped."""
         if isinstance(message, Abort) and message.reason is Reason.AWAY:
             self._add_contact()  # makes up for the missed one, so that a slow peer still mixes
         match message:
-            case Request() if message.exchange in self._aborted:
+            case messages.Request() if message.exchange in self._aborted:
                 pass
-            case Request():
+            case messages.Request():
                 self._answer(message)
-            case Ping():
+            case messages.Ping():
                 self._pinged_by.add(message.sender)
                 if not self.is_training:
-                    self.post(message.sender, Pong(self.name, is_training=False))
-            case Pong():
+                    self.post(message.sender, messages.Pong(self.name, is_training=False))
+            case messages.Pong():
                 self.pongs[message.sender] = message.is_training
                 self._silent.discard(message.sender)
                 if message.is_training:
@@ -322,7 +318,7 @@ class Machine:
         self.record("snapshot" if exchange.role is Role.SWAP else "serve", exchange)
         return TakeSnapshot(exchange)
 
-    def _answer(self, request: Request) -> None:
+    def _answer(self, request: messages.Request) -> None:
         is_compatible = request.signature.digest == self.signature.digest
         is_usable = not (request.is_fetch and (self._donor or self.summary().is_untrained))
         if not request.is_fetch:
@@ -401,11 +397,7 @@ class Machine:
             self._add_contact()
         if reason is Reason.NON_FINITE:
             self._warn(message.sender, reason, "has non-finite parameters and is ignored")
-        is_refusal = isinstance(message, Refuse) or reason in (
-            Reason.BUSY,
-            Reason.AWAY,
-            Reason.INACTIVE,
-        )
+        is_refusal = isinstance(message, Refuse) or reason in _UNAVAILABLE
         self._close(exchange, "refusal" if is_refusal else "failure", reason)
 
     def _advance(self, exchange: Exchange) -> None:
@@ -423,13 +415,6 @@ class Machine:
     def _be_patient(self, exchange: Exchange, seconds: float) -> None:
         if exchange.role is Role.SWAP:  # a peer that needs a replica has nothing better to do
             exchange.patience = self.stats.steps + _PATIENCE_STEPS, self.clock() + seconds
-
-    def _give_up_waiting(self, exchange: Exchange) -> None:
-        if not exchange.is_accepted:  # its process is frozen, or the link is slow
-            waited = self._accept_seconds.get(exchange.partner, _ACCEPT_SECONDS)
-            self._accept_seconds[exchange.partner] = 2 * waited
-        self._withdraw(Reason.AWAY)
-        self._avoid(exchange.partner)
 
     def _withdraw(self, reason: Reason) -> None:
         """Cancels the open exchange if this side has sent nothing, so that neither can apply it."""
@@ -457,7 +442,7 @@ class Machine:
         """Contacts a peer no more until it reaches a step boundary."""
         self._avoided[other] = self.clock() + self.timeout
         self._silent.add(other)
-        self.post(other, Ping(self.name))
+        self.post(other, messages.Ping(self.name))
 
     def _report_silent(self, other: str) -> None:
         self._silent.discard(other)

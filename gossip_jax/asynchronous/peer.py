@@ -55,14 +55,13 @@ class Peer:
         self,
         endpoint: Endpoint,
         layout: Layout,
-        *,
         p: float,
         alpha: float,
         seed: int | None,
         timeout: float,
         log: Callable[[Event], object] | None,
-        step: int = 0,
-        max_lag: float | None = None,
+        step: int,
+        max_lag: float | None,
     ):
         """Starts to answer messages. `Group.join` describes and validates the arguments."""
         self.name = endpoint.name

@@ -64,7 +64,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     make_console()
     given = tyro.cli(Options, prog="gossip-jax doctor", args=arguments)
     with reported(ValueError, OSError):
-        processes = _checked(given)
+        if not 1 <= given.parameters <= 10**15:
+            raise ValueError(f"--parameters must be 1 to 1e15; got {given.parameters}")
+        if not 1e-6 <= given.step_seconds <= 1e6:
+            raise ValueError(f"--step-seconds must be 1e-6 to 1e6; got {given.step_seconds}")
+        processes = given.checked()
         _show_software()
         processes = discovery.resolve(processes)
     if processes.is_distributed:
@@ -87,14 +91,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
             if error.code <= 0:
                 _fail(str(error))
             raise SystemExit(error.code) from None  # the reason has been printed
-
-
-def _checked(options: Options) -> ProcessOptions:
-    if not 1 <= options.parameters <= 10**15:
-        raise ValueError(f"--parameters must be 1 to 1e15; got {options.parameters}")
-    if not 1e-6 <= options.step_seconds <= 1e6:
-        raise ValueError(f"--step-seconds must be 1e-6 to 1e6; got {options.step_seconds}")
-    return options.checked()
 
 
 def _examine_alone(options: Options, begin: children.OnStage) -> None:

@@ -16,18 +16,9 @@ import time
 from pathlib import Path
 from typing import Any
 
+from gossip_jax.cluster import messages
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.messages import (
-    Accepted,
-    Challenge,
-    Data,
-    Devices,
-    Hello,
-    Message,
-    ProtocolError,
-    Refused,
-    Response,
-)
+from gossip_jax.cluster.messages import Data, Devices, Hello, ProtocolError, Refused
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import user_cache
 
@@ -103,8 +94,8 @@ class Authenticator:
                 self._accept(now)
         for connection, pending in list(self._pending.items()):
             try:
-                messages = connection.receive() if connection in readable else []
-                if messages and (hello := self._advance(connection, pending, messages[0])):
+                received = connection.receive() if connection in readable else []
+                if received and (hello := self._advance(connection, pending, received[0])):
                     completed.append((connection, hello))
                     del self._pending[connection]
                 elif now > pending.deadline:
@@ -127,19 +118,21 @@ class Authenticator:
         self._pending[connection] = _Pending(nonce, now + _HANDSHAKE_TIMEOUT)
         if len(self._pending) > _MAX_PENDING:
             self._drop(next(iter(self._pending)))
-        connection.send(Challenge(nonce))
+        connection.send(messages.Challenge(nonce))
 
     def _advance(
-        self, connection: Connection, pending: _Pending, message: Message
+        self, connection: Connection, pending: _Pending, message: messages.Message
     ) -> Hello | Devices | Data | None:
         match message:
             case Hello() | Devices() | Data() if pending.is_authenticated:
                 return message
-            case Response(nonce, proof) if not pending.is_authenticated:
+            case messages.Response(nonce, proof) if not pending.is_authenticated:
                 if not _is_valid(proof, self._secret, "process", pending.nonce, nonce):
                     connection.send(Refused(f"the coordinator has {_WRONG_SECRET}"))
                     raise ConnectionError
-                connection.send(Accepted(_proof(self._secret, "coordinator", pending.nonce, nonce)))
+                connection.send(
+                    messages.Accepted(_proof(self._secret, "coordinator", pending.nonce, nonce))
+                )
                 pending.is_authenticated = True
                 return None
             case _:
@@ -159,12 +152,12 @@ def authenticate(connection: Connection, secret: bytes) -> None:
     """
     try:
         challenge = connection.receive_one()
-        if not isinstance(challenge, Challenge):
+        if not isinstance(challenge, messages.Challenge):
             raise ProtocolError
         nonces = challenge.nonce, secrets.token_hex(16)
-        connection.send(Response(nonces[1], _proof(secret, "process", *nonces)))
+        connection.send(messages.Response(nonces[1], _proof(secret, "process", *nonces)))
         answer = connection.receive_one()
-        if not isinstance(answer, Accepted | Refused):
+        if not isinstance(answer, messages.Accepted | Refused):
             raise ProtocolError
     except ConnectionError as error:
         raise ConnectionError("the server there is not a coordinator of this version") from error

@@ -13,32 +13,18 @@ import socket
 import time
 from typing import Any, NamedTuple
 
+from gossip_jax.cluster import messages
 from gossip_jax.cluster.authentication import Authenticator
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.messages import (
     HEARTBEAT_INTERVAL,
     Abort,
-    AtBarrier,
     Cause,
-    Crashed,
     Data,
     Devices,
-    Failed,
-    Finished,
-    Halt,
-    Heartbeat,
     Hello,
-    Inventory,
-    Message,
-    Notice,
-    ProtocolError,
-    Ready,
     Refused,
-    Released,
     Route,
-    Start,
-    Timeout,
-    Transferring,
 )
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
@@ -86,7 +72,7 @@ class _Member:
     hello: Hello
     route: Route | None  # from the coordinator
     last_heard: float
-    ready: Ready | None  # None while it has a trainer, or has not answered a `Halt`
+    ready: messages.Ready | None  # None while it has a trainer, or has not answered a `Halt`
     generation: int  # the last one that it trained in
     is_training: bool = False  # in the current generation
     is_done: bool = False  # its trainer has finished or failed, so it is about to disconnect
@@ -97,7 +83,7 @@ class _Member:
 class _Barrier:
     """A barrier that some trainers have reached."""
 
-    first: AtBarrier
+    first: messages.AtBarrier
     since: float  # the first arrival, or the last transfer after it
     values: dict[int, Any] = dataclasses.field(default_factory=dict)  # by process
 
@@ -117,7 +103,7 @@ class _Generation:
     barriers: dict[int, _Barrier] = dataclasses.field(default_factory=dict)
     last_barrier: str = "the start"
     last_progress: float = 0.0  # the time of that barrier, or of the last transfer after it
-    timeout: Timeout | None = None  # from then to the next barrier
+    timeout: messages.Timeout | None = None  # from then to the next barrier
     failures: list[_Failure] = dataclasses.field(default_factory=list)
     is_finishing: bool = False  # a trainer has finished, so there will be no restart
     defers_joins: bool = False  # until it has begun an epoch
@@ -204,7 +190,7 @@ class _Coordinator:
             now, settings = self._clock.now, self._reference.settings if self._reference else None
             recent = [one for one, expiry in self._reports.values() if now < expiry]
             self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
-            connection.try_send(Inventory(recent, settings))
+            connection.try_send(messages.Inventory(recent, settings))
         connection.close()
 
     def _exposure(self, name: str, hosts: list[str], is_trusting: bool) -> str | None:
@@ -252,7 +238,7 @@ class _Coordinator:
                 for message in member.connection.receive():
                     self._handle(process, message)
             if is_heartbeat_due:
-                member.connection.send(Heartbeat())
+                member.connection.send(messages.Heartbeat())
             if now - member.last_heard > timeout:
                 raise TimeoutError(f"no heartbeat for {timeout:g} s")
         except OSError as error:
@@ -260,32 +246,32 @@ class _Coordinator:
             self._may_reconnect = was_cut_off and not member.is_done
             self._lose(process, error.strerror or str(error))
 
-    def _handle(self, process: int, message: Message) -> None:
+    def _handle(self, process: int, message: messages.Message) -> None:
         member = self._members[process]
         match message:
-            case Heartbeat():
+            case messages.Heartbeat():
                 pass
-            case Ready():
+            case messages.Ready():
                 member.ready, member.is_training = message, False
-            case AtBarrier():
+            case messages.AtBarrier():
                 if self._state is _State.TRAINING and member.is_training:
                     self._arrive(process, message)
-            case Transferring():
+            case messages.Transferring():
                 self._generation.last_progress = self._clock.now
                 for barrier in self._generation.barriers.values():
                     barrier.since = self._clock.now
-            case Crashed(cause, reason):
+            case messages.Crashed(cause, reason):
                 self._fail(_Failure(cause, process, f"{member.hello.name} {reason}"))
-            case Finished():
+            case messages.Finished():
                 member.is_done = self._generation.is_finishing = True
-            case Failed(reason) if member.is_on_probation:
+            case messages.Failed(reason) if member.is_on_probation:
                 raise ConnectionError(f"it failed: {reason}")
-            case Failed(reason):
+            case messages.Failed(reason):
                 member.is_done = True
                 name = member.hello.name
                 self._end(Abort(reason if reason.startswith(name) else f"{name} failed: {reason}"))
             case _:
-                raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
+                raise messages.ProtocolError(f"it sent an unexpected {type(message).__name__}")
 
     def _lose(self, process: int, reason: str) -> None:
         member = self._members.pop(process)
@@ -293,7 +279,7 @@ class _Coordinator:
         if member.is_training and not member.is_done:
             self._fail(_Failure(Cause.LOST, process, f"{member.hello.name} is lost: {reason}"))
 
-    def _broadcast(self, message: Message) -> None:
+    def _broadcast(self, message: messages.Message) -> None:
         for member in self._members.values():
             member.connection.try_send(message)
 
@@ -312,7 +298,7 @@ class _Coordinator:
         self._state = _State.GATHERING
         for member in self._members.values():
             member.ready = None  # until it answers, even if it had no trainer
-        self._broadcast(Halt())
+        self._broadcast(messages.Halt())
 
     def _end(self, message: Abort | Refused) -> None:
         if self._state is not _State.ENDING:
@@ -396,7 +382,7 @@ class _Coordinator:
             member.ready, member.is_training, member.generation = None, True, latest + 1
             member.is_on_probation = self._has_trained and bool(holders) and process not in holders
             pool = sorted(one for one, key in self._gpu_pools.items() if key == member.hello.gpu_pool)
-            start = Start(
+            start = messages.Start(
                 generation=latest + 1,
                 processes=processes,
                 names=names,
@@ -418,7 +404,7 @@ class _Coordinator:
 
     # Barriers
 
-    def _arrive(self, process: int, arrival: AtBarrier) -> None:
+    def _arrive(self, process: int, arrival: messages.AtBarrier) -> None:
         generation, training = self._generation, self._training()
         barrier = generation.barriers.setdefault(arrival.number, _Barrier(arrival, self._clock.now))
         if arrival.name != barrier.first.name:
@@ -438,7 +424,9 @@ class _Coordinator:
         del generation.barriers[arrival.number]
         generation.last_barrier = arrival.name
         generation.last_progress, generation.timeout = self._clock.now, arrival.next_timeout
-        self._broadcast(Released(arrival.number, [barrier.values[process] for process in training]))
+        self._broadcast(
+            messages.Released(arrival.number, [barrier.values[process] for process in training])
+        )
 
     def _training(self) -> list[int]:
         """Returns the connected processes of the current generation, in ascending order."""
@@ -474,7 +462,7 @@ class _Coordinator:
         if waited > _NOTICE_DELAY and num_missing != self._num_missing and not self._has_trained:
             self._num_missing = num_missing
             text = f"waiting for {num_missing} of {self._options.num_processes} processes"
-            self._members[min(self._members)].connection.try_send(Notice(text))
+            self._members[min(self._members)].connection.try_send(messages.Notice(text))
 
 
 def _hosts(hello: Hello, route: Route | None) -> list[str]:

@@ -16,20 +16,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from gossip_jax.cluster import messages
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.messages import (
-    HEARTBEAT_INTERVAL,
-    PEER_LOST,
-    AtBarrier,
-    Crashed,
-    Failed,
-    Finished,
-    Heartbeat,
-    Interruptible,
-    Released,
-    Timeout,
-    Transferring,
-)
+from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, PEER_LOST, Timeout
 from gossip_jax.runner.util.awake import Clock
 
 _SAMPLE_INTERVAL = 1.0  # seconds between two samples
@@ -52,9 +41,9 @@ class HeartbeatClient:
 
     def set_interruptible(self, resume_hint: str) -> None:
         """Tells the supervisor that signals now save the run, and how the user can resume it."""
-        self._supervisor.try_send(Interruptible(resume_hint))
+        self._supervisor.try_send(messages.Interruptible(resume_hint))
 
-    def leave(self, outcome: Finished | Failed | Crashed) -> None:
+    def leave(self, outcome: messages.Finished | messages.Failed | messages.Crashed) -> None:
         """Tells the supervisor that this trainer is about to exit."""
         self._has_left.set()  # first, because the supervisor may respond by closing the connection
         self._supervisor.try_send(outcome)
@@ -72,14 +61,7 @@ class HeartbeatClient:
         All trainers must pass the same barriers in the same order. See `AtBarrier` for the arguments.
         """
         number = self._num_barriers = self._num_barriers + 1
-        arrival = AtBarrier(
-            number=number,
-            name=name,
-            value=value,
-            timeout=timeout,
-            next_timeout=next_timeout,
-            is_epoch_start=is_epoch_start,
-        )
+        arrival = messages.AtBarrier(number, name, value, timeout, next_timeout, is_epoch_start)
         self._supervisor.try_send(arrival)  # if this fails, the thread ends the process
 
         def values() -> list[Any]:
@@ -94,14 +76,16 @@ class HeartbeatClient:
         transfers = TransferMonitor()
         try:
             while not self._has_left.is_set():
-                supervisor.send(Transferring() if transfers.has_moved() else Heartbeat())
+                supervisor.send(
+                    messages.Transferring() if transfers.has_moved() else messages.Heartbeat()
+                )
                 is_readable = bool(select.select([supervisor], [], [], HEARTBEAT_INTERVAL)[0])
                 now = clock.update(supervisor.timeout)
                 last_heard = now if is_readable else last_heard
                 if now - last_heard > supervisor.timeout:
                     raise TimeoutError
                 for message in supervisor.receive() if is_readable else []:
-                    if isinstance(message, Released):
+                    if isinstance(message, messages.Released):
                         with self._on_release:
                             self._released[message.number] = message.values
                             self._on_release.notify_all()

@@ -161,7 +161,7 @@ class Hello(Message, frozen=True, kw_only=True):
 # From a trainer, through its supervisor, to the coordinator
 
 
-class AtBarrier(Message, frozen=True, kw_only=True):
+class AtBarrier(Message, frozen=True):
     """The trainer waits at a barrier."""
 
     number: _Count  # counts the barriers of this generation

@@ -49,10 +49,6 @@ class Rendezvous:
         self._options, self._secret, self._snapshots = options, secret, snapshots
         self._may_serve = options.process_id == options.expected[0]  # until it finds a coordinator
 
-    @property
-    def _has_served(self) -> bool:
-        return self.address in _served
-
     def connect(self) -> Connection:
         """Returns an authenticated connection.
 
@@ -65,7 +61,7 @@ class Rendezvous:
         began, has_announced = time.monotonic(), False
         # A coordinator on another host may be about to start. But the name of a service may also lead
         # back to this host, so process 0 does not wait for long.
-        is_remote = not (self._has_served or is_local(address.host))
+        is_remote = not (self.address in _served or is_local(address.host))
         serve_after = min(options.peer_timeout, options.join_timeout) if is_remote else 0.0
         while True:
             try:
@@ -94,7 +90,7 @@ class Rendezvous:
                     has_announced = True
                 time.sleep(_RETRY_INTERVAL)
             else:
-                self._may_serve = self._has_served
+                self._may_serve = self.address in _served
                 return connection
 
     def _connect_once(self, address: Address) -> Connection:

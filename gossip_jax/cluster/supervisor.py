@@ -19,32 +19,10 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from gossip_jax.cluster import hardware
+from gossip_jax.cluster import hardware, messages
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.heartbeat import HeartbeatClient
-from gossip_jax.cluster.messages import (
-    HEARTBEAT_INTERVAL,
-    LEFT_BEHIND,
-    PEER_LOST,
-    Abort,
-    AtBarrier,
-    Cause,
-    Crashed,
-    Failed,
-    Finished,
-    Halt,
-    Heartbeat,
-    Hello,
-    Interruptible,
-    Message,
-    Notice,
-    ProtocolError,
-    Ready,
-    Refused,
-    Released,
-    Start,
-    Transferring,
-)
+from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST, Cause, Crashed, Failed, Finished, Start
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.rendezvous import Rendezvous
 from gossip_jax.runner.util.address import free_port, own_address
@@ -154,7 +132,7 @@ class Supervisor:
         self._train, self._options, self._rescue = train, options, rescue
         self._snapshots, self._gpu_pool = SnapshotStore(), hardware.pool_to_divide()
         self._rendezvous = Rendezvous(options, secret, self._snapshots)
-        self._hello = Hello(
+        self._hello = messages.Hello(
             process=options.process_id,
             num_processes=options.num_processes,
             min_processes=options.quorum,
@@ -208,7 +186,7 @@ class Supervisor:
     def _poll(self) -> None:
         trainer, timeout = self._trainer, self._options.peer_timeout
         sockets = [self._coordinator, *([trainer.connection] if trainer else [])]
-        readable, _, _ = select.select(sockets, [], [], HEARTBEAT_INTERVAL)
+        readable, _, _ = select.select(sockets, [], [], messages.HEARTBEAT_INTERVAL)
         now = self._clock.update(timeout)
         if trainer and trainer.connection in readable:
             self._receive_from(trainer)
@@ -220,13 +198,13 @@ class Supervisor:
                 self._handle(message)
         elif now - self._last_heard > timeout:
             raise TimeoutError(f"no heartbeat for {timeout:g} s")
-        if time.monotonic() - self._last_heartbeat >= HEARTBEAT_INTERVAL:
+        if time.monotonic() - self._last_heartbeat >= messages.HEARTBEAT_INTERVAL:
             self._last_heartbeat = time.monotonic()
             # Heartbeats that a blocked trainer does not read would fill the socket's buffer.
             if (trainer := self._trainer) and trainer.awaits_heartbeat:
                 trainer.awaits_heartbeat = False
-                trainer.connection.try_send(Heartbeat())
-            self._coordinator.send(Heartbeat())
+                trainer.connection.try_send(messages.Heartbeat())
+            self._coordinator.send(messages.Heartbeat())
 
     # The coordinator
 
@@ -259,33 +237,33 @@ class Supervisor:
         except ValueError as error:
             self._abort(f"{reason}; {error}", LEFT_BEHIND)
 
-    def _ready(self) -> Ready:
-        return Ready(self._snapshots.position, self._options.jax_port or free_port())
+    def _ready(self) -> messages.Ready:
+        return messages.Ready(self._snapshots.position, self._options.jax_port or free_port())
 
-    def _handle(self, message: Message) -> None:
+    def _handle(self, message: messages.Message) -> None:
         match message:
-            case Heartbeat():
+            case messages.Heartbeat():
                 pass
             case Start():
                 self._start(message)
-            case Released(number):
+            case messages.Released(number):
                 if self._trainer:
                     if number == self._trainer.snapshot_barrier:
                         self._snapshots.clear()  # from now on, only the new one is worth waiting for
                         self._trainer.has_begun_snapshot = True
                     self._trainer.connection.try_send(message)
-            case Halt():
+            case messages.Halt():
                 self._halt()
-            case Notice(text):
+            case messages.Notice(text):
                 announce(text)
-            case Refused(reason) if not self._hello.generation:
+            case messages.Refused(reason) if not self._hello.generation:
                 raise ValueError(reason)
-            case Refused(reason):
+            case messages.Refused(reason):
                 self._abort(reason, LEFT_BEHIND)
-            case Abort(reason, saves):
+            case messages.Abort(reason, saves):
                 self._abort(reason, PEER_LOST, saves)
             case _:
-                raise ProtocolError(f"it sent an unexpected {type(message).__name__}")
+                raise messages.ProtocolError(f"it sent an unexpected {type(message).__name__}")
 
     # The trainer
 
@@ -349,19 +327,19 @@ class Supervisor:
 
     def _receive_from(self, trainer: _Trainer) -> None:
         try:
-            messages = trainer.connection.receive()
+            received = trainer.connection.receive()
         except OSError:
             self._reap(trainer)
             return
         trainer.last_heard, trainer.awaits_heartbeat = self._clock.now, True
-        for message in messages:
+        for message in received:
             match message:
-                case AtBarrier():
+                case messages.AtBarrier():
                     trainer.is_starting &= not message.is_epoch_start
                     if message.name == BARRIER:
                         trainer.snapshot_barrier = message.number
                     self._coordinator.send(message)
-                case Transferring():
+                case messages.Transferring():
                     self._coordinator.send(message)
                 case Finished(code, result):
                     trainer.outcome, self.result = message, result
@@ -371,7 +349,7 @@ class Supervisor:
                     self._coordinator.send(message)
                 case Crashed():  # forwarded once the trainer has exited
                     trainer.outcome = message
-                case Interruptible(resume_hint):
+                case messages.Interruptible(resume_hint):
                     self._resume_hint, trainer.is_interruptible = resume_hint, True
                     # It came early, or the last trainer did not act on it.
                     if self._stop_request.signal:
@@ -412,10 +390,10 @@ class Supervisor:
             while self._snapshots.position is None:
                 if (now := self._clock.update(timeout)) > min(deadline, trainer.last_heard + timeout):
                     break
-                self._coordinator.try_send(Heartbeat())
+                self._coordinator.try_send(messages.Heartbeat())
                 if select.select([trainer.connection], [], [], 0)[0]:
                     trainer.connection.receive()
-                    trainer.connection.send(Heartbeat())
+                    trainer.connection.send(messages.Heartbeat())
                     trainer.last_heard = now
                 time.sleep(_POLL_INTERVAL)
 
