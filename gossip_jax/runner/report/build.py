@@ -66,9 +66,8 @@ def build(
     opening = document.pages.pop(FIRST_PAGE, None)
     shared, document.pages = document.pages, {}
     page_of, parts = dict[Table, str](), list[str]()
-    for table in sorted(
-        filter(results.lengths, results.tables), key=lambda one: not one.is_from_thesis
-    ):
+    with_runs = filter(results.lengths, results.tables)
+    for table in sorted(with_runs, key=lambda table: not table.is_from_thesis):
         taken = [FIRST_PAGE, "README", "provenance", *shared, *page_of.values()]
         name = page_of[table] = free_name(table.name, taken)
         parts.append(f"## [{escaping.markdown(table.title)}]({name}.md)")
@@ -126,11 +125,8 @@ def _add_table(
     document.pages[name] = Page(table.title, parts)
     main = next(iter(by_length.values()))
     shown = plots[main[0].length]
-    return [
-        _headline(main),
-        *summaries[0],
-        shown.get("against-bytes") or shown[slug(table.metric.name)],
-    ]
+    figure = shown.get("against-bytes") or shown[slug(table.metric.name)]
+    return [_headline(main), *summaries[0], figure]
 
 
 def _commands(start: Sequence[str], rows: Sequence[RowRuns], length: Length | None) -> list[str]:
@@ -196,10 +192,8 @@ def _headline(rows: Sequence[RowRuns]) -> str:
         lead = comparison.paired(first, runs, of)
         if not (lead["low"] > 0 if metric.is_higher_better else lead["high"] < 0):
             close.append(names[id(runs)])
-    score, volume = (
-        comparison.spread(metric, first.scores(of)) + "%" * metric.is_share,
-        plotted_volume([first]),
-    )
+    score = comparison.spread(metric, first.scores(of)) + "%" * metric.is_share
+    volume = plotted_volume([first])
     cost = f"Bytes {volume.word}, as a share of All-reduce's: {percent(volume.share(first))}."
     basis = f"{SCORES[of]}, n = {len(first.records)}"
     text = f"{name} has a test {metric.label} of {score} after {first.length} ({basis}). {cost}"
@@ -253,11 +247,12 @@ def _provenance(heading: str, records: Mapping[str, Sequence[Record]]) -> Grid:
     for name, own in records.items():
         machines = grouped(own, lambda run: itemgetter("release", "processor")(lines.origin(run)))
         for key, some in sorted(machines.items()):
-            devices, jax, began = (
-                {lines.origin(run)[key] for run in some} for key in ("devices", "jax", "began")
+            found = [*map(lines.origin, some)]
+            joined = (
+                ", ".join(sorted({one[column] for one in found})) for column in ("devices", "jax")
             )
-            joined = (", ".join(sorted(one)) for one in (devices, jax))
-            cells.append((name, *key, *joined, min(began)[:10], str(len(some)), training_time(some)))
+            began = min(one["began"] for one in found)[:10]
+            cells.append((name, *key, *joined, began, str(len(some)), training_time(some)))
     return Grid(
         "Provenance",
         (heading, "gossip_jax", "processor", "devices", "jax", "began", "runs", "training time"),
@@ -297,9 +292,8 @@ def _settings(rows: Sequence[RowRuns]) -> Grid:
     for name in names_of("result"):
         values = [_shown(config, name) for config in configs]
         is_default = values == [_shown(default, name) for default in defaults]
-        if any(values) and (
-            name in (*_BASIC, "epochs", "seed") or not is_default or len({*values}) > 1
-        ):
+        is_basic = name in (*_BASIC, "epochs", "seed")
+        if any(values) and (is_basic or not is_default or len({*values}) > 1):
             cells.append((flag(name), *values))
     return Grid(
         "Settings",

@@ -167,16 +167,12 @@ def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
 
 def details(rows: Sequence[RowRuns]) -> Grid:
     """Returns all scores, the consensus distance and the traffic of rows of one table."""
-    metric, counts, scores = (
-        rows[0].table.metric,
-        volumes(rows),
-        ("rank0", "aggregate", "mean", "worst"),
-    )
+    metric, counts = rows[0].table.metric, volumes(rows)
+    scores = ("rank0", "aggregate", "mean", "worst")
 
     def cells(runs: RowRuns) -> dict[str, str]:
-        worst, best = metric.worst_and_best(
-            np.hstack([worker_scores(one, metric) for one in runs.records])
-        )
+        workers = np.hstack([worker_scores(one, metric) for one in runs.records])
+        worst, best = metric.worst_and_best(workers)
         distance, exchanges = (runs.values(name).mean() for name in ("consensus_distance", "exchanges"))
         return {
             "row": runs.row.label,
@@ -213,10 +209,11 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
     for runs, baseline in with_baselines(rows):
         found, cells = [paired(runs, baseline, of) for of in shown], []
         for one in found:
-            mean, low, high = (
-                table.metric.difference(one[key]) for key in ("difference", "low", "high")
-            )
-            cells += [mean, f"{low} to {high}" * math.isfinite(one["low"])]
+            text = {key: table.metric.difference(value) for key, value in one.items()}
+            cells += [
+                text["difference"],
+                f"{text['low']} to {text['high']}" * math.isfinite(one["low"]),
+            ]
         lines.append((runs.row.label, str(found[0]["n"]), *cells))
     return Grid(
         f"{table.title}; against {table.baseline}",
@@ -282,12 +279,10 @@ def _with_edited_code(rows: Sequence[RowRuns]) -> set[str]:
     """Returns the labels of the rows that name code of which the runs have seen several versions."""
     found = set[str]()
     for names in (("task",), ("protocol",), ("compressor",), ("graph", "workers")):
-        groups = grouped(
-            rows, lambda runs, names=names: (*runs.config.select(names).values(),)
-        ).values()
-        found |= {
-            runs.row.label for group in groups if names[0] in edited(_starts(group)) for runs in group
-        }
+        alike = grouped(rows, lambda runs, names=names: (*runs.config.select(names).values(),))
+        for group in alike.values():
+            if names[0] in edited(_starts(group)):
+                found |= {runs.row.label for runs in group}
     for group in grouped(rows, lambda runs: (runs.config.source, runs.config["workers"])).values():
         if are_mixed(_starts(group)):
             found |= {runs.row.label for runs in group}
@@ -299,13 +294,12 @@ def _starts(rows: Sequence[RowRuns]) -> list[dict[str, Any]]:
 
 
 def _data_warnings(rows: Sequence[RowRuns]) -> str:
-    found = (
-        different_data(
-            group[0].config.task.name, [one.provenance[-1] for runs in group for one in runs.records]
-        )
-        for group in grouped(rows, lambda runs: runs.config.source).values()
-    )
-    return "".join(f" Warning: {different}." for different in found if different)
+    text = ""
+    for group in grouped(rows, lambda runs: runs.config.source).values():
+        starts = [one.provenance[-1] for runs in group for one in runs.records]
+        if different := different_data(group[0].config.task.name, starts):
+            text += f" Warning: {different}."
+    return text
 
 
 def _setting(config: Resolved, name: str) -> str:

@@ -4,7 +4,7 @@ import dataclasses
 import itertools
 import math
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
 from matplotlib.colors import to_hex
@@ -17,17 +17,7 @@ FIRST_PAGE = "REPORT"
 GENERAL_TITLE = "Results"
 """The title of the first page, unless a project writes that page itself."""
 
-COLORS = (
-    "#000000",
-    "#0072b2",
-    "#d55e00",
-    "#009e73",
-    "#cc79a7",
-    "#e69f00",
-    "#56b4e9",
-    "#882255",
-    "#888888",
-)
+COLORS = ("#000", "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#825", "#888")
 """Okabe and Ito's palette for colour-blind readers, with wine and grey in place of its yellow."""
 DASHES = ("-", "--", "-.", ":")
 MARKERS = ("*", "o", "s", "^", "D", "v", "P", "X", "<", ">")
@@ -149,12 +139,13 @@ def chart(x: Axis, y: Axis, panels: Iterable[Panel], note: str = "") -> Chart:
     y = _fitted(y, [values for series in every for values in (series.y, *series.band)])
 
     def placed(series: Series) -> Series:
-        if series.name and _is_outside(series, y):
+        drawn, (low, high) = [*filter(math.isfinite, series.y)], cast(tuple[float, float], y.limits)
+        if series.name and drawn and (max(drawn) < low or min(drawn) > high):
             series = dataclasses.replace(series, name=f"{series.name}, off the scale")
         if series.x:
             return series
-        level, low, high = ((*one, *one) for one in (series.y, *series.band))
-        return dataclasses.replace(series, x=x.limits, y=level, band=(low, high))
+        level, below, above = ((*one, *one) for one in (series.y, *series.band))
+        return dataclasses.replace(series, x=x.limits, y=level, band=(below, above))
 
     return Chart(x, y, [Panel(title, [*map(placed, series)]) for title, series in panels], note)
 
@@ -178,16 +169,7 @@ def _short(text: str) -> str:
 
 
 def _rounded(values: Iterable[float]) -> tuple[float, ...]:
-    return tuple(
-        float(f"{value:.{_DIGITS}g}") if math.isfinite(value) else math.nan for value in values
-    )
-
-
-def _is_outside(series: Series, y: Axis) -> bool:
-    """Whether all of a series is below the limits of a fitted axis, or all of it above."""
-    low, high = sorted(limit for limit in y.limits if limit is not None)
-    drawn = [value for value in series.y if math.isfinite(value)]
-    return bool(drawn) and (max(drawn) < low or min(drawn) > high)
+    return tuple(float(f"{one:.{_DIGITS}g}") if math.isfinite(one) else math.nan for one in values)
 
 
 def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
@@ -198,9 +180,7 @@ def _fitted(axis: Axis, data: Sequence[Numbers]) -> Axis:
     margin = _MARGIN * ((most - least) or abs(most) or 1)
     around = np.array([least - margin, most + margin])
     fitted = 10**around if axis.is_log else around
-    low, high = (
-        fit if given is None else given for given, fit in zip(axis.limits, fitted, strict=True)
-    )
+    low, high = (fit if own is None else own for own, fit in zip(axis.limits, fitted, strict=True))
     low, high = _rounded((low, high) if low < high else fitted)
     if low == high:  # the data differ only beyond the digits that are kept
         low, high = low - abs(low) / 100, high + abs(high) / 100

@@ -8,20 +8,13 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from markdown_it import MarkdownIt
 from matplotlib.colors import to_rgb
 from plotly.offline import get_plotlyjs
 
-from gossip_jax.runner.report.document import (
-    MARKS_PER_CURVE,
-    Axis,
-    Chart,
-    Document,
-    Figure,
-    Heatmaps,
-    Series,
-    figure_path,
-)
+from gossip_jax.runner.report import document as plain
+from gossip_jax.runner.report.document import Axis, Chart, Document, Heatmaps, Series
 from gossip_jax.runner.util import escaping, strict_json
 
 _DASHES = {"-": "solid", "--": "dash", ":": "dot", "-.": "dashdot"}
@@ -36,10 +29,18 @@ def render(document: Document) -> str:
     """Returns all pages one after the other, with interactive figures in place of the images."""
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
     renderer: Any = markdown.renderer
-    figures = {figure_path(name): figure for name, figure in document.figures.items()}
+    figures = {plain.figure_path(name): figure for name, figure in document.figures.items()}
 
     def image(tokens: Sequence[Any], index: int, *_: Any) -> str:
-        return _figure(figures[tokens[index].attrs["src"].removeprefix("../")])
+        chart, caption, _source = figures[tokens[index].attrs["src"].removeprefix("../")]
+        plots = ""
+        for panel in plotly_figures(chart):
+            text = strict_json.dumps(panel).replace(
+                "<", r"\u003c"
+            )  # it could start the script's end tag
+            plots += f'<script type="application/json">{text}</script><span class="plot"></span>'
+        label = html.escape(escaping.one_line(caption))
+        return f'<span role="figure" aria-label="{label}">{plots}</span>'
 
     def link(tokens: Sequence[Any], index: int, options: Any, env: Any) -> str:
         name = tokens[index].attrs["href"].removesuffix(".md")
@@ -50,9 +51,8 @@ def render(document: Document) -> str:
     def code(tokens: Sequence[Any], index: int, *_: Any) -> str:
         text = tokens[index].content
         if text.startswith("gossip-jax table "):  # this page is for others, so it names no home folder
-            text = shlex.join(
-                Path(one).name if one.startswith("/") else one for one in shlex.split(text)
-            )
+            words = shlex.split(text)
+            text = shlex.join(Path(one).name if one.startswith("/") else one for one in words)
         return f"<code>{html.escape(text)}</code>"
 
     renderer.rules |= {"image": image, "link_open": link, "code_inline": code}
@@ -82,19 +82,6 @@ def render(document: Document) -> str:
 {script}</script>
 </html>
 """
-
-
-def _figure(figure: Figure) -> str:
-    # Inside a script element, "<" could start its end tag.
-    panels = (
-        strict_json.dumps(panel).replace("<", r"\u003c") for panel in plotly_figures(figure.chart)
-    )
-    plots = "".join(
-        f'<script type="application/json">{panel}</script><span class="plot"></span>'
-        for panel in panels
-    )
-    label = html.escape(escaping.one_line(figure.caption))
-    return f'<span role="figure" aria-label="{label}">{plots}</span>'
 
 
 def plotly_figures(chart: Chart | Heatmaps) -> list[dict[str, Any]]:
@@ -131,11 +118,7 @@ def _layout(title: str, x: Axis, y: Axis, note: str = "") -> dict[str, Any]:
 
 
 def _axis(axis: Axis) -> dict[str, Any]:
-    found: dict[str, Any] = {
-        "title": {"text": _text(axis.label)},
-        "zeroline": False,
-        "automargin": True,
-    }
+    found = dict[str, Any](title={"text": _text(axis.label)}, zeroline=False, automargin=True)
     if limits := [limit for limit in axis.limits if limit is not None]:
         found["type"] = "log" if axis.is_log else "linear"
         found["range"] = [math.log10(limit) if axis.is_log else limit for limit in limits]
@@ -146,23 +129,21 @@ def _axis(axis: Axis) -> dict[str, Any]:
 
 
 def _traces(series: Series) -> list[dict[str, Any]]:
-    modes = (
-        ["lines"] * bool(series.dash) + ["markers"] * bool(series.marker) + ["text"] * any(series.notes)
-    )
+    modes = {"lines": series.dash, "markers": series.marker, "text": any(series.notes)}
     trace = {
         "type": "scatter",
         "name": _text(series.name),
         "showlegend": bool(series.name),
         "x": series.x,
         "y": series.y,
-        "mode": "+".join(modes),
+        "mode": "+".join(mode for mode, is_on in modes.items() if is_on),
         "text": [*map(_text, series.notes)],
         "textposition": "top right",
         "line": {"color": series.color, "dash": _DASHES[series.dash or "-"], "width": 1.6},
         "marker": {
             "symbol": _MARKERS[series.marker or "o"],
             "size": 8,
-            "maxdisplayed": 0 if series.is_points else MARKS_PER_CURVE,
+            "maxdisplayed": 0 if series.is_points else plain.MARKS_PER_CURVE,
             "color": "white" if series.is_hollow else series.color,
             "line": {"color": series.color, "width": 1.2},
         },
@@ -171,9 +152,7 @@ def _traces(series: Series) -> list[dict[str, Any]]:
     if not points:
         return [trace]
     if series.is_points:
-        below, above = (
-            [abs(a - b) for a, b in zip(series.y, edge, strict=True)] for edge in series.band
-        )
+        below, above = np.abs(np.array(series.band) - series.y).tolist()
         bars = {"array": above, "arrayminus": below, "color": series.color, "thickness": 1, "width": 3}
         return [trace | {"error_y": bars}]
     x, low, high = zip(*points, strict=True)

@@ -51,9 +51,6 @@ def differences(results: Results) -> Lines:
     return found
 
 
-KINDS = {"runs": runs, "curves": curves, "trials": trials, "differences": differences}
-
-
 def columns(lines: Lines) -> list[str]:
     """Returns the names that have a value in some line. Tables differ in theirs."""
     filled = {name for line in lines for name, one in line.items() if repr(one) not in ("None", "[]")}

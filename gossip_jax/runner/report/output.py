@@ -33,9 +33,7 @@ def write_report(
     """
     document = build_any(results, build_report)
     if not (results.records or document.latex):
-        remedy = either(
-            "run gossip-jax table first, or give --runs for runs of train", "call `table` first"
-        )
+        remedy = either("run gossip-jax table first, or give --runs", "call `table` first")
         raise ValueError(f"{results.directory} holds no records of a table: {remedy}")
     path = html if results.has_single_runs else write_markdown(document, results.directory)
     if path is None:
@@ -80,14 +78,9 @@ def export(document: Document, results: Results, directory: Path) -> None:
     """Writes each figure as PDF, and the `lines` as `runs.csv`, `curves.csv` and so on."""
     for name, figure in document.figures.items():
         static_charts.write_pdf(figure, directory / f"{name}.pdf")
-    for name, found in lines.KINDS.items():
-        ownership.write(directory / f"{name}.csv", _csv(found(results)).encode())
-
-
-def _csv(found: lines.Lines) -> str:
-    columns = lines.columns(found)
-    text = io.StringIO()
-    writer = csv.writer(text, lineterminator="\n")
-    for cells in (columns, *(map(line.get, columns) for line in found)):
-        writer.writerow(map(escaping.csv_cell, cells))
-    return text.getvalue()
+    for kind in (lines.runs, lines.curves, lines.trials, lines.differences):
+        found, text = kind(results), io.StringIO()
+        columns, writer = lines.columns(found), csv.writer(text, lineterminator="\n")
+        for cells in (columns, *(map(line.get, columns) for line in found)):
+            writer.writerow(map(escaping.csv_cell, cells))
+        ownership.write(directory / f"{kind.__name__}.csv", text.getvalue().encode())

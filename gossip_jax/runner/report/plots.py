@@ -71,8 +71,8 @@ def plot(
     axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x)
     is_points = bool(setting) or quantity.is_final or x == "share"
     curves = [_curve(runs, place, axis.is_log, quantity, band, is_points) for runs in shown]
-    unknown = [one.runs.row.label for one in curves if np.isnan(one.x).any()]
-    curves = [one for one in curves if not np.isnan(one.x).any()]
+    unknown = [one.runs.row.label for one in curves if np.isnan(one.x[-1:]).any()]
+    curves = [one for one in curves if one.runs.row.label not in unknown]
     if not any(len(one.x) for one in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
     omit = [
