@@ -8,7 +8,6 @@ import itertools
 import math
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import (
@@ -24,7 +23,11 @@ from gossip_jax.runner.config import (
 from gossip_jax.runner.config.own import Given, is_own
 from gossip_jax.runner.config.own_protocol import ANY_ARGUMENT, Source
 from gossip_jax.runner.config.validation import require_effect
-from gossip_jax.runner.storage.migrations.settings import with_moved_task
+from gossip_jax.runner.storage.migrations.settings import (
+    once_in_names,
+    table_directory,
+    with_moved_task,
+)
 from gossip_jax.runner.sweep.table import Choice, Published, Row, Values, digest, entries_of, value_of
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.trainer import arguments
@@ -143,9 +146,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
     given = _with(given, (*((name, values[0]) for name, values in grid.items()), *expanded)) | {**place}
     if isinstance(task := given.get("task"), Given):
         given |= {"task": str(task), "task_object": task.value}
-    text_file, directory = given.get("text_file"), place["task_dir"]
-    if text_file and directory and text_file.exists() and not (directory / text_file).exists():
-        given["task_dir"] = Path.cwd()  # the text is there, and not beside the table
+    given["task_dir"] = table_directory(given.get("text_file"), place["task_dir"])
 
     offered = [resolve(Config(**_with(given, values))) for values in _kinds(grid)]
     spared = set.intersection(*(one.unused for one in offered))
@@ -172,7 +173,7 @@ def make(origin: str, expanded: Values, shared: Settings, row: Settings, place: 
         origin,
         expanded,
         given.get("eval_every"),
-        unused.get("period"),
+        once_in_names(unused),
     )
 
 

@@ -84,8 +84,8 @@ class Row:
     """The values that tell it from those."""
     eval_every: int | None = None
     """As the table gives it. The default in `config` holds only for the full length."""
-    unused_period: int | None = None
-    """The table's period, if this row's protocol has none. A stored folder's name may hold it."""
+    once_in_names: Values = ()
+    """Settings with which its stored folders may be named; the migrations say which."""
     suffix: str = ""
     """Added to the folder name if an earlier row with other settings has the same name."""
     version: str = ""
@@ -191,10 +191,9 @@ class Row:
         return name if len(os.fsencode(name)) <= _MAX_FOLDER_BYTES else slug(name)
 
     def names(self, config: Resolved) -> tuple[str, ...]:
-        """Returns `name(config)`, followed by that with the `unused_period` if there is one."""
-        if self.unused_period in (None, 1):
-            return (self.name(config),)
-        return self.name(config), self.name(config.replace(period=self.unused_period))
+        """Returns `name(config)`, followed by any other name that its stored runs may have."""
+        others = [config.replace(**dict(self.once_in_names))] if self.once_in_names else []
+        return tuple(map(self.name, (config, *others)))
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

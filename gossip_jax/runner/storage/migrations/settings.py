@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from gossip_jax.protocols import SPECS
@@ -183,3 +184,14 @@ def _implied_before_0_9_0(found: dict[str, Any]) -> dict[str, Any]:
         if not any(one.startswith("b1=") for one in arguments):
             implied["optimizer_args"] = [*arguments, "b1=0.9"]
     return implied
+
+
+def once_in_names(unused: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
+    """Returns those of a row's unused settings that release 0.1.0 put in its folder's name."""
+    return () if unused.get("period") in (None, 1) else (("period", unused["period"]),)
+
+
+def table_directory(text_file: Path | None, directory: Path | None) -> Path | None:
+    """Returns where a row's paths start. Release 0.2.0 looked for a text in the working directory."""
+    is_there = text_file and directory and text_file.exists() and not (directory / text_file).exists()
+    return Path.cwd() if is_there else directory
