@@ -101,9 +101,10 @@ def test_a_stored_run_resumes_as_its_release_resumed_it(version, name, stored, t
         (OVERLAP_PENDING, Position(1, STOPPED_AT - 9)),
         ("overlap_ends_at_exchange", Position(1)),
         ("overlap_ends_before_due", Position(1)),
+        ("shares", Position(1)),
     ],
 )
-def test_a_run_with_overlap_applies_each_exchange_once(name, position, stored, train_cli):
+def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position, stored, train_cli):
     directory = stored("0.5.0", name)
     assert RunDirectory(directory).checkpoints.positions()[-1] == position
     with jax.numpy_dtype_promotion("standard"):

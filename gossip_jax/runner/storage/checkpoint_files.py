@@ -145,7 +145,12 @@ def verify(path: Path, with_arrays: bool = True) -> int:
     skipped = () if with_arrays else (_ARRAYS_FILE,)
     files, number = files_below(path), _declared_format(path)
     listing = _checksums_file(path, number)
-    found = _checksums(files, listing, skipped)
+    kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
+    found = {
+        file.relative_to(path).as_posix(): checksum(file, kind)
+        for file in files
+        if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
+    }
     try:
         written = _written_checksums(listing)
     except ValueError:
@@ -214,15 +219,6 @@ def _written_checksums(listing: Path) -> dict[str, str]:
         if isinstance(written := strict_json.read(listing), dict):
             return written
     raise ValueError(f"its file {listing.name} is damaged")
-
-
-def _checksums(files: list[Path], listing: Path, skipped: tuple[str, ...]) -> dict[str, str]:
-    kind = xxhash.xxh128 if listing.name == _CHECKSUMS_FILE else hashlib.sha256
-    return {
-        file.relative_to(listing.parent).as_posix(): checksum(file, kind)
-        for file in files
-        if file.name not in (listing.name, *skipped) and stat.S_ISREG(file.stat().st_mode)
-    }
 
 
 def _require_space(directory: Path, needed: int) -> None:

@@ -247,8 +247,12 @@ class Checkpoints:
                 f"the checkpoint {path} has format {number}, and this version reads formats up to "
                 f"{FORMAT}: upgrade gossip_jax. Nothing was changed"
             )
+
+        def previous() -> Position:
+            return max((at for at in self.positions() if at < position), default=Position())
+
         with _reading(path):
-            notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number)
+            notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number, previous)
             return Checkpoint(path, position, number, self._blocks.with_earlier(notes))
 
     def confirm(self, position: Position) -> None:

@@ -14,7 +14,7 @@ import numpy as np
 from gossip_jax.runner.config import names_that_may_change, portable
 from gossip_jax.runner.storage import changes, leaves, parts, records
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
-from gossip_jax.runner.storage.migrations.checkpoints import with_cursor
+from gossip_jax.runner.storage.migrations.checkpoints import upgrade_progress
 from gossip_jax.runner.storage.migrations.settings import upgrade
 from gossip_jax.runner.storage.provenance import describe_environment
 from gossip_jax.runner.storage.records import Record
@@ -208,10 +208,8 @@ class Journal:
         )
         last = self.metrics[-1] if self.metrics else None
         progress = Progress(None, epoch, sent, float(notes["seconds"]), isolated, last, offset=offset)
-        if "loss" not in notes:
-            return with_cursor(setup, progress, notes.get("cursor", {}))
         typed = {name: msgspec.convert(notes[name], kind) for name, kind in _TYPED_NOTES.items()}
-        return progress._replace(**typed)
+        return upgrade_progress(setup, progress._replace(**typed), notes)
 
     def checked(self, notes: dict[str, Any], path: Path) -> dict[str, Any]:
         """Returns the notes of the checkpoint at `path`, after checking them.

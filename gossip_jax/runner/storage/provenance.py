@@ -98,17 +98,15 @@ def commit_of(root: Path) -> str | None:
     """
     if not (root / ".git").exists():
         return None
-    try:
-        _git(root, "ls-files", "--error-unmatch", "gossip_jax/__init__.py")
-        head = _git(root, "rev-parse", "HEAD")
-        changes = _git(root, "status", "--porcelain", "--", "gossip_jax", "experiments")
-    except (OSError, subprocess.CalledProcessError):
-        return None
-    return head.strip() + ("+changes" if changes else "")
-
-
-def _git(directory: Path, *arguments: str) -> str:
     # Inside a git hook, GIT_DIR and its relatives point to the user's repository.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    command = ["git", "-C", directory, *arguments]
-    return subprocess.run(command, check=True, capture_output=True, text=True, env=environment).stdout
+
+    def git(*arguments: str) -> str:
+        command = ["git", "-C", root, *arguments]
+        return subprocess.check_output(command, stderr=subprocess.DEVNULL, text=True, env=environment)
+
+    with contextlib.suppress(OSError, subprocess.CalledProcessError):
+        git("ls-files", "--error-unmatch", "gossip_jax/__init__.py")
+        changes = git("status", "--porcelain", "--", "gossip_jax", "experiments")
+        return git("rev-parse", "HEAD").strip() + ("+changes" if changes else "")
+    return None

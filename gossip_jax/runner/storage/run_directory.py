@@ -23,19 +23,8 @@ from gossip_jax.runner.storage.parts import run_of
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.trainer.results import EpochMetrics
-from gossip_jax.runner.util import ownership, strict_json
-from gossip_jax.runner.util.files import (
-    LOCK,
-    copy_contents,
-    exists,
-    is_partial,
-    lock_directory,
-    make_directory,
-    reason,
-    require_local,
-    sync,
-    write_atomically,
-)
+from gossip_jax.runner.util import files, ownership, strict_json
+from gossip_jax.runner.util.files import LOCK, exists, make_directory, reason, write_atomically
 from gossip_jax.runner.util.spelling import either, flag
 
 if TYPE_CHECKING:
@@ -64,7 +53,7 @@ _TAIL_BYTES = 2**21  # of metrics.jsonl: two lines, even with dozens of metrics 
 
 def require_free(path: Path) -> None:
     """Raises ValueError unless `path` is an empty directory, or one can be created there."""
-    require_local(path, flag("out"))
+    files.require_local(path, flag("out"))
     nearest = next(place for place in (path, *path.parents) if exists(place))
     if not nearest.is_dir():
         raise ValueError(f"{flag('out', path)} cannot be used: {nearest} is not a directory")
@@ -83,7 +72,7 @@ def require_free(path: Path) -> None:
 def _is_in_the_way(entry: Path) -> bool:
     if entry.name == "checkpoints" and entry.is_dir():  # such as a link to another disk
         return not all(one.name.startswith(LOCK) for one in entry.iterdir())
-    return not (entry.name.startswith(LOCK) or is_partial(entry.name, "config.json"))
+    return not (entry.name.startswith(LOCK) or files.is_partial(entry.name, "config.json"))
 
 
 def is_first_on_its_disk(path: Path, group: ProcessGroup) -> bool:
@@ -163,7 +152,7 @@ class RunDirectory:
           ValueError: there is no run here, or its file is damaged.
           OSError: the file cannot be read.
         """
-        require_local(self.path, "the run")
+        files.require_local(self.path, "the run")
         path = self.path / "config.json"
         try:
             config = from_stored(upgrade_config(strict_json.read(path), self._saved_settings()))
@@ -190,7 +179,7 @@ class RunDirectory:
           ValueError: the run has not finished, or a file is damaged.
           OSError: a file cannot be read.
         """
-        require_local(self.path, "the run")
+        files.require_local(self.path, "the run")
         path = self.path / "result.json"
         if not self.has_result:
             raise ValueError(f"{self.path} holds no finished run: there is no {path}")
@@ -250,7 +239,7 @@ class RunDirectory:
           ValueError: it is not free.
           OSError: a file cannot be read or written.
         """
-        with lock_directory(path, patience=_COPY_SECONDS):
+        with files.lock_directory(path, patience=_COPY_SECONDS):
             if RunDirectory(path).has_config:
                 return
             require_free(path)
@@ -259,11 +248,11 @@ class RunDirectory:
             try:
                 copy.mkdir()
                 for name in filter(lambda name: exists(self.path / name), _COPIED):
-                    copy_contents(self.path / name, copy / name)
-                sync(copy)
+                    files.copy_contents(self.path / name, copy / name)
+                files.sync(copy)
                 for name in filter(lambda name: exists(copy / name), _COPIED):
                     if (path / name).is_dir():  # such as a link to another disk
-                        copy_contents(copy / name, path / name)
+                        files.copy_contents(copy / name, path / name)
                     else:
                         os.replace(copy / name, path / name)
             except OSError as error:
@@ -287,7 +276,7 @@ class RunDirectory:
             for name in ("config.json", "metrics.jsonl", "result.json"):
                 if exists(self.path / name):
                     shutil.copyfile(self.path / name, aside / name)
-            sync(aside)
+            files.sync(aside)
             for folder in folders:
                 self.checkpoints.move(folder.name, aside / "checkpoints")
         except OSError as error:

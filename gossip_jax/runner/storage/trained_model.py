@@ -19,7 +19,7 @@ from gossip_jax.runner.storage.journal import Ranking
 from gossip_jax.runner.storage.migrations.runs import has_frozen
 from gossip_jax.runner.storage.parts import MODEL_STATE, PARAMS, Saved, worker_in
 from gossip_jax.runner.storage.run_directory import RunDirectory
-from gossip_jax.runner.tasks import custom, hashing, registry
+from gossip_jax.runner.tasks import custom, registry
 from gossip_jax.runner.tasks.loading import Source
 from gossip_jax.runner.tasks.task import Task
 from gossip_jax.runner.trainer.identity import Identity
@@ -302,7 +302,8 @@ class TrainedModel:
             )
         with jax.enable_x64(self._has_x64):
             frozen = jax.tree.map(_as_trained, custom.spec(self._source, None).frozen())
-            self._require_unchanged(self._changes_of(frozen))
+            if not has_frozen(self.provenance, frozen):
+                self._require_unchanged(Changes(("frozen parameters",)))
         return registry.frozen_for_export(self.config.data.task, frozen)
 
     def require_same_model(self) -> None:
@@ -326,14 +327,6 @@ class TrainedModel:
         except (ValueError, OSError) as error:
             found = changes.unreadable(error)
         self._require_unchanged(found)
-
-    def _changes_of(self, frozen: Any) -> Changes:
-        if "identity" not in self.provenance:
-            is_same = has_frozen(self.provenance, frozen)
-        else:  # a built-in task checks its own
-            stored = {one["parts"].get("frozen parameters") for one in self.provenance["identity"]}
-            is_same = None in stored or hashing.of_arrays(frozen) in stored
-        return Changes(("frozen parameters",) * (not is_same))
 
     def _require_unchanged(self, found: Changes) -> None:
         if found and not self._accepts_changes:

@@ -4,11 +4,12 @@ import contextlib
 import logging
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import jax
+import msgspec
 import numpy as np
 
 from gossip_jax._training.migration import upgrade_state
@@ -18,6 +19,7 @@ from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import EpochLoss, Progress, Shares
 from gossip_jax.runner.util.files import utf8_path
+from gossip_jax.runner.util.position import Position
 from gossip_jax.schedules.traffic import Traffic
 
 UNDECLARED = 1
@@ -52,13 +54,21 @@ def upgrade_leaves(
     return stored
 
 
-def upgrade_notes(notes: dict[str, Any], number: int) -> dict[str, Any]:
-    """Adds the notes that a format lacks, except those of `with_cursor`."""
-    return {"faults": [], "isolated": {}, "lost": {}} | notes if number < 5 else notes
+def upgrade_notes(
+    notes: dict[str, Any], number: int, previous: Callable[[], Position]
+) -> dict[str, Any]:
+    """Adds the notes that a format lacks. `previous` finds the checkpoint before this one."""
+    if number > 4:
+        return notes
+    lacking = {"faults": [], "isolated": {}, "lost": {}, "exchange": None, "shares": None}
+    # Up to format 3 nothing was marked as confirmed, but each save waited for the one before it.
+    return lacking | {"confirmed": previous(), "loss": msgspec.to_builtins(EpochLoss())} | notes
 
 
-def with_cursor(setup: Setup, progress: Progress, cursor: dict[str, Any]) -> Progress:
-    """Adds the loop's state from the note `cursor` of format 4. Earlier formats have none."""
+def upgrade_progress(setup: Setup, progress: Progress, notes: Mapping[str, Any]) -> Progress:
+    """Adds the loop's state from the note `cursor` of format 4, which takes the run to interpret."""
+    if (cursor := notes.get("cursor")) is None:
+        return progress
     progress = progress._replace(loss=EpochLoss((*cursor.get("losses", ()),), cursor.get("counted", 0)))
     if "shares" in cursor:
         history = tuple((step, (*shares,)) for step, shares in cursor["shares"])

@@ -48,11 +48,6 @@ def of(value: object) -> str:
     return digest.hexdigest()[:16]
 
 
-def of_methods(value: object) -> str:
-    """Digests the code of an object's methods, without any values, which may change as it is used."""
-    return of([_code(one.__code__) for _, one in _members(type(value)) if is_users(one)])
-
-
 def _parts(value: object, seen: dict[int, object]) -> Iterator[str]:
     if isinstance(value, jax.core.Tracer) or (isinstance(value, jax.Array) and value.is_deleted()):
         return
@@ -159,7 +154,8 @@ def of_task(config: Resolved, task: Task, frozen: PyTree) -> str:
     examples, division = dataset.train, list[object]([dataset.num_validation, dataset.scores_initial])
     if isinstance(stream := dataset.train, Stream):
         examples = read_stream(stream, config.replace(seed=0).training, 0, range(1, 2))
-        division += [examples, of_methods(stream)]
+        methods = [_code(one.__code__) for _, one in _members(type(stream)) if is_users(one)]
+        division += [examples, of(methods)]  # without values, which may change as it is used
     elif config.data.shards != "iid":
         classify = config.task.groups if config.data.shards == "by_group" else config.task.labels
         division.append(classify and classify(examples))

@@ -3,6 +3,7 @@
 Up to 0.8.0, a provenance entry holds samples and digests of source code, and no identity.
 """
 
+import collections
 import hashlib
 import json
 import math
@@ -20,7 +21,7 @@ from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.storage import leaves
 from gossip_jax.runner.storage.migrations import fingerprint
 from gossip_jax.runner.storage.provenance import identity
-from gossip_jax.runner.tasks import loading, registry
+from gossip_jax.runner.tasks import hashing, loading, registry
 from gossip_jax.runner.util import strict_json
 
 _PROVENANCE_OF_0_1_0 = ("from_epoch", "began", "placement", "devices", "platform", "versions", "commit")
@@ -77,7 +78,10 @@ def changes(
 
 
 def has_frozen(start: Mapping[str, Any], frozen: PyTree) -> bool:
-    """Compares the names and shapes of frozen parameters, and two sums over a corner of each."""
+    """Compares frozen parameters: by hash, or else by names, shapes and two sums over each corner."""
+    if "identity" in start:
+        hashes = {one["parts"].get("frozen parameters") for one in start["identity"]}
+        return None in hashes or hashing.of_arrays(frozen) in hashes  # a built-in task checks its own
     shapes, total, magnitude, stored = hashlib.sha256(), 0.0, 0.0, start["frozen"]
     for name, leaf in leaves.by_name(frozen).items():
         local = leaf if isinstance(leaf, jax.Array) else np.asarray(leaf)
@@ -130,16 +134,16 @@ def is_outdated(settings: Mapping[str, Any], provenance: Iterable[Mapping[str, A
 
 
 def edited(starts: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Returns the settings, such as "task", whose code differs between some provenance entries."""
-    digests: dict[str, set[str]] = {}
-    for start in starts:
-        for name, digest in start.get("code", {}).items():
-            digests.setdefault(name, set()).add(digest)
-    return sorted(name for name, found in digests.items() if _count_versions(found) > 1)
+    """Returns the settings, such as "task", whose code differs between some provenance entries.
 
-
-def _count_versions(digests: set[str]) -> int:
-    """Counts by SYNTAX in digests of the form TEXT-SYNTAX. Release 0.6.0 stored only TEXT."""
-    parts = [digest.partition("-") for digest in digests]
-    known = {text: syntax for text, _, syntax in parts if syntax}
-    return len({syntax or known.get(text, text) for text, _, syntax in parts})
+    Digests of the form TEXT-SYNTAX count by their SYNTAX. Release 0.6.0 stored only TEXT.
+    """
+    digests = [
+        (name, *digest.partition("-"))
+        for start in starts
+        for name, digest in start.get("code", {}).items()
+    ]
+    known = {text: syntax for _, text, _, syntax in digests if syntax}
+    versions = {(name, syntax or known.get(text, text)) for name, text, _, syntax in digests}
+    counts = collections.Counter(name for name, _ in versions)
+    return sorted(name for name, count in counts.items() if count > 1)

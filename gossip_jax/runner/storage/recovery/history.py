@@ -214,15 +214,14 @@ def on_disk(
     """
     held = {parts.of_worker(worker): [worker] for worker in range(num_workers)}
     held[WHOLE] = [*range(num_workers)]
-    found, previous = list[Part](), Position()
+    found = list[Part]()
     for position in checkpoints.positions():
         for name in checkpoints.parts(position):
             workers = held.get(name, [])
             if not (checkpoints.is_owner or {*workers} & {*own}):
                 continue
             try:
-                # Without that note, each save has waited for the one before it.
-                notes = {"confirmed": previous} | checkpoints.notes(position, name)
+                notes = checkpoints.notes(position, name)
                 if checkpoints.is_confirmed(position, name):
                     notes["confirmed"] = position
                 found.append(_part(process, name, position, notes, workers, num_workers))
@@ -231,7 +230,6 @@ def on_disk(
             except (LookupError, TypeError, AttributeError) as error:
                 path = checkpoints.path / folder_name(position, name)
                 raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
-        previous = position
     return found
 
 

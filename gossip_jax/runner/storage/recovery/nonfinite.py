@@ -96,10 +96,8 @@ class NanRecovery:
         """
         setup, epoch = journal.setup, began.epoch + 1
         if setup.group.snapshots:
-            state, notes = (
-                states.to_devices(setup, snapshots.read(journal)),
-                snapshots.read_notes(journal),
-            )
+            state = states.to_devices(setup, snapshots.read(journal))
+            notes = snapshots.read_notes(journal)
             return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
         saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
         missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]

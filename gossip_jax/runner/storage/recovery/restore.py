@@ -18,14 +18,7 @@ from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoint, DamagedChec
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.recovery import agreement, history, snapshots
-from gossip_jax.runner.storage.recovery.history import (
-    Mark,
-    OtherRuns,
-    Part,
-    State,
-    Undecided,
-    states_of,
-)
+from gossip_jax.runner.storage.recovery.history import Mark, OtherRuns, Part, State, Undecided
 from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Progress
 from gossip_jax.runner.util.files import brief
@@ -225,11 +218,7 @@ class _Survey:
             message = found.refusal(f"the run in {checkpoints.path.parent}", start_over)
             agreement.refuse(group, message, culprits)
         if found and any(one["updates"] != setup.steps_after(one["epoch"]) for one in notes["metrics"]):
-            agreement.refuse(
-                group,
-                f"{found}, and with it the length of an epoch: {start_over}",
-                (),
-            )
+            agreement.refuse(group, f"{found}, and with it the length of an epoch: {start_over}", ())
         if found:
             log.warning(f"{found}; the run continues, and records that")
         elif is_outdated(setup.config.settings(), notes["provenance"]):
@@ -286,12 +275,10 @@ class _Survey:
         """Initial values matter only at the `start`."""
         setup = self._setup
         if self._group.size > 1:
-            like = setup.worker_state
-            first = like
+            first = like = setup.worker_state
             if start is not None:
-                first = states.to_host(setup, start.state._replace(opt_state=()))[
-                    setup.local_workers[0]
-                ]
+                models = states.to_host(setup, start.state._replace(opt_state=()))
+                first = models[setup.local_workers[0]]
             trees = {"the frozen parameter ": setup.program.local_frozen}
             trees |= {"the initial parameter ": first.params, "the model's state ": like.model_state}
             agreement.require_same_arrays(self._group, trees)
@@ -339,7 +326,10 @@ def _refusal(
 
 def _warnings(setup: Setup, chosen: State, parts: Sequence[Part]) -> Iterator[str]:
     """Yields a line if the run goes back behind a checkpoint, and one if workers lose their state."""
-    where, saved = _position(setup, chosen), states_of(one for one in parts if one.name is not None)
+    where, saved = (
+        _position(setup, chosen),
+        history.states_of(one for one in parts if one.name is not None),
+    )
     if saved and (newest := saved[0]).position > chosen.position:
         why = f"lacks {_listed('worker', newest.missing)}" if newest.missing else "is not continued"
         yield f"the checkpoint of {_position(setup, newest)} {why}; resuming from {where}"
