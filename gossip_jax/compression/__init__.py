@@ -115,11 +115,8 @@ def top_k(
         raise TypeError(f"top_k: values must be a compressor, such as quantise_std(2); got {values!r}")
     is_packed = bool(tile or values) if pack_indices is None else pack_indices
     index_dtype = np.dtype("uint16" if chunk or tile else "int32")
-    blocks = (
-        functools.partial(Blocks.tiles, tile=tile)
-        if tile
-        else functools.partial(Blocks.chunks, chunk=chunk)
-    )
+    chunks = functools.partial(Blocks.chunks, chunk=chunk)
+    blocks = functools.partial(Blocks.tiles, tile=tile) if tile else chunks
     sparsifier = _TopK(fraction, blocks, values or identity(), is_packed, index_dtype)
     arguments = [
         f"{fraction:g}",

@@ -77,11 +77,9 @@ def fold_received(
         totals, workers = varying(structure.flatten_up_to(into), axis_name), axis.bound(axis_name)
         plan = plan_exchange(leaves, totals, active, workers, bool(wire_bits), weight_on is not None)
         transport = Transport(round.graph, workers, wire_dtype, plan.checks_vma)
-        coder = (
-            _lattice.Coder(transport, wire_bits, noise, plan.skips_idle)
-            if wire_bits and noise
-            else None
-        )
+        coder = None
+        if wire_bits and noise:
+            coder = _lattice.Coder(transport, wire_bits, noise, plan.skips_idle)
         run = _Exchange(plan, active, leaves, transport, coder, combine, weight_on, runs).run
         return structure.unflatten(run(totals))
 
@@ -98,11 +96,6 @@ class Part:
     messages: Groups  # how the leaves are joined for sending
     totals: Groups  # how their accumulators are joined for combining
     coded: list[int]  # the messages that are sent in `wire_bits`
-
-    @property
-    def makes_copies(self) -> bool:
-        """Whether its messages take memory of their own."""
-        return bool(self.coded) or len(self.messages.indices) < len(self.indices)
 
     def of(self, arrays: list[Array]) -> list[Array]:
         """Selects its own from the arrays of all leaves."""
@@ -219,12 +212,11 @@ class _Exchange:
     def run(self, totals: list[Array]) -> list[Array]:
         if self.plan.loops_once:
             return self._for_routes(self._all_parts_on_route, totals)
-        return functools.reduce(self._part_on_all_routes, self.plan.parts, totals)
-
-    def _part_on_all_routes(self, totals: list[Array], part: Part) -> list[Array]:
-        swap, joined = self._prepare(part, part.of(self.leaves)), part.totals.join(part.of(totals))
-        joined = self._for_routes(functools.partial(self._fold, part, swap), joined)
-        return part.put_back(totals, joined)
+        for part in self.plan.parts:
+            swap, joined = self._prepare(part, part.of(self.leaves)), part.totals.join(part.of(totals))
+            joined = self._for_routes(functools.partial(self._fold, part, swap), joined)
+            totals = part.put_back(totals, joined)
+        return totals
 
     def _all_parts_on_route(self, totals: list[Array], route: ArrayLike) -> list[Array]:
         has_barriers, before = not self.plan.checks_vma, []
@@ -234,7 +226,8 @@ class _Exchange:
                 ready, route = lax.optimization_barrier((waiting, route))
                 totals = [ready.get(i, total) for i, total in enumerate(totals)]
             sent, due = part.of(self.leaves), route
-            if has_barriers and part.makes_copies:  # no copies before the part is due
+            makes_copies = part.coded or len(part.messages.indices) < len(part.indices)
+            if has_barriers and makes_copies:  # no copies before the part is due
                 sent, due = lax.optimization_barrier((sent, route))
             joined = self._fold(part, self._prepare(part, sent), part.totals.join(part.of(totals)), due)
             totals, before = part.put_back(totals, joined), part.indices

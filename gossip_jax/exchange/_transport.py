@@ -55,10 +55,9 @@ class Transport:
         if not self.crosses_devices:
             source = jnp.asarray(self.graph.sources)[route, worker]
             return [stack[source] for stack in stacks]
-        hop, row = (
-            jnp.asarray(table)[route, worker] for table in (self._hop_plan.hop_of, self._hop_plan.local)
-        )
-        possible_hops = self._hop_plan.hop_of[route if isinstance(route, int) else slice(None)]
+        plan = routing.plan_hops(self.graph, self.workers.num_devices)
+        hop, row = (jnp.asarray(table)[route, worker] for table in (plan.hop_of, plan.local))
+        possible_hops = plan.hop_of[route if isinstance(route, int) else slice(None)]
         if (possible_hops < 0).all():
             return [_row(stack, row) for stack in stacks]
         send, num_hops = functools.partial(self._send, stacks, route), int(possible_hops.max()) + 1
@@ -72,13 +71,9 @@ class Transport:
         is_local = hop < 0
         return [lax.select(is_local, _row(local, row), _row(remote, hop)) for local, remote in pairs]
 
-    @property
-    def _hop_plan(self) -> routing.HopPlan:
-        return routing.plan_hops(self.graph, self.workers.num_devices)
-
     def _send(self, stacks: list[Array], route: ArrayLike, hop: ArrayLike) -> list[Array]:
         """Runs one hop of a route, in the wire dtype. Each permutation of devices is compiled once."""
-        plan = self._hop_plan
+        plan = routing.plan_hops(self.graph, self.workers.num_devices)
         row = jnp.asarray(plan.sent)[route, hop, lax.axis_index(self.workers.devices)]
         permutes = [functools.partial(self._permute, permutation=one) for one in plan.permutations]
 

@@ -62,12 +62,14 @@ def base_k(num_workers: int, k: int = 1) -> Graph:
 
 def _turns(num_workers: int, k: int) -> list[_Turn]:
     """The shorter of the two constructions."""
-    smooth, rest = _smooth_part(num_workers, k + 1)
+    rest = num_workers  # without its factors of at most k + 1
+    while factor := next((f for f in range(2, min(k + 1, rest) + 1) if rest % f == 0), None):
+        rest //= factor
     simple = _simple(range(num_workers), k)
     within = [_simple(range(start, start + rest), k) for start in range(0, num_workers, rest)]
     across = [_hypercube(range(start, num_workers, rest), k) for start in range(rest)]
     divided = [*_side_by_side(within), *_side_by_side(across)]
-    return divided if smooth > 1 and len(divided) < len(simple) else simple
+    return divided if rest < num_workers and len(divided) < len(simple) else simple
 
 
 def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
@@ -103,26 +105,13 @@ def _simple(workers: Sequence[int], k: int) -> list[_Turn]:
 
 def _hypercube(workers: Sequence[int], k: int) -> list[_Turn]:
     """Averages along one side after another. The count must factor into sides of at most k + 1."""
-    sides = list(_divisors(len(workers), k + 1))
+    sides, rest = [], len(workers)
+    while rest > 1:  # greedily from the largest
+        sides.append(next(side for side in range(min(k + 1, rest), 1, -1) if rest % side == 0))
+        rest //= sides[-1]
     grid = np.array(workers).reshape(sides)
     lines = (np.moveaxis(grid, axis, -1).reshape(-1, side) for axis, side in enumerate(sides))
     return [[(line.tolist(), 1 / len(line)) for line in along] for along in lines]
-
-
-def _divisors(number: int, most: int) -> Iterator[int]:
-    """Factors a number into factors of at most `most`, greedily from the largest."""
-    while number > 1:
-        factor = next(f for f in range(min(most, number), 1, -1) if number % f == 0)
-        number //= factor
-        yield factor
-
-
-def _smooth_part(number: int, most: int) -> tuple[int, int]:
-    """Splits a number into the product of its factors of at most `most`, and the rest."""
-    smooth = 1
-    while divisor := next((f for f in range(2, min(most, number) + 1) if number % f == 0), None):
-        smooth, number = smooth * divisor, number // divisor
-    return smooth, number
 
 
 def _side_by_side(several: Sequence[list[_Turn]]) -> Iterator[_Turn]:

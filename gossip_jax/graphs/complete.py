@@ -42,7 +42,10 @@ def complete(num_workers: int, routes: Routes = "auto") -> Graph:
       [[3, 2, 1, 0], [2, 3, 0, 1], [1, 0, 3, 2]]
     """
     num_workers = limits.checked_workers("complete", num_workers)
-    return _complete(num_workers, checked_routes("complete", routes, num_workers))
+    if routes not in get_args(Routes):
+        raise ValueError(f"complete: routes must be one of {get_args(Routes)}; got {routes!r}")
+    default = "pairs" if num_workers <= _MAX_WORKERS_WITH_PAIRS else "matchings"
+    return _complete(num_workers, default if routes == "auto" else str(routes), default)
 
 
 def of_peers(num_workers: int, routes: Routes = "auto") -> Graph:
@@ -51,19 +54,9 @@ def of_peers(num_workers: int, routes: Routes = "auto") -> Graph:
     return complete(num_workers, "pairs" if has_pairs else routes)
 
 
-def checked_routes(owner: str, routes: str, num_workers: int) -> Literal["pairs", "matchings"]:
-    """Resolves "auto"; ValueError unless `routes` is one of `Routes`."""
-    if routes not in get_args(Routes):
-        raise ValueError(f"{owner}: routes must be one of {get_args(Routes)}; got {routes!r}")
-    if routes == "auto":
-        return "pairs" if num_workers <= _MAX_WORKERS_WITH_PAIRS else "matchings"
-    return "pairs" if routes == "pairs" else "matchings"
-
-
 @functools.cache
-def _complete(num_workers: int, routes: Literal["pairs", "matchings"]) -> Graph:
+def _complete(num_workers: int, routes: str, default: str) -> Graph:
     sources = matchings(num_workers)
-    name = f"complete({num_workers})"
     if routes == "pairs":
         check_size(f"complete({num_workers}, 'pairs')", math.comb(num_workers, 2), num_workers)
         workers = np.arange(num_workers)
@@ -74,8 +67,7 @@ def _complete(num_workers: int, routes: Literal["pairs", "matchings"]) -> Graph:
             if one < other
         ]
         sources = np.array(pairs, np.int64).reshape(len(pairs), num_workers)
-    if routes != checked_routes("complete", "auto", num_workers):
-        name = f"complete({num_workers}, {routes!r})"
+    name = f"complete({num_workers})" if routes == default else f"complete({num_workers}, {routes!r})"
     return Graph(name, sources, np.broadcast_to(1 / num_workers, sources.shape))
 
 

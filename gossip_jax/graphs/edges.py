@@ -63,7 +63,11 @@ def _edges_and_arcs(num_workers: int, given: Any) -> tuple[Iterable[object], _Ar
         return (edge for edge in given.edges() if edge not in loops), _arcs_of_networkx(given)
     if hasattr(given, "edges"):
         return given.edges, None
-    if not (hasattr(given, "ndim") or _is_square(given, num_workers)):
+
+    def is_row(value: object) -> bool:
+        return isinstance(value, list | tuple) and len(value) == num_workers
+
+    if not (hasattr(given, "ndim") or (is_row(given) and all(map(is_row, given)))):
         return given, None
     array = np.asarray(given.toarray() if hasattr(given, "toarray") else given)  # as scipy.sparse has
     is_whole = array.dtype.kind in "iuf" and bool((np.nan_to_num(array, nan=0.5) % 1 == 0).all())
@@ -87,15 +91,6 @@ def _arcs_of_networkx(graph: Any) -> _Arcs:
             weight = wrong[0] if wrong else arcs[k, i] + weight  # `_weighted` refuses a wrong one
         arcs[k, i] = weight
     return arcs
-
-
-def _is_square(rows: object, size: int) -> bool:
-    """Whether these are `size` lists of `size` entries each."""
-    return (
-        isinstance(rows, list | tuple)
-        and len(rows) == size
-        and all(isinstance(row, list | tuple) and len(row) == size for row in rows)
-    )
 
 
 def _of_arcs(num_workers: int, arcs: list[tuple[int, int]]) -> Graph:

@@ -2,7 +2,6 @@
 
 import functools
 import math
-from collections.abc import Callable
 from typing import Any, Literal, get_args
 
 import jax
@@ -10,21 +9,12 @@ import jax.numpy as jnp
 from jax import Array, lax
 from jaxtyping import UInt8
 
-from gossip_jax import exchange
+from gossip_jax import compression, exchange
 from gossip_jax._base import axis
 from gossip_jax._base._groups import for_each_row
 from gossip_jax._base._mesh import inner_axes, with_auto_axes
 from gossip_jax._base._typing import PyTree
-from gossip_jax.compression import (
-    Compressor,
-    _TopK,
-    identity,
-    quantise,
-    quantise_std,
-    random_k,
-    sign,
-    top_k,
-)
+from gossip_jax.compression import Compressor, _TopK
 from gossip_jax.compression._bitpack import refusing_derivative
 from gossip_jax.compression._grouped import grouped
 from gossip_jax.spec import Option
@@ -69,18 +59,19 @@ def make_compressor(
         case "top_k":
             if value_bits is not None and value_bits not in range(1, 9):
                 raise ValueError(f"top_k: value_bits must be from 1 to 8; got {value_bits!r}")
-            values = None if value_bits is None else quantise_std(value_bits)
-            return top_k(fraction, chunk, tile=tile, values=values, pack_indices=pack_indices or None)
+            values = None if value_bits is None else compression.quantise_std(value_bits)
+            packs = pack_indices or None
+            return compression.top_k(fraction, chunk, tile=tile, values=values, pack_indices=packs)
         case "random_k":
-            return random_k(fraction)
+            return compression.random_k(fraction)
         case "quantise":
-            return quantise(bits)
+            return compression.quantise(bits)
         case "quantise_std":
-            return quantise_std(bits)
+            return compression.quantise_std(bits)
         case "sign":
-            return sign()
+            return compression.sign()
         case "identity":
-            return identity()
+            return compression.identity()
     raise ValueError(
         f"compressor must be one of {', '.join(get_args(CompressorName))}; got {compressor!r}"
     )
@@ -145,9 +136,7 @@ def compressed_mean(
     """
 
     def average(tree: PyTree, key: Array, scale: Array | float) -> tuple[PyTree, PyTree]:
-        def mean_and_residual(
-            compressor: Compressor, messages: Array, leaf: Array
-        ) -> tuple[Array, Array]:
+        def reduced(compressor: Compressor, messages: Array, leaf: Array) -> tuple[Array, Array]:
             messages, worker = assembled(compressor, messages, leaf), axis.worker_index(axis_name)
             total, senders, residual = _sum_decoded(
                 compressor, messages, worker, leaf, key, over_senders
@@ -160,7 +149,7 @@ def compressed_mean(
         # Without a barrier, a GPU would compute and join the leaves in each kernel that reads them.
         arrays = [*map(lax.optimization_barrier, groups.join(leaves))]
         sent = [encoded(*pair, key) for pair in zip(compressors, arrays, strict=True)]
-        results = [*map(mean_and_residual, compressors, _all_gather(sent, axis_name), arrays)]
+        results = [*map(reduced, compressors, _all_gather(sent, axis_name), arrays)]
         means, residuals = (groups.split([pair[i] for pair in results]) for i in range(2))
         return structure.unflatten(means), structure.unflatten(residuals)
 
@@ -191,9 +180,8 @@ def _sum_decoded(
         and sparse.fraction * len(messages) <= 1  # all entries are held at once
         and not inner_axes()  # scattering into a flattened array would gather its shards
     ):
-        return _sum_sparse(
-            lambda message: sparse.entries(message, *layout), messages, worker, array, mask is not None
-        )
+        entries = for_each_row(lambda message: sparse.entries(message, *layout), messages)
+        return _sum_sparse(entries, worker, array, mask is not None)
 
     def add(sums: list[Array], message: Array) -> tuple[list[Array], None]:
         terms = [read(message, *layout).astype(array.dtype) for read in readers]
@@ -201,19 +189,12 @@ def _sum_decoded(
 
     readers = [compressor.decode] if mask is None else [compressor.decode, mask]
     sums, _ = lax.scan(add, [jnp.zeros_like(array) for _ in readers], messages)
-    return (
-        sums[0],
-        None if mask is None else sums[1],
-        array - compressor.decode(messages[worker], *layout),
-    )
+    residual = array - compressor.decode(messages[worker], *layout)
+    return sums[0], None if mask is None else sums[1], residual
 
 
 def _sum_sparse(
-    entries: Callable[[Array], tuple[Array, Array]],
-    messages: Array,
-    worker: Array,
-    array: Array,
-    counts_senders: bool,
+    entries: tuple[Array, Array], worker: Array, array: Array, counts_senders: bool
 ) -> tuple[Array, Array | None, Array]:
     """`_sum_decoded` without a dense copy of each message. Each is decoded once, even our own."""
 
@@ -226,7 +207,7 @@ def _sum_sparse(
         return total.reshape(array.shape)
 
     # The barriers keep a GPU from decoding again in each scatter.
-    values, positions = map(lax.optimization_barrier, for_each_row(entries, messages))
+    values, positions = map(lax.optimization_barrier, entries)
     residual = array.ravel().at[positions[worker]].add(-values[worker], mode="drop")
     senders = added(jnp.ones_like(values), positions) if counts_senders else None
     return added(values, positions), senders, residual.reshape(array.shape)

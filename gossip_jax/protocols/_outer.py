@@ -79,7 +79,10 @@ def periodic(
         leaves, structure = jax.tree.flatten(tree)
         base = None if base is None else jax.tree.leaves(base)
         inactive = round.inactive if is_collective else None
-        weights = _without(inactive, extra_args.get("worker_weights"))
+        weights = extra_args.get("worker_weights")
+        if inactive is not None:
+            weights = jnp.where(inactive, _NO_WEIGHT, jnp.float32(1) if weights is None else weights)
+            weights = weights / weights.mean()
 
         def exchanged(part: list[int], replica: Replica, state: Any) -> tuple[list[Array], Any]:
             own, values = _select(state, part), [replica.read(Piece(i)) for i in part]
@@ -158,14 +161,6 @@ def periodic(
         make_apply=lambda local: _optimizer.then(local, synchronise),
         turns=Turns(is_due, period=period),
     )
-
-
-def _without(inactive: Array | None, weights: Array | None) -> Array | None:
-    """Returns the workers' weights, with a mean of 1, if the inactive ones count nothing."""
-    if inactive is None:
-        return weights
-    weights = jnp.where(inactive, _NO_WEIGHT, jnp.float32(1) if weights is None else weights)
-    return weights / weights.mean()
 
 
 class Replica(NamedTuple):

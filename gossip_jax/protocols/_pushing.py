@@ -103,7 +103,5 @@ def _shares(round: Round, axis_name: str) -> tuple[Array, Array]:
 
 def count_traffic(rounds: Round, params: Any, wire_dtype: Any) -> Traffic:
     """Counts a replica and its weight on every route in use."""
-    weight = jnp.zeros((), float)
-    return traffic.point_to_point(
-        rounds, (traffic.as_sent(params, wire_dtype), weight), direction="push"
-    )
+    message = traffic.as_sent(params, wire_dtype), jnp.zeros((), float)
+    return traffic.point_to_point(rounds, message, direction="push")

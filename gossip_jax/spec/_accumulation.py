@@ -31,9 +31,7 @@ def passing_optimizer_step(step: Callable[..., Any]) -> Callable[..., Any]:
 def tolerating_optimizer_step(update: Callable[..., Any]) -> Callable[..., Any]:
     """Keeps `optimizer_step=` from a user's `update` that takes no such argument."""
     parameters = inspect.signature(update).parameters
-    if "optimizer_step" in parameters or any(
-        one.kind is one.VAR_KEYWORD for one in parameters.values()
-    ):
+    if any(name == "optimizer_step" or one.kind is one.VAR_KEYWORD for name, one in parameters.items()):
         return update
     return lambda *args, optimizer_step=None, **extra_args: update(*args, **extra_args)
 

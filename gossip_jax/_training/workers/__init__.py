@@ -91,23 +91,6 @@ def place(
     used = max(d for d in range(1, min(num_workers, len(devices)) + 1) if num_workers % d == 0)
     if backend == "auto":
         backend = "pmap" if used == num_workers else "shard_map" if used > 1 else "vmap"
-    _check_backend(backend, num_workers, devices)
-    available = len(jax.devices())
-    if used < available and not may_be_idle:
-        warnings.warn(
-            f"place: {num_workers} workers can be divided among {used} of {available} devices, so "
-            f"{available - used} stay idle; use a multiple of {available} workers, or pass devices=",
-            IdleDevicesWarning,
-            stacklevel=2,
-        )
-    if backend == "vmap":
-        return Placement(num_workers, backend, axis_name, devices[:1])
-    mesh_axis = axis_name if used == num_workers else axis.device_axis_name(axis_name)
-    mesh = Mesh(np.array(devices[:used]), (mesh_axis,), axis_types=(AxisType.Auto,))
-    return Placement(num_workers, backend, axis_name, devices[:used], mesh, mesh_axis)
-
-
-def _check_backend(backend: Backend, num_workers: int, devices: Sequence[Any]) -> None:
     if backend == "vmap" and _has_several_processes(devices):
         raise ValueError(
             f"place: vmap runs all workers on one device, but there are {jax.process_count()} "
@@ -122,6 +105,19 @@ def _check_backend(backend: Backend, num_workers: int, devices: Sequence[Any]) -
             f'jax.config.update("jax_num_cpu_devices", {num_workers}), or JAX_NUM_CPU_DEVICES='
             f"{num_workers} in the environment"
         )
+    available = len(jax.devices())
+    if used < available and not may_be_idle:
+        warnings.warn(
+            f"place: {num_workers} workers can be divided among {used} of {available} devices, so "
+            f"{available - used} stay idle; use a multiple of {available} workers, or pass devices=",
+            IdleDevicesWarning,
+            stacklevel=2,
+        )
+    if backend == "vmap":
+        return Placement(num_workers, backend, axis_name, devices[:1])
+    mesh_axis = axis_name if used == num_workers else axis.device_axis_name(axis_name)
+    mesh = Mesh(np.array(devices[:used]), (mesh_axis,), axis_types=(AxisType.Auto,))
+    return Placement(num_workers, backend, axis_name, devices[:used], mesh, mesh_axis)
 
 
 def _place_on_mesh(

@@ -41,12 +41,8 @@ def shard_map_workers(
       num_replicas: R, the number of workers on each device.
     """
     if num_replicas > 1:
-        per_device = jax.vmap(
-            function,
-            tuple(in_axes),
-            axis_name=axis.replica_axis_name(axis_name),
-            axis_size=num_replicas,
-        )
+        replicas = axis.replica_axis_name(axis_name)
+        per_device = jax.vmap(function, tuple(in_axes), axis_name=replicas, axis_size=num_replicas)
     else:
 
         def per_device(*arguments: Any) -> Any:
