@@ -172,7 +172,8 @@ def test_wandb_environment_variables_override_the_defaults(
 def test_the_callers_own_wandb_run_stays_open_and_gets_no_metrics(train_cli, monkeypatch):
     wandb = pytest.importorskip("wandb", reason="needs the extra wandb")
     monkeypatch.setenv("WANDB_RUN_ID", "own")
-    with wandb.init(mode="offline", settings=wandb.Settings(silent=True, console="off")) as own:
+    settings = wandb.Settings(silent=True, console="off")
+    with wandb.init(mode="offline", dir=Path.cwd(), settings=settings) as own:
         assert train_cli(*RUN, "--out", "run", "--log", "wandb")[0] == 0
         own.log({"after": 1})
         assert (wandb.run, own.step) == (own, 1)
