@@ -31,15 +31,13 @@ def enter_epoch(schedule: Any, theirs: Any = None) -> Any:
     """Returns what this process contributes to an epoch's barrier; the other one gives `theirs`."""
     contributed = []
 
-    def all_gather(name: str, value: Any, *_: Any, **__: Any) -> list[Any]:
+    def post(name: str, value: Any, *_: Any, **__: Any) -> Any:
         contributed.append(value)
-        return [value, theirs or value]
+        return lambda: [value, theirs or value]
 
     start = SimpleNamespace(processes=[0, 1], names=NAMES, joining=[], generation=1, has_trained=False)
     start.hosts = ["127.0.0.1"] * 2
-    group = DistributedGroup(
-        start, ProcessOptions("a:1", 2, 0), SimpleNamespace(all_gather=all_gather), None
-    )
+    group = DistributedGroup(start, ProcessOptions("a:1", 2, 0), SimpleNamespace(post=post), None)
     with group.synchronised_epoch("program", schedule, "epoch 3"):
         return contributed[0]
 
