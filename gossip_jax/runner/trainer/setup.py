@@ -198,11 +198,7 @@ def set_up(
     identity = Identity(config, dataset, lambda: program.local_frozen, programs.digests, first)
     about, is_weighted = dataset.about, config.communication.worker_weights == "examples"
     if parts.shards is None:  # each process may have read its own file
-        if len({*group.all_gather(len(jax.tree.leaves(dataset.test)), "the kind of the data")}) > 1:
-            raise ValueError(
-                "the processes have read different kinds of data, such as plain text and chats: give "
-                "all the same kind"
-            )
+        _require_same_kind(dataset.test, group)
         about = _with_data_by_worker(about, settings.workers, group)
     scores_initial = parts.shards is None if dataset.scores_initial is None else dataset.scores_initial
     setup = Setup(
@@ -273,6 +269,15 @@ def _count_examples(parts: Partition, num_workers: int, group: ProcessGroup) -> 
             )
         found[worker] = size
     return found
+
+
+def _require_same_kind(examples: Any, group: ProcessGroup) -> None:
+    """Raises ValueError unless the examples of all processes consist of equally many arrays."""
+    if len({*group.all_gather(len(jax.tree.leaves(examples)), "the kind of the data")}) > 1:
+        raise ValueError(
+            "the processes have read different kinds of data, such as plain text and chats: give all "
+            "the same kind"
+        )
 
 
 def _with_data_by_worker(
