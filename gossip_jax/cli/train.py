@@ -93,21 +93,22 @@ def run(
     with reported(ValueError, OSError):
         processes = discovery.resolve(processes.checked())
         console, may_use_jax = make_console(bool(processes.process_id)), not processes.is_distributed
+        count = functools.partial(count_workers, processes)
+        divide = functools.partial(workers_per_process, processes=processes)
         with redirected(log, console):
-            config = frontend.configure(given, functools.partial(count_workers, processes), may_use_jax)
+            config = frontend.configure(given, count, may_use_jax, divide)
             has_finished = frontend.finished(config, console, may_use_jax)
         if has_finished:
             if export.is_missing(config) and not processes.process_id:
-                _export_alone(config, frontend.directory_of(config))
+                _export(config, frontend.directory_of(config), is_alone=True)
             return
         if processes.is_distributed and config.asynchrony.asynchronous:
             raise ValueError("--asynchronous runs in one process; for several machines, use --ray")
         if config.asynchrony.ray is not None:
             pool.connect(config, processes.trust_network)
         processes = processes.for_protocol(config.spec.name, config.spec.survives_process_loss)
-        counts = workers_per_process(config, processes)
-        config = config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
         if processes.is_distributed:  # the fewest that hold equally many workers each
+            counts = divide(config)
             make_cpu_devices(counts[processes.process_id or 0] // math.gcd(*counts), exactly=True)
             if config.communication.overlap:
                 xla.add_cpu_thread()
@@ -140,15 +141,12 @@ def run(
     settings, overlaps = _shared_settings(config, processes), config.communication.overlap > 0
     finished = supervise(train, processes, settings, out, Rescue(save, hint), exchanges_on_cpu=overlaps)
     if finished:  # the processes have parted, so a failure or a delay affects no other
-        _export_alone(config, Path(finished))
+        _export(config, Path(finished), is_alone=True)
 
 
-def _export_alone(config: Resolved, out: Path) -> None:
-    jax.config.update("jax_platforms", "cpu")  # a TPU would wait for the other hosts of its slice
-    _export(config, out)
-
-
-def _export(config: Resolved, out: Path) -> None:
+def _export(config: Resolved, out: Path, is_alone: bool = False) -> None:
+    if is_alone:  # a TPU would wait for the other hosts of its slice
+        jax.config.update("jax_platforms", "cpu")
     assert config.output.export is not None
     with reported(ValueError, OSError, kept=out):
         announce(export.write(TrainedModel(out), config.output.export))

@@ -4,7 +4,7 @@ import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 import jax
 import msgspec
@@ -74,8 +74,6 @@ class ProtocolInfo:
     """
 
     label: str
-    color: Annotated[str, msgspec.Meta(pattern="^#[0-9a-f]{6}$")]
-    line: Literal["-", "--", ":", "-."]
     rounds: Literal["none", "peers", "pairs", "graph", "fixed graph"]
     defaults: tuple[tuple[_DEFAULTS, int | float | str], ...]
     averages_gradients: bool
@@ -97,11 +95,11 @@ class ProtocolInfo:
     @classmethod
     def of(cls, source: Source, num_workers: int, options: Mapping[str, object]) -> "ProtocolInfo":
         """Imports a protocol, builds it with these settings, and describes it. Raises ValueError."""
-        from matplotlib.colors import to_hex  # slow to import
-
         spec, given = source.load()
-        needs_rate = spec.follows_learning_rate and default_rate(spec) is None
-        needs_rate &= not _is_built_in(spec)  # a constant cancels in those
+        declared = {one.name: one.default for one in spec.options}
+        rate = (own.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
+        is_built_in = any(spec.factory is one.factory for one in SPECS.values())  # a constant cancels
+        needs_rate = spec.follows_learning_rate and rate is None and not is_built_in
         lazy = OwnSpec(source=source, num_workers=num_workers, needs_learning_rate=needs_rate)
         protocol, defaults = lazy.build(**options), dict(spec.defaults)
         rounds = "none" if protocol.goes_by_step else spec.rounds
@@ -112,7 +110,6 @@ class ProtocolInfo:
         needs_all = spec.needs_all or (rounds == "none" and not states_dropout(spec))
         found = {
             "label": spec.label or lazy.name,
-            "line": spec.line,
             "rounds": rounds,
             "defaults": sorted(defaults.items()),
             "averages_gradients": spec.averages_gradients,
@@ -125,10 +122,10 @@ class ProtocolInfo:
             "options": sorted(options),
             "arguments": source.argument_names(),
             "needs_learning_rate": needs_rate,
-            "keeps_learning_rate": default_rate(spec) is not None,
+            "keeps_learning_rate": rate is not None,
         }
         try:
-            return cls.from_json(found | {"color": to_hex(spec.color)})
+            return cls.from_json(found)
         except ValueError as error:
             raise ValueError(f"{flag('protocol', source.reference)}: {error}") from error
 
@@ -283,16 +280,6 @@ def parameters(spec: Spec) -> Mapping[str, inspect.Parameter]:
     return inspect.signature(spec.make or spec.factory).parameters
 
 
-def default_rate(spec: Spec) -> object:
-    """Returns the default of the factory's `learning_rate`; None if it has none."""
-    declared = {one.name: one.default for one in spec.options}
-    return (own.defaults_of(spec.make or spec.factory) | declared).get("learning_rate")
-
-
 def states_dropout(spec: Spec) -> bool:
     """Returns whether a spec says if workers may drop out, and does not just leave it open."""
     return spec.allows_dropout or not spec.tolerates_dropout or spec in SPECS.values()
-
-
-def _is_built_in(spec: Spec) -> bool:
-    return any(spec.factory is one.factory for one in SPECS.values())

@@ -80,7 +80,9 @@ def _filled(config: Resolved) -> Resolved:
     for name in own.RATES:  # such as 1/32
         if isinstance(text := config[name], str) and not own.is_own(text) and "," not in text:
             config = config.replace(**{name: parse(name, text, None)[0][1]})
-    if _has_second_momentum(config):
+    has_b1 = any(one.startswith("b1=") for one in config["optimizer_args"])
+    if config["optimizer"] in ("adam", "adamw") and spec.defaults.get("momentum") == 0 and not has_b1:
+        # Adam would add its default momentum to that of the protocol.
         config = config.replace(optimizer_args=(*config["optimizer_args"], "b1=0.0"))
     if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
         config = config.replace(layerwise=True)
@@ -112,10 +114,3 @@ def _of_protocol(config: Resolved) -> dict[str, Any]:
         if is_sgd and config["momentum"] in (None, momentum) and "learning_rate" not in of_task:
             found["learning_rate"] = rate
     return found
-
-
-def _has_second_momentum(config: Resolved) -> bool:
-    """Whether Adam would add its default momentum to that of the protocol."""
-    is_given = any(one.startswith("b1=") for one in config["optimizer_args"])
-    is_adam = config["optimizer"] in ("adam", "adamw")
-    return is_adam and not is_given and config.spec.defaults.get("momentum") == 0

@@ -3,7 +3,6 @@
 Checksums identify a model or a dataset, so the settings that say where it is may move.
 """
 
-import functools
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -27,6 +26,7 @@ KINDS = {
 }
 """The names of value types in error messages."""
 
+_TYPES = {name: kind for group in GROUPS.values() for name, kind in get_type_hints(group).items()}
 STORED = [name for name, one in FIELDS.items() if "not_stored" not in one.metadata]
 
 
@@ -39,7 +39,7 @@ def typed(key: str, value: Any) -> Any:
     """Converts a TOML or JSON value to the type of a setting, or raises ValueError."""
     if isinstance(value, own.Given) or (key in own.RATES and isinstance(value, str)):
         return value
-    kind = _declared_types()[key]
+    kind = _TYPES[key]
     if get_origin(kind) in (Union, UnionType):  # an optional Literal is a typing.Union
         if value is None or (value == "auto" and Literal["auto"] in get_args(kind)):
             return value
@@ -117,9 +117,3 @@ def public(settings: Mapping[str, Any]) -> dict[str, Any]:
     pairs = (one.partition("=") for one in found["protocol_args"])
     found["protocol_args"] = [f"{name}={Path(text).name}" for name, _, text in pairs]
     return found
-
-
-@functools.cache  # a report reads tens of thousands of settings
-def _declared_types() -> dict[str, Any]:
-    groups = (get_type_hints(group) for group in GROUPS.values())
-    return {name: kind for group in groups for name, kind in group.items()}

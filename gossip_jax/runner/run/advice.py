@@ -27,7 +27,6 @@ def warnings(setup: Setup) -> list[str]:
         _disconnected,
         _period_too_long,
         _outer_momentum_overshoots,
-        _overlap_too_long,
         _weight_drains,
         _mixes_too_rarely,
         _unequal_weights,
@@ -89,33 +88,23 @@ def _period_too_long(setup: Setup) -> str | None:
 
 
 def _outer_momentum_overshoots(setup: Setup) -> str | None:
-    config = setup.config
-    if "outer_momentum" in config.unused or config.output.resume is not None:
+    config, momentum = setup.config, setup.config["outer_momentum"]
+    if "outer_momentum" in config.unused or momentum <= 0.5:
         return None
-    momentum = config["outer_momentum"]
+    if config["overlap"] > (most := config.sync_period // 4):
+        return (
+            f"an outer momentum of {momentum} overshoots if exchanges are over a quarter of a period "
+            f"late: give {flag('overlap', most)}, a longer {flag('period')}, or "
+            f"{flag('outer_momentum', 0)}"
+        )
     synchronisations = setup.steps_after(config.training.epochs) // config.sync_period
     # The oscillation that a momentum β excites shrinks by about √β a step: by e in 2 / (1 - β) steps.
-    if not (0.5 < momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
+    if config["resume"] or not (momentum < 1 and 0 < synchronisations < round(2 / (1 - momentum))):
         return None
     return (
         f"with only {synchronisations} synchronisation(s), an outer momentum of {momentum} overshoots, "
         f"and the run may end no better than it began: give {flag('outer_momentum', 0)}, a shorter "
         f"{flag('period')}, or a longer run"
-    )
-
-
-def _overlap_too_long(setup: Setup) -> str | None:
-    config, most = setup.config, setup.config.sync_period // 4
-    if (
-        "outer_momentum" in config.unused
-        or config["outer_momentum"] <= 0.5
-        or config["overlap"] <= most
-    ):
-        return None
-    return (
-        f"an outer momentum of {config['outer_momentum']} overshoots if exchanges are over a quarter "
-        f"of a period late: give {flag('overlap', most)}, a longer {flag('period')}, or "
-        f"{flag('outer_momentum', 0)}"
     )
 
 
@@ -317,7 +306,5 @@ def _three_axes(setup: Setup) -> str | None:
     if not (count := (axes == 3).sum()):
         return None
     fate = "trains with Adam" if name == "muon" else "takes for one layer"
-    remedy = ". If they hold stacked layers, say so with Task(stacked=...)" * (
-        config.data.task is not None
-    )
+    remedy = ". If they hold stacked layers, say so with Task(stacked=...)" if config["task"] else ""
     return f"{name} {fate} each of the {count} array(s) with three axes{remedy}"

@@ -14,12 +14,6 @@ from gossip_jax.runner.trainer.state import MEAN_SHARE, bytes_of_mean
 _MAX_COUNTED_STEPS = 10_000  # the traffic of a longer run is extrapolated
 
 
-def are_useful(setup: Setup) -> bool:
-    """Returns whether a run is large enough, or spread out enough, for its estimates to be printed."""
-    is_remote = setup.group.spans_hosts or setup.config.asynchrony.ray is not None
-    return setup.is_large or is_remote or setup.is_streamed
-
-
 def describe(setup: Setup) -> str:
     """Returns lines on parameters, memory and traffic. The steps must have been compiled."""
     return "\n".join([_parameters(setup), _memory(setup), _traffic(setup)])
@@ -54,12 +48,11 @@ def _memory(setup: Setup) -> str:
 
 
 def _traffic(setup: Setup) -> str:
-    steps = setup.steps_after(setup.config.training.epochs)
-    counted = min(steps, max(_MAX_COUNTED_STEPS, setup.config.sync_period))
-    config = setup.config
+    config, steps = setup.config, setup.steps_after(setup.config.training.epochs)
     if config.is_controlled:
         return "network: as the controller decides"
-    counted = steps if config.varies("p") or config.has_own_peers else counted
+    is_steady = not (config.varies("p") or config.has_own_peers)
+    counted = min(steps, max(_MAX_COUNTED_STEPS, config.sync_period)) if is_steady else steps
     sent = traffic_of(setup, plan.draw(setup, 1, counted))
     protocol = float(sent.bytes_sent.mean()) * steps / counted
     if math.isnan(protocol):

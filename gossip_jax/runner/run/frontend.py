@@ -25,7 +25,6 @@ from gossip_jax.runner.storage.provenance import identity
 from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory, is_first_on_its_disk, require_free
-from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.text.corpus import as_text
 from gossip_jax.runner.trainer import arguments, evaluation, layout
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
@@ -41,13 +40,18 @@ from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 CountWorkers = Callable[[Config], tuple[int, ...]]
-"""Returns the workers that `--workers auto` gives to each process, by its devices."""
+"""Returns the number of workers of each process."""
 
 MIN_WORKERS = 2
 """Of `--workers auto`. A single one would have nobody to communicate with."""
 
 
-def configure(given: Config, count_workers: CountWorkers, may_use_jax: bool = True) -> Resolved:
+def configure(
+    given: Config,
+    count_workers: CountWorkers,
+    may_use_jax: bool = True,
+    divide: CountWorkers | None = None,
+) -> Resolved:
     """Returns the settings with which a run trains. Nothing changes them afterwards.
 
     It counts the workers, merges the settings of a run that continues, creates the CPU devices that
@@ -57,6 +61,7 @@ def configure(given: Config, count_workers: CountWorkers, may_use_jax: bool = Tr
       given: what the user said.
       count_workers: called for `--workers auto`.
       may_use_jax: False in a supervisor, whose children create the devices.
+      divide: divides the workers among the processes, if there may be several.
 
     Raises:
       ValueError: the settings are invalid, or do not fit the run that they continue.
@@ -78,7 +83,11 @@ def configure(given: Config, count_workers: CountWorkers, may_use_jax: bool = Tr
     logs.require_installed(config.output.log)
     if config.output.cache:
         cache.use()
-    return resume.located(config, given)
+    config = resume.located(config, given)
+    if divide is None or resume.has_finished(config):
+        return config
+    counts = divide(config)
+    return config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
 
 
 def with_workers(given: Config, count_workers: CountWorkers) -> Config:
@@ -189,16 +198,6 @@ def prepare(
     return Run.open(setup, directory, flags)
 
 
-def _write_profile(setup: Setup) -> None:
-    """Writes the trace of `--profile`, if it was asked for, at the first start of the trainer."""
-    if setup.config.output.profile is None or setup.group.has_restarted:
-        return
-    if setup.are_all_there:
-        profile(setup, setup.config.output.profile)
-    else:
-        log.info(f"there is no {flag('profile')}, since processes are missing")
-
-
 def require_same_data(setup: Setup) -> None:
     """Raises ValueError if this process read other data than the first. Streams may differ."""
     if not setup.about or setup.is_streamed:
@@ -232,8 +231,13 @@ def train(
     assert run.directory is not None
     setup, config, out = run.setup, run.setup.config, run.directory.path
     hint = resume.hint(out, config, flags)
-    _write_profile(setup)
-    is_estimate_due = estimates.are_useful(setup)
+    if config.output.profile is not None and not setup.group.has_restarted:
+        if setup.are_all_there:
+            profile(setup, config.output.profile)
+        else:
+            log.info(f"there is no {flag('profile')}, since processes are missing")
+    is_remote = setup.group.spans_hosts or config.asynchrony.ray is not None
+    is_estimate_due = setup.is_large or is_remote or setup.is_streamed
 
     def enter(phase: str) -> None:
         nonlocal is_estimate_due
@@ -257,12 +261,11 @@ def train(
     except OSError as error:
         raise OSError(f"{error}; {hint}") from error
     if not records:
-        raise Interrupted(run.signal, hint)
+        raise Interrupted(run.saver.signal, hint)
     (progress,) = run.progress
     for worker, step in progress.isolated.items():
-        log.info(
-            f"worker {worker} is {'isolated' if worker in setup.workers else 'lost'} since step {step}"
-        )
+        fate = "isolated" if worker in setup.workers else "lost"
+        log.info(f"worker {worker} is {fate} since step {step}")
     shares = progress.shares  # those that never changed were described at the start
     if shares and len(shares.history) > 1 and (cost := advice.unequal_data(setup, shares, run.step)):
         log.warning(cost)
@@ -314,10 +317,15 @@ def _compare_finished(config: Resolved, directory: RunDirectory) -> Changes:
 
 def show_result(config: Resolved, record: Record, out: Path, console: Console) -> None:
     """Prints the table of a finished run."""
-    result = record.result
-    grid = result_grid({config.spec.name: result}, config.task.metric, record.gone)
-    console.print(grid.rich(console.width))
-    _show_improvement(config.task.metric, result.scores)
+    result, metric = record.result, config.task.metric
+    console.print(result_grid({config.spec.name: result}, metric, record.gone).rich(console.width))
+    if (before := result.scores.get(f"aggregate_initial_{metric.name}")) is not None:
+        scores = before, result.scores[f"aggregate_{metric.name}"]
+        first, last = map(metric.on_terminal, scores)
+        log.info(f"held-out {metric.label}: {first} before, {last} after")
+        if metric.has_perplexity:
+            with np.errstate(over="ignore"):
+                log.info("held-out perplexity: {:.2f} before, {:.2f} after".format(*np.exp(scores)))
     if (needed := result.bytes_needed_per_worker) is not None and needed < result.bytes_sent_per_worker:
         log.info(
             f"of those bytes, the protocol's contacts need {decimal(round(needed))}, "
@@ -332,16 +340,3 @@ def show_result(config: Resolved, record: Record, out: Path, console: Console) -
     if not math.isfinite(result.consensus_distance):
         log.info("training diverged: a replica holds NaN or infinity")
     log.info(f"{result.updates} steps, {format_rate(result.updates_per_second)} a second; see {out}")
-
-
-def _show_improvement(metric: Metric, scores: dict[str, Any]) -> None:
-    """Compares the mean replica with the initial model, if that was evaluated."""
-    if (before := scores.get(f"aggregate_initial_{metric.name}")) is None:
-        return
-    after = scores[f"aggregate_{metric.name}"]
-    lines = [(metric.label, metric.on_terminal(before), metric.on_terminal(after))]
-    if metric.has_perplexity:
-        with np.errstate(over="ignore"):
-            lines.append(("perplexity", f"{np.exp(before):.2f}", f"{np.exp(after):.2f}"))
-    for label, first, last in lines:
-        log.info(f"held-out {label}: {first} before, {last} after")

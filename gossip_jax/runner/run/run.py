@@ -51,6 +51,7 @@ class Run:
       journals: the history of each seed.
       progress: the state of each seed.
       directory: the run's files. A table's runs have none: they keep checkpoints until they finish.
+      saver: decides when to save, and knows the signal that has stopped the run.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class Run:
         self.directory = directory
         # No method of this object: in a cycle, the states would outlive the run.
         on_saved = functools.partial(directory.rewrite, journals[0]) if directory else lambda: None
-        self._saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
+        self.saver = Saver(self.journals, keeps_last=directory is not None, on_saved=on_saved)
 
     @classmethod
     def of_seeds(cls, setups: Sequence[Setup], checkpoints: Sequence[Checkpoints]) -> "Run":
@@ -129,11 +130,6 @@ class Run:
         """The number of steps trained."""
         return self.setup.steps_done(self.progress[0])
 
-    @property
-    def signal(self) -> int:
-        """The signal after which `train` saved the run and returned; 0 if there was none."""
-        return self._saver.signal
-
     def train(
         self,
         shown: EpochProgress,
@@ -168,8 +164,8 @@ class Run:
             on_phase(phase)
             shown.enter(phase)
 
-        self._saver.interrupts, self._saver.should_stop = interrupts, should_stop
-        hooks, config = Hooks(enter, shown.step, self._saver.wish), self.setup.config
+        self.saver.interrupts, self.saver.should_stop = interrupts, should_stop
+        hooks, config = Hooks(enter, shown.step, self.saver.wish), self.setup.config
         folders = log_folders or ([self.directory.path] if self.directory else [])
         with contextlib.ExitStack() as held:
             writers = [
@@ -187,7 +183,7 @@ class Run:
                     self.progress = [epoch.progress for epoch in after]
                     with writing:
                         self._record(after)
-                        self._saver(self.progress)
+                        self.saver(self.progress)
                     if not self.progress[0].offset:
                         shown.update(after)
                     for seed, writer in enumerate(writers):
@@ -195,12 +191,12 @@ class Run:
                     if after[0].metrics is not None and len(self.journals[0].metrics) == 1:
                         for warning in evaluation.batching_warnings(self.setup, self.progress[0]):
                             log.warning(warning)
-                    if _ends_run(callback, after[0].metrics) or self._saver.is_stopped:
+                    if _ends_run(callback, after[0].metrics) or self.saver.is_stopped:
                         break
                     if self.epoch < config.training.epochs:  # steps need the mean's memory
                         self.progress = [one._replace(mean=None) for one in self.progress]
                         after.clear()
-            records = [] if self._saver.is_stopped else self._finish(enter)
+            records = [] if self.saver.is_stopped else self._finish(enter)
             for writer, record in zip(writers, records, strict=False):
                 writer.end(record.result)
         return records
@@ -212,15 +208,15 @@ class Run:
             yield
         except BaseException as error:
             with contextlib.suppress(OSError):  # the first error counts
-                self._saver.finish()
+                self.saver.finish()
                 if (
                     isinstance(error, Exception)
                     and not isinstance(error, Stopped)
                     and self._can_rescue()
                 ):
-                    self._saver.save_now(self.progress)
+                    self.saver.save_now(self.progress)
             raise
-        self._saver.finish()
+        self.saver.finish()
 
     def _can_rescue(self) -> bool:
         """Returns whether to save after an error. A supervisor saves its snapshot instead."""
@@ -231,7 +227,7 @@ class Run:
 
     def _record(self, after: Sequence[Epoch]) -> None:
         try:
-            self._saver.confirm_first()
+            self.saver.confirm_first()
         finally:  # if that save has failed, this state is saved in its place
             for journal, epoch in zip(self.journals, after, strict=True):
                 journal.add(*epoch)
@@ -246,7 +242,7 @@ class Run:
         """If a callback `may_end` the run, each epoch needs all states."""
 
         def is_saved(epoch: int) -> bool:
-            return may_end or self._saver.is_due(Position(epoch))
+            return may_end or self.saver.is_due(Position(epoch))
 
         if self.setup.config.asynchrony.asynchronous:
             assert source is not None
@@ -259,7 +255,7 @@ class Run:
     def _finish(self, on_phase: OnPhase) -> list[Record]:
         """Ends the run here, and returns the record of each seed. A directory gets the result."""
         config = self.setup.config
-        self._saver.confirm_first()
+        self.saver.confirm_first()
         # A callback has stopped the run, or it was resumed after its last step.
         if is_open := self.progress[0].exchange is not None:
             on_phase("scoring")
@@ -267,7 +263,7 @@ class Run:
             self.progress = [ended.progress]
             journal.add(*ended)
         if self.epoch < config.training.epochs or (is_open and config.output.checkpoint_every != 0):
-            self._saver.save_now(self.progress, again=is_open)
+            self.saver.save_now(self.progress, again=is_open)
         if len(self.setup.local_workers) < self.setup.config.training.workers and self.directory:
             self._collect_models(on_phase)
         on_phase("scoring")
@@ -276,7 +272,7 @@ class Run:
             for journal, progress in zip(self.journals, self.progress, strict=True)
         ]
         on_phase("saving")
-        self._saver.confirm()
+        self.saver.confirm()
         if self.directory is not None:
             self.directory.rewrite(self.journals[0], again=is_open)
             self.directory.write_result(records[0])
@@ -290,7 +286,7 @@ class Run:
         if self.setup.config.output.checkpoint_every == 0:
             return
         # It has no mean if the workers have changed since the last validation.
-        self._saver.save_now(self.progress, again=progress.mean is None)
+        self.saver.save_now(self.progress, again=progress.mean is None)
         if not self.setup.config.output.collect_models:
             return
         best = journal.ranking.best(journal.checkpoints.epochs())
