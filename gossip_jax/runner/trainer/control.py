@@ -21,6 +21,7 @@ SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one buck
 # Random exchanges make the distance jump. So p aims well below the target, and falls slowly.
 _AIM, _LEAST_FACTOR, _LARGEST_FACTOR = 0.6, 0.85, 4.0
 _LEAST_P = 2**-10  # from which p can grow again
+_ROUNDING = 1e-6  # by which a schedule that ends at 0 or 1 may miss it
 _CHECKED_AT_ONCE = 2**20  # steps
 
 
@@ -138,7 +139,8 @@ class Control:
         counts = np.clip(steps - 1, 0, self._num_steps - 1).astype(np.int32)  # a plan has spare steps
         if name in self._schedules:
             with user_code(flag(name, self._config[name])):
-                return np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
+                values = np.asarray(self._schedules[name](counts), np.float32).reshape(counts.shape)
+            return np.where(abs(values - 0.5) < 0.5 + _ROUNDING, values.clip(0, 1), values)
         decided = [(one.step, getattr(one, name)) for one in self.decisions]
         return schedules.piecewise([(0, self._config[name]), *decided], counts)
 

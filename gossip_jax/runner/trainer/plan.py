@@ -19,6 +19,7 @@ from gossip_jax.runner.trainer.participation import sampled
 from gossip_jax.runner.trainer.setup import Setup, count_traffic
 from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 from gossip_jax.schedules.traffic import Traffic
 
@@ -81,7 +82,14 @@ def draw(setup: Setup, first_step: int, num_steps: int, p: float | None = None) 
         program(each if each is None else each[at:][:length], setup.key, first_step + at)
         for at in range(0, num_steps, length)
     ]
-    return jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *jax.device_get(parts))
+    rounds = jax.tree.map(lambda *leaves: np.concatenate(leaves)[:num_steps], *jax.device_get(parts))
+    if config.has_own_peers and rounds.peer is not None:  # traced values could not be checked
+        peer = np.where(rounds.peer == np.arange(rounds.num_workers), -1, rounds.peer)
+        try:
+            gj.Round(peer, rounds.step, rounds.graph)
+        except ValueError as error:
+            raise ValueError(f"{flag('peers', config['peers'])}: {error}") from error
+    return rounds
 
 
 @functools.lru_cache(maxsize=8)

@@ -262,6 +262,18 @@ def test_a_schedule_belongs_to_the_identity_of_a_run():
     assert digest(0.5) == digest(0.5) != digest(0.25)
 
 
+@pytest.mark.parametrize(("value", "right"), [(-3e-8, 0), (1 + 2e-7, 1)])
+def test_a_schedule_may_miss_its_end_by_rounding(value, right):
+    made = control.Control(resolve(Config(p=optax.constant_schedule(value))), num_steps=2)
+    assert made.at("p", np.array([1, 2])).tolist() == [right, right]
+
+
+@pytest.mark.slow
+def test_a_users_round_with_a_peer_that_does_not_exist_is_refused():
+    with pytest.raises(ValueError, match=r"--peers .*peer\[2\] is 7"):
+        trained(peers=lambda key, t: gj.Round(jnp.array([1, 0, 7, -1]) + 0 * t, t))
+
+
 def test_pairing_keeps_the_routes_of_its_own_p():
     setup = set_up(
         Config(dataset="quadratic", workers=10, batch_size=10, peers="pairing", backend="vmap")
