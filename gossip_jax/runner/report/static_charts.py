@@ -87,7 +87,7 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     for number, panel in enumerate(chart.panels):
         axes, entries = drawn.add_subplot(places[number]), sum(bool(one.name) for one in panel.series)
         beside = {"loc": "upper left", "bbox_to_anchor": (1.03, 1), "frameon": False}
-        draw_panel(axes, chart, panel, ncols=-(-entries // _LEGEND_LINES) or 1, **beside)
+        _draw_panel(axes, chart, panel, ncols=-(-entries // _LEGEND_LINES) or 1, **beside)
         if number % columns:
             axes.set_ylabel("")
             axes.tick_params(labelleft=False)
@@ -104,8 +104,19 @@ def _draw_chart(chart: Chart, source: str) -> matplotlib.figure.Figure:
     return drawn
 
 
+def draw_on(given: Any, figure: Figure) -> None:
+    """Draws a chart on a user's axes. Raises ValueError unless there are as many as it has panels."""
+    chart, every = figure.chart, np.ravel(given)
+    assert isinstance(chart, Chart)
+    if len(every) != len(chart.panels) or not all(isinstance(one, Axes) for one in every):
+        titles = [panel.title for panel in chart.panels]
+        raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {given!r}")
+    for axes, panel in zip(every, chart.panels, strict=True):
+        _draw_panel(axes, chart, panel)
+
+
 @matplotlib.rc_context({"text.parse_math": False})
-def draw_panel(axes: Axes, chart: Chart, panel: Panel, **of_legend: Any) -> None:
+def _draw_panel(axes: Axes, chart: Chart, panel: Panel, **of_legend: Any) -> None:
     """Draws a panel on axes, which may be a user's. `of_legend` are arguments of `Axes.legend`."""
     for set_scale, axis in ((axes.set_xscale, chart.x), (axes.set_yscale, chart.y)):
         if axis.is_log:  # by default, a line would run off to a zero from the point beside it

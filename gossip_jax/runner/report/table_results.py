@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 from rich.console import Console
 
 from gossip_jax.runner.report import comparison, lines
@@ -16,7 +17,6 @@ from gossip_jax.runner.report.results import Results, RowRuns
 from gossip_jax.runner.util.spelling import in_python
 
 if TYPE_CHECKING:
-    import matplotlib.axes
     import matplotlib.figure
     import pandas
 
@@ -110,8 +110,8 @@ class TableResults:
         band: "Band | None" = "seeds",
         rows: Sequence[str] | str | None = None,
         table: str | None = None,
-        ax: "matplotlib.axes.Axes | None" = None,
-    ) -> "Figures | matplotlib.axes.Axes":
+        ax: Any = None,
+    ) -> Any:
         """Plots a recorded quantity, with a figure for each table. Without arguments: the report's.
 
         Of each table, it shows the runs of full length, or else the longest ones.
@@ -130,7 +130,7 @@ class TableResults:
             confidence interval of the mean), "workers" (the worst to the best), or None.
           rows: the labels of the rows to draw. Default: all.
           table: the name of the table, if the folder has several.
-          ax: draw on these axes, in one panel.
+          ax: matplotlib axes to draw all rows on, or an array with axes for each panel.
 
         Returns:
           `ax` if it is given; else a list of matplotlib figures, which a notebook shows.
@@ -140,7 +140,10 @@ class TableResults:
         """
         from gossip_jax.runner.report import build, plots, static_charts  # matplotlib is slow to import
 
-        is_default = (x, y, of, band, rows, table, ax) == (None, None, None, "seeds", None, None, None)
+        for name, value in {"x": x, "y": y, "of": of, "band": band, "table": table}.items():
+            if not isinstance(value, str | None):
+                raise ValueError(f"plot: {name} must be one name; got {value!r}")
+        is_default = band == "seeds" and all(one is None for one in (x, y, of, rows, table, ax))
         if names and not is_default:
             raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
         if not is_default:
@@ -149,9 +152,9 @@ class TableResults:
                 return Figures(
                     static_charts.draw(plots.plot(one, x or "steps", y, of, band)) for one in groups
                 )
-            chart = plots.plot(_only(groups), x or "steps", y, of, band, in_panels=False).chart
-            assert isinstance(chart, static_charts.Chart)
-            static_charts.draw_panel(ax, chart, chart.panels[0])
+            static_charts.draw_on(
+                ax, plots.plot(_only(groups), x or "steps", y, of, band, np.size(ax) > 1)
+            )
             return ax
         with in_python():
             figures, chosen = build.build_any(self._results).figures, list[str]()

@@ -5,6 +5,7 @@ import math
 import re
 
 import matplotlib.figure
+import numpy as np
 import pytest
 
 from experiments import tables
@@ -84,6 +85,8 @@ def test_any_recorded_quantity_is_drawn_over_training_or_a_setting(found):
         ({"y": "training_loss", "of": "mean"}, "no score"),
         ({"y": "training_loss", "band": "workers"}, "band must be"),
         ({"rows": ["A", "Z"]}, r"no runs of the rows \['Z'\]"),
+        ({"y": ["accuracy"]}, "y must be one name"),
+        ({"ax": [1, 2]}, r"one for each of the panels \['W = 4'\]"),
         ({"table": "other"}, "there are mine"),
     ],
 )
@@ -103,6 +106,12 @@ def test_chosen_rows_are_drawn_on_a_users_axes(found):
     assert first != second, "they would share a style in panels of their own"
     assert "s.d." in axes.get_legend().get_title().get_text()
     assert {text.get_text() for text in axes.texts} == {"p = 1/32"}
+
+
+def test_an_array_of_axes_gets_the_panels(found):
+    axes, rows = matplotlib.figure.Figure().subplots(1, 2), np.array(["EG-4-0.031", "EG-8-0.031"])
+    assert TableResults(found).plot(rows=rows, ax=axes) is axes
+    assert [one.get_title() for one in axes] == ["W = 4", "W = 8"]
 
 
 def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_others(tmp_path):
