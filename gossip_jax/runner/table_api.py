@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+import jax
 import tomli_w
 from rich.console import Console
 
@@ -21,7 +22,7 @@ from gossip_jax.runner.sweep import command, table_file
 from gossip_jax.runner.sweep.options import TableOptions
 from gossip_jax.runner.sweep.outlook import Outlook
 from gossip_jax.runner.sweep.planned_run import model_path
-from gossip_jax.runner.sweep.rows import ARGUMENTS
+from gossip_jax.runner.sweep.rows import ARGUMENTS, SETTINGS, require_known
 from gossip_jax.runner.sweep.sweep import Plan
 from gossip_jax.runner.sweep.table import Table, slug
 from gossip_jax.runner.sweep.table_file import Source
@@ -222,7 +223,7 @@ def _source_of(table: TableSource, task: Task | str | None) -> Source:
     if isinstance(shared := content.get("settings", {}), Config):
         shared = content["settings"] = shared.given()
     if task is not None and isinstance(shared, Mapping):
-        if replaced := {"dataset", "task"} & {name for name, one in shared.items() if one != task}:
+        if replaced := {name for name in ("dataset", "task") if shared.get(name, task) != task}:
             content, name = _for_other_task(content, task_name), f"{name}-{task_name}"
         kept = {key: one for key, one in shared.items() if not (replaced and key in _OF_A_TASK)}
         content["settings"] = kept | {"task": task}
@@ -275,6 +276,7 @@ class _Converter:
         self, given: Mapping[str, Any], label: str, shared: Mapping[str, Any]
     ) -> dict[str, Any]:
         found = dict[str, Any]()
+        require_known(given.keys() - {"published", "expand"}, SETTINGS)
         for name, value in given.items():
             if value is not None:
                 found[name] = self._value(name, value, label)
@@ -294,13 +296,14 @@ class _Converter:
                 return self._each(name, value, label)
         if isinstance(value, Task):
             return self._object(name, value, label)
+        kind = type(value).__name__
         if name in DEFAULTS:
             if isinstance(value := values.as_declared(name, str, value), own.Given):
                 return self._object(name, value.value, label)
         elif isinstance(value, Mapping):  # the published scores
             return {key: values.plain(one) for key, one in value.items()}
-        if callable(value) or not isinstance(value, str | int | float | tuple):
-            raise ValueError(f"{name} cannot be a {type(value).__name__}{values.own_form(name)}")
+        if not all(isinstance(one, str | int | float) for one in jax.tree.leaves([value])):
+            raise ValueError(f"{name} cannot be such a {kind}{values.own_form(name)}")
         return _listed(value)
 
     def _each(self, name: str, given: object, label: str) -> object:

@@ -86,8 +86,8 @@ class Backlog:
         if not (new or any(run.key in self.unchecked and not self.awaited(run) for run in runs)):
             return
         finished = {run: record for run in runs if (record := run.record(results)) is not None}
-        if new & {run.key for run in finished}:
-            self._report(Note(f"{len(finished)} of {len(runs)} runs are there already", is_common=True))
+        if is_first and (done := sum(run.has_record(results) for run in self.expected)):
+            self._report(Note(f"{done} of {len(self.expected)} runs are there already", is_common=True))
         for run in runs:
             if run in finished:
                 self.drop([run])

@@ -232,7 +232,9 @@ def require_known(given: Collection[str], known: Collection[str]) -> None:
             hint = "it is a key of the table itself, and stands above [settings]"
         elif key in SETTINGS and known is KEYS:
             hint = "it belongs under [settings], or in a row"
-        elif close := difflib.get_close_matches(key[:100], known, n=1):
+        elif key in ("weight_decay", "b1", "b2", "eps"):
+            hint = f"write optimizer_args = {{ {key} = ... }}"
+        elif close := difflib.get_close_matches(str(key)[:100], known, n=1):
             hint = f"did you mean {close[0]!r}?"
         else:
             hint = f"there are {', '.join(sorted(known))}"

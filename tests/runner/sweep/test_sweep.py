@@ -36,6 +36,7 @@ from gossip_jax.runner.trainer.setup import Setup, initial_progress
 from gossip_jax.runner.trainer.state import Epoch, Progress
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from tests.support.commands import wait_for
+from tests.support.fabricated import write_run
 from tests.support.trainer import set_up
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saved_at_every_epoch", "shallow_mlp")]
@@ -627,6 +628,15 @@ def test_an_invalid_row_is_reported_before_the_first_run(tmp_path, monkeypatch):
     forbid_training(monkeypatch)
     with pytest.raises(ValueError, match=r"^B: --batch-size 7000 takes 1000 examples"):
         finish(runs(GOSSIP, "B = { workers = 7, batch_size = 7000 }"), tmp_path)
+
+
+def test_finished_runs_are_counted_among_all_while_a_row_is_tuned(tmp_path):
+    tiny, shown = table("A = { learning_rate = [0.1, 0.2] }"), io.StringIO()
+    write_run(tmp_path, tiny, tiny.rows[0].at((0.1,)), 0.5)
+    wanted = functools.partial(SweepOptions(out=tmp_path, backend="vmap").runs, tiny, tiny.rows, [0, 1])
+    plan = sweep.Plan(lambda: [wanted()], lambda: wanted(guess=True))
+    command.train_here(SweepOptions(out=tmp_path), plan, Console(file=shown), should_stop=lambda: True)
+    assert "1 of 3 runs are there already" in shown.getvalue()
 
 
 def test_no_run_starts_after_a_stop(tmp_path, monkeypatch):
