@@ -219,3 +219,22 @@ def test_bytes_are_counted_for_each_all_reduce(optimizer, all_reduces):
 
 def test_an_own_optimizer_is_said_to_ignore_stacked_layers():
     assert "apply only to a named one" in set_up(changed(stacked=lambda params: True)).warnings[0]
+
+
+def scaled(learning_rate, scale=1.0):
+    return optax.sgd(scale * learning_rate)
+
+
+@pytest.mark.slow_but_one
+@pytest.mark.parametrize(("plain_task", "scale"), [(True, 2), (False, 1)], ids=["new", "stored"])
+def test_optimizer_args_reach_a_tasks_optimizer_unless_its_run_began_without(plain_task, scale):
+    settings = {"optimizer_args": {"scale": 2}, "plain_task": plain_task, "steps": 1}
+    setup = set_up(changed(optimizer=scaled), protocol="no_communication", **settings)
+    assert ("optimizer_args" not in setup.config.unused) == plain_task
+    assert_close(trained(setup).progress.state.params[:, 0], 0.5 - scale * 0.125 * (0.5 - TARGETS))
+
+
+@pytest.mark.parametrize(("optimizer", "takes"), [(scaled, "scale"), (optax.sgd(0.1), "none")])
+def test_optimizer_args_that_a_tasks_optimizer_lacks_are_refused(optimizer, takes):
+    with pytest.raises(ValueError, match=f"--optimizer-args .* optimizer takes {takes}; got decay=1"):
+        set_up(changed(optimizer=optimizer, defaults={"steps": 1}), optimizer_args={"decay": 1})

@@ -81,8 +81,8 @@ class DataConfig:
 
     plain_task: tyro.conf.Suppress[bool] = field(default=True, metadata=COMPILED)
     """False in the runs of a `task` that began before 0.9.0. All-reduce then ignores its counts, its
-    optimizer gets a schedule's value and no loss, and the trained point is scored, also by a loss in
-    training mode."""
+    optimizer gets a schedule's value, no loss and no `optimizer_args`, and the trained point is scored,
+    also by a loss in training mode."""
 
     task_object: tyro.conf.Suppress[Task | None] = field(
         default=None, metadata=PLACE_COMPILED | NOT_STORED
@@ -253,7 +253,7 @@ class OptimizerConfig:
     rate. Default: a task's own (task), adamw for text, else sgd."""
 
     optimizer_args: tuple[str, ...] = field(default=(), metadata=COMPILED)
-    """Keyword arguments of the optimizer, such as weight_decay=0.1 b2=0.95."""
+    """Keyword arguments of the optimizer, also of a task's own, such as weight_decay=0.1 b2=0.95."""
 
     learning_rate: float | None = field(default=None, metadata=RESULT)
     """Peak learning rate. Default: a task's own (0.003 for text), else 0.001; with SGD, 0.005 for

@@ -201,6 +201,11 @@ class Resolved(Config):
         return given, {name: ours[name] for name in own.SIZES}
 
     @property
+    def own_optimizer_args(self) -> tuple[str, ...]:
+        """The arguments that a task's own optimizer gets."""
+        return self["optimizer_args"] if self.data.plain_task else ()
+
+    @property
     def left_to_factories(self) -> list[str]:
         """The settings in which a stored run may differ if a user's factories get the same."""
         sizes = own.SIZES if self.has_own_compressor else ()
@@ -252,7 +257,7 @@ class Resolved(Config):
             names.add("layerwise")
         if self.optimization.optimizer != "sgd":
             names.add("momentum")
-        if self.optimization.optimizer == custom.OWN:
+        if self.optimization.optimizer == custom.OWN and not self.data.plain_task:
             names.add("optimizer_args")
         if self.optimization.schedule == custom.OWN:
             names |= {"learning_rate", "warmup", "halve_after", "tenth_after"}

@@ -89,9 +89,9 @@ def expected_settings(config: Resolved, record: Record) -> dict[str, Any]:
     """
     free = ("on_nan", *config.left_to_factories)
     expected = config.settings() | {name: record.settings[name] for name in free}
-    expected |= kept_defaults(config, record.settings)
+    expected |= (kept := kept_defaults(config, record.settings))
     different = {name for name, value in record.settings.items() if expected.get(name, value) != value}
-    unread = different and different & config.unused
+    unread = different and different & config.replace(**kept).unused
     return expected | {name: record.settings[name] for name in unread}
 
 

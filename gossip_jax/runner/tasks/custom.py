@@ -2,8 +2,9 @@
 
 import dataclasses
 import functools
+import inspect
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from jaxtyping import PyTree
 from gossip_jax.runner.tasks import checks
 from gossip_jax.runner.tasks.data import Dataset, as_array, checksum, number_of, without_strings
 from gossip_jax.runner.tasks.images.arrays import MAX_CLASSES
-from gossip_jax.runner.tasks.loading import Source, user_code
+from gossip_jax.runner.tasks.loading import Source, parse_arguments, user_code
 from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner, TaskSpec
 from gossip_jax.runner.tasks.task import Stream, Task
@@ -164,9 +165,15 @@ def _load_frozen(source: Source, memory_limit: int | None = None) -> Any:
     return frozen
 
 
-def optimizer(task: Task, rate: optax.ScalarOrSchedule) -> optax.GradientTransformation:
-    """Builds the task's own optimizer."""
-    made = task.optimizer(rate) if callable(task.optimizer) else task.optimizer
+def optimizer(
+    task: Task, rate: optax.ScalarOrSchedule, arguments: Sequence[str]
+) -> optax.GradientTransformation:
+    """Builds the task's own optimizer with `optimizer_args`. ValueError if it does not take them."""
+    made, given = task.optimizer, {}
+    if arguments:
+        others = [*inspect.signature(made).parameters.items()][1:] if callable(made) else []
+        given = parse_arguments(flag("optimizer_args"), dict(others), arguments, "the task's optimizer")
+    made = made(rate, **given) if callable(made) else made
     return _transformation(
         made,
         "optimizer must be an optax transformation, or a function of the rate that returns one",

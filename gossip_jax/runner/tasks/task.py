@@ -75,8 +75,9 @@ class Task:
       sample: `params -> str`, called on the host with the mean replica and printed after training.
       export: `(params, folder)`, replaces the file that `gossip-jax export` writes by a folder.
       optimizer: each worker's optimizer, instead of `--optimizer`. Either a function
-        `learning_rate -> optax transformation`, which gets the run's rate or schedule, or a
-        transformation that has its own learning rate. It may take `value=` and `grad_fn=`.
+        `learning_rate -> optax transformation`, which gets the run's rate or schedule and
+        `optimizer_args` by name, or a transformation that has its own learning rate. It may take
+        `value=` and `grad_fn=`.
       wrapper: `optimizer -> optax transformation`, around the optimizer and the protocol, as
         `schedule_free`, `sam` and master weights need it. It may name `learning_rate`.
       eval_params: `(params, optimizer_state) -> params`, the model that is scored and exported. The

@@ -232,9 +232,8 @@ class Identity:
 
     def _of_optimizer(self) -> Parts:
         rate = self.config["learning_rate"] if callable(self._task.optimizer) else None
-        return self._once(
-            self._optimizer, key=(rate, self.config["optimizer"], self.config["schedule"])
-        )
+        key = rate, self.config["optimizer"], self.config["schedule"], self.config.own_optimizer_args
+        return self._once(self._optimizer, key=key)
 
     def _optimizer(self) -> Parts:
         config, task, (params, _, _) = self.config, self._task, self._once(self._shapes)
@@ -247,7 +246,9 @@ class Identity:
         return {"optimizer": _joined(*found)}
 
     def _update(self, params: PyTree, grads: PyTree, value: Array) -> PyTree:
-        made = custom.optimizer(self._task, self.config["learning_rate"])
+        made = custom.optimizer(
+            self._task, self.config["learning_rate"], self.config.own_optimizer_args
+        )
         extra = {"value": value} if isinstance(made, optax.GradientTransformationExtraArgs) else {}
         return (state := made.init(params)), made.update(grads, _as_unknown(state), params, **extra)
 

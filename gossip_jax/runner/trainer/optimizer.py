@@ -158,8 +158,8 @@ def local_optimizer(
 
     def made(rate: Any) -> Optimizer:
         if name == OWN:
-            own = optimizers.clipped(custom.optimizer(config.task.own(), rate), clip)
-            return _called(own, usage.accepted, inputs)
+            own = custom.optimizer(config.task.own(), rate, config.own_optimizer_args)
+            return _called(optimizers.clipped(own, clip), usage.accepted, inputs)
         stacked = config.task.stacked if config["layerwise"] and name in optimizers.LAYERWISE else None
         found = optimizers.make(
             name, arguments, rate, momentum, clip, stacked, config.task.outputs_first
