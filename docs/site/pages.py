@@ -216,10 +216,10 @@ def _measures(name: str) -> str:
 
 _DOCUMENTED = {
     "Plain functions": "functional",
-    "Optimizers": "decentralise.decentralise optimizer.apply_gradients decentralise.DecentralisedState "
-    "delayed.delayed InFlight stacked.stacked Protocol upgrade_state migration.Unpickler",
-    "Workers": "workers.place workers.Placement Mapped workers.IdleDevicesWarning axis.worker_index",
-    "Rounds": "rounds.Round rounds.initiated rounds.in_contact mixing.mixing_matrix schedules",
+    "Optimizers": "decentralise apply_gradients DecentralisedState delayed InFlight stacked Protocol "
+    "upgrade_state _training.migration.Unpickler",
+    "Workers": "place Placement Mapped IdleDevicesWarning worker_index",
+    "Rounds": "Round initiated in_contact mixing.mixing_matrix schedules",
     "Graphs": "graphs.Graph graphs.from_edges graphs.matcha graphs.spectral_gap "
     "graphs.rounds_to_consensus graphs.messages_per_worker",
     "Modules": (
@@ -228,8 +228,9 @@ _DOCUMENTED = {
     "Your own protocol": "exchange.mix mixing.graph_weights",
     "The trainer": "runner.tasks.task.Task runner.tasks.task.Stream runner.tasks.data.Dataset "
     "runner.tasks.metric.Metric runner.config.Config runner.api.train runner.api.FinishedRun "
-    "runner.api.load_model runner.table_api.table runner.table_api.load_results "
-    "runner.report.table_results.TableResults",
+    "runner.api.load_model runner.api.load_dataset runner.table_api.table "
+    "runner.table_api.load_results runner.report.table_results.TableResults "
+    "runner.trainer.control.Measurement runner.trainer.control.consensus_control",
 }
 
 
