@@ -32,7 +32,7 @@ class SweepOptions:
 
     seeds: Annotated[int | str, tyro.conf.arg(metavar="N|LIST")] = 1
     """Number of runs of each row, with the seeds 0, 1, ... Or the seeds themselves, as 2,4 or 5-9. A
-    single one is 4-4. Tuning always uses seed 0."""
+    single one is 4-4. A tuned row also trains and reports seed 0."""
 
     epochs: int | None = None
     """Train for this many epochs instead of the table's. Such runs are stored and reported separately.
@@ -193,6 +193,11 @@ class SweepOptions:
     def warnings(self, rows: Sequence[Row]) -> list[str]:
         """Describes the flags and the table's settings that do not take effect in these rows."""
         found, tasks = [one for row in rows for one in row.warnings], [row.config.task for row in rows]
+        if TUNING_SEED not in self.named_seeds and any(row.grid for row in rows):
+            found.append(
+                f"tuned rows also train seed {TUNING_SEED}, to choose their values, and their results "
+                f"include that run beside those of {flag('seeds')}"
+            )
         if self.data_dir and not any(task.uses_data_dir for task in tasks):
             found.append(f"without an effect on these rows: {flag('data_dir')}")
         if self.download and not any("download" in task.reads for task in tasks):
