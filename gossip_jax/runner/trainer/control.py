@@ -14,6 +14,7 @@ from jaxtyping import Float32, PyTree
 from gossip_jax._base import checks, keys
 from gossip_jax.runner.config import Resolved, own, schedules
 from gossip_jax.runner.tasks.loading import user_code
+from gossip_jax.runner.util.messages import log
 from gossip_jax.runner.util.spelling import flag
 
 SKETCH_SIZE = 1021  # a prime, so that no column of a matrix falls into one bucket
@@ -119,6 +120,7 @@ class Control:
         names = [name for name in own.RATES if isinstance(config[name], str) and config.varies(name)]
         self._schedules = {name: self._schedule(name) for name in names}
         self._controller: Controller | None = None
+        self._has_warned = False
         if config["controller"] is not None:
             self._controller = own.function("controller", config["controller"], config["task_dir"])
         elif (target := config["target_distance"]) is not None:
@@ -209,6 +211,13 @@ class Control:
             raise ValueError(
                 f"{what} must return a dict with at most {' and '.join(allowed)}, which this run uses; "
                 f"got {found!r:.80}"
+            )
+        target, is_first = self._config["target_distance"], not self._has_warned
+        if is_first and now.distance > (target or math.inf) and found != consensus_control(now, target):
+            self._has_warned = True
+            log.warning(
+                f"after {now.step} steps, the consensus distance is {now.distance:.3g}, above {what}, "
+                f"and {flag('byte_budget')} holds p back"
             )
         after = f"of {what} after {now.step} steps"
         return {key: self._check(key, f"the {key} {after}", one) for key, one in found.items()}

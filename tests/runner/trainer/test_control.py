@@ -113,9 +113,11 @@ def test_a_controller_gets_true_measurements_wherever_the_run_pauses():
 @pytest.mark.slow
 def test_a_controlled_run_resumes_bit_exactly_and_keeps_its_budget(tmp_path):
     config = Config(**SETTINGS, p=1.0, target_distance=0.1, byte_budget=250, control_every=5)
-    whole = runner.train(TASK, config.replace(out=tmp_path / "whole"), quiet=True).record
-    runner.train(TASK, config.replace(out=tmp_path / "run"), callback=lambda _: True, quiet=True)
-    resumed = runner.train(TASK, Config(resume=tmp_path / "run"), quiet=True).record
+    with pytest.warns(UserWarning, match="holds p back") as warned:
+        whole = runner.train(TASK, config.replace(out=tmp_path / "whole"), quiet=True).record
+    assert len(warned) == 1
+    runner.train(TASK, config.replace(out=tmp_path / "run"), callback=lambda _: True)
+    resumed = runner.train(TASK, Config(resume=tmp_path / "run")).record
     assert resumed.result[:4] == whole.result[:4]
     assert resumed.provenance[-1]["decisions"][1:] == whole.provenance[-1]["decisions"][1:]
     assert 150 < whole.result.bytes_sent_per_worker <= 250
