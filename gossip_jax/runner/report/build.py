@@ -172,6 +172,9 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     """Returns whether a plot against a setting would have a line."""
     free = labels.FREQUENCY if name == "p" else (name,)
     trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
+    trials = [
+        one for one in trials if name != "workers" or one.config["protocol"] != "no_communication"
+    ]
     alike = grouped(trials, lambda runs: labels.kind(runs.row, free)).values()
     least = 3 if name == "workers" else 2  # two sizes are compared well enough by their panels
     return any(

@@ -67,6 +67,12 @@ def plot(
     quantity = _quantity(rows, y or rows[0].table.metric.name, of, "test" if is_test else "validation")
     if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
+    if y and not quantity.metric:  # such as a measurement of some protocols only
+        rows = [
+            runs
+            for runs in rows
+            if y in runs.records[0].metrics[-1].flat() | runs.records[0].result.flat()
+        ]
     shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
     axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x)
     is_points = bool(setting) or quantity.is_final or x == "share"
@@ -97,7 +103,9 @@ def plot(
     what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
     lengths = " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
     source = ". ".join([f"{rows[0].table.title}; {lengths}", *remarks])
-    return Figure(chart(axis, y_axis, panels, note), ". ".join([f"{what}; {note}", *remarks]), source)
+    return Figure(
+        chart(axis, y_axis, panels, note), ". ".join([f"{what}; {note.rstrip('.')}", *remarks]), source
+    )
 
 
 def _setting(rows: Sequence[RowRuns], x: str) -> str:

@@ -8,12 +8,13 @@ import textwrap
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import matplotlib.figure
 import matplotlib.style
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.legend import Legend
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 from matplotlib.transforms import Affine2D, Bbox
@@ -113,6 +114,18 @@ def draw_on(given: Any, figure: Figure) -> None:
         raise ValueError(f"ax must be one Axes, or one for each of the panels {titles}; got {given!r}")
     for axes, panel in zip(every, chart.panels, strict=True):
         _draw_panel(axes, chart, panel)
+        legend = cast(Legend, axes.get_legend())
+        box = legend.get_window_extent()
+        paths = [line.get_path() for line in axes.lines]
+        paths += [path for band in axes.collections for path in band.get_paths()]
+        if any(path.transformed(axes.transData).intersects_bbox(box, filled=False) for path in paths):
+            # No corner is free, so the y axis grows by the legend's height.
+            share = min(box.height / axes.bbox.height + 0.05, 0.5)
+            is_above = box.y0 + box.y1 > axes.bbox.y0 + axes.bbox.y1
+            end = 1 / (1 - share) if is_above else -share / (1 - share)
+            _, limit = (axes.transAxes - axes.transData).transform((0, end))
+            axes.set_ylim(**{"top" if is_above else "bottom": limit})
+            legend.set_loc("upper right" if is_above else "lower right")
 
 
 @matplotlib.rc_context({"text.parse_math": False})
@@ -145,6 +158,7 @@ def _draw_series(axes: Axes, series: Series, number: int, count: int) -> Line2D:
     (line,) = axes.plot(
         series.x,
         series.y,
+        label=series.name,  # for a user's own legend
         color=series.color,
         linestyle=series.dash or "none",
         linewidth=1.2,

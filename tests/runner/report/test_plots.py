@@ -17,7 +17,7 @@ from gossip_jax.runner.report.table_results import TableResults
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.table import Length
-from tests.runner.report.conftest import ALPHA, MNIST, PERIOD
+from tests.runner.report.conftest import ALPHA, FULL, MNIST, PERIOD
 from tests.support.fabricated import rows_of, write_choices, write_run
 
 AGAINST_BYTES = {"x": "bytes", "y": "test_accuracy"}
@@ -112,6 +112,21 @@ def test_an_array_of_axes_gets_the_panels(found):
     axes, rows = matplotlib.figure.Figure().subplots(1, 2), np.array(["EG-4-0.031", "EG-8-0.031"])
     assert TableResults(found).plot(rows=rows, ax=axes) is axes
     assert [one.get_title() for one in axes] == ["W = 4", "W = 8"]
+
+
+def test_a_legend_on_a_users_axes_covers_no_line(found):
+    axes = matplotlib.figure.Figure(figsize=(4, 4)).subplots()
+    TableResults(found).plot(x="p", table=MNIST.name, rows=FULL[:4], ax=axes)
+    box = axes.get_legend().get_window_extent()
+    paths = [line.get_path().transformed(axes.transData) for line in axes.lines]
+    assert not any(path.intersects_bbox(box, filled=False) for path in paths)
+
+
+def test_rows_that_did_not_record_a_quantity_are_not_in_the_legend(seeded):
+    (record,) = seeded[0].records[:1]
+    metrics = (record.metrics[0]._replace(measurements={"protocol_p": 0.5}),)
+    measured = dataclasses.replace(seeded[0], records=(dataclasses.replace(record, metrics=metrics),))
+    assert [*series_of([measured, *seeded[1:]], y="protocol_p")] == ["A"]
 
 
 def test_a_tuned_setting_shows_validation_scores_at_the_best_values_of_the_others(tmp_path):
