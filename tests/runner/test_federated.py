@@ -10,7 +10,7 @@ import pytest
 
 import gossip_jax as gj
 from gossip_jax import runner
-from gossip_jax.runner.config import Resolved
+from gossip_jax.runner.config import Resolved, resolve
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.tasks import shards
 from gossip_jax.runner.trainer import program
@@ -40,7 +40,7 @@ def test_a_run_equals_fedavg_in_numpy(devices, is_heavy, tmp_path, monkeypatch):
     config = config.replace(shards="by_group", worker_weights="examples", participation=0.25)
     run, model = runner.train(TASK, config, quiet=True), 0.0
     for first in range(1, 23, 4):
-        (chosen,) = sampled(config, range(12), np.array([first]))
+        (chosen,) = sampled(resolve(config), range(12), np.array([first]))
         sites, local = np.flatnonzero(chosen), np.full(12, model)
         for _ in range(first, min(first + 4, 23)):
             local[sites] -= 0.05 * (1 + sites) * (local[sites] - np.sin(sites))
