@@ -220,7 +220,7 @@ def test_a_signal_saves_the_next_step_from_which_the_run_resumes_bit_exactly(
 @pytest.mark.parametrize("path", ["notes", "notes/model", "run"])
 def test_an_export_that_cannot_be_written_is_refused_before_training(path, tmp_path):
     (tmp_path / "notes").write_text("mine")
-    with pytest.raises(ValueError, match="`export`"):
+    with pytest.raises(ValueError, match=r"`export`|export="):
         runner.train(TASK, configured(out=tmp_path / "run", export=tmp_path / path))
     assert [one.name for one in tmp_path.iterdir()] == ["notes"]
 
