@@ -1,6 +1,7 @@
 """The floor, or baseline: the thesis's MNIST step written by hand in plain JAX.
 
-It uses no protocol, flax or optax, since their overhead is measured against it.
+It uses no protocol, flax or optax, since their overhead is measured against it. It does use the model's
+matrix products, so that their speed-up does not hide that overhead.
 """
 
 import itertools
@@ -10,6 +11,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax import Array, lax
+
+from gossip_jax.runner.tasks.images.dense import multiply
 
 LEARNING_RATE, MOMENTUM = 0.001, 0.99
 MEAN, STD = 0.1307, 0.3081  # of MNIST's pixels, scaled to [0, 1]
@@ -26,14 +29,14 @@ def init(key: Array, num_inputs: int, width: int, num_classes: int) -> Any:
     return params, jax.tree.map(jnp.zeros_like, params)
 
 
-def loss(params: Any, image: Array, label: Array, key: Array) -> Array:
+def loss(params: Any, image: Array, label: Array, key: Array, product: Any = multiply) -> Array:
     """The mean cross-entropy of a batch: uint8 [B, height, width, 1], int32 [B]."""
     keys = jax.random.split(key, len(params))
     x = (image.reshape(len(image), -1).astype(jnp.float32) / 255 - MEAN) / STD
     for layer, (param, key) in enumerate(zip(params, keys, strict=True)):
         keep = 0.5 if layer else 0.8
         x = jnp.where(jax.random.bernoulli(key, keep, x.shape), x / keep, 0)
-        x = x @ param["kernel"] + param["bias"][None]
+        x = product(x, param["kernel"]) + param["bias"][None]
         x = x if layer == len(params) - 1 else jax.nn.relu(x)
     picked = jnp.take_along_axis(x, label[:, None], axis=1)[:, 0]
     return (jax.nn.logsumexp(x, axis=1) - picked).mean()

@@ -16,6 +16,7 @@ from jax.nn.initializers import Initializer
 
 from gossip_jax._base.axis import is_on_cpu
 from gossip_jax.runner.tasks.images.convolution import convolve
+from gossip_jax.runner.tasks.images.dense import multiply
 
 _GROUPS = 32
 
@@ -203,7 +204,7 @@ def _dense(x: Array, features: int, init: Initializer = _he_normal) -> Array:
     def uniform(key: Array, shape: tuple[int, ...], dtype: jnp.dtype = jnp.float32) -> Array:
         return jax.random.uniform(key, shape, dtype, -bound, bound)
 
-    return nn.Dense(features, kernel_init=init, bias_init=uniform)(x)
+    return nn.Dense(features, kernel_init=init, bias_init=uniform, dot_general=multiply)(x)
 
 
 # The thesis kept the defaults of PyTorch 0.3.1, in which a batch norm's scale starts uniform(0, 1).

@@ -1,0 +1,54 @@
+"""The matrix product of a dense layer, with a faster gradient on CPU."""
+
+import functools
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import Array, lax
+
+from gossip_jax._base.axis import is_on_cpu
+
+_LARGE = 2**19  # kernel entries; a smaller kernel stays in the CPU's cache
+
+
+def multiply(x: Array, kernel: Array, *_: Any, **__: Any) -> Array:
+    """Replaces `jax.lax.dot_general` in `flax.linen.Dense`, at the default precision.
+
+    On CPU, a product of few rows with a large matrix is faster if that matrix is the left factor. JAX
+    puts the kernel on the right in the gradient of the inputs; this puts it on the left. In the forward
+    product of a training step, it adds up a few slices of the kernel, which are read faster.
+
+    Args:
+      x: inputs [B, channels].
+      kernel: [channels, features].
+    """
+    if is_on_cpu() and kernel.size >= _LARGE:
+        return _multiply(x, kernel)
+    return x @ kernel
+
+
+@jax.custom_vjp
+def _multiply(x: Array, kernel: Array) -> Array:
+    return x @ kernel
+
+
+def _forward(x: Array, kernel: Array) -> tuple[Array, Any]:
+    slices = math.gcd(len(kernel), 4)
+    parts = x.reshape(len(x), slices, -1).swapaxes(0, 1) @ kernel.reshape(slices, -1, kernel.shape[1])
+    return functools.reduce(jnp.add, jnp.unstack(parts)), (x, kernel)
+
+
+def _backward(residuals: Any, cotangent: Array) -> tuple[Array, Array]:
+    x, kernel = residuals
+    # Without the barrier XLA swaps the factors back, to avoid the transpose.
+    input_gradient = lax.optimization_barrier(_contract(kernel, cotangent, axis=1)).T
+    return input_gradient, _contract(x, cotangent, axis=0)
+
+
+def _contract(left: Array, right: Array, axis: int) -> Array:
+    return lax.dot_general(left, right, (((axis,), (axis,)), ((), ())))
+
+
+_multiply.defvjp(_forward, _backward)
