@@ -27,6 +27,7 @@ TARGETS = {128: 1.0, 32: 0.4, 8: 0.15}  # for each 1 / p whose bytes are matched
 BURSTS = ((25, 4), (25, 16), (50, 4))  # so many percent of the steps have so many times the exchanges
 SCORES = {"aggregate_accuracy": "mean replica", "mean_worker_accuracy": "mean over workers"}
 KINDS = ("constant", "falling", "rising", "controlled")
+COLORS = ("black", "#0072B2", "#E69F00", "#CC79A7")  # colour-blind readers can tell them apart
 
 
 @dataclasses.dataclass
@@ -121,19 +122,22 @@ def draw(runs: Frame, path: Path) -> None:
     figure, panels = plt.subplots(2, 2, figsize=(9, 6.5), sharex=True, layout="constrained")
     for column, partition in enumerate(PARTITIONS):
         for ax, (score, name) in zip(panels[:, column], SCORES.items(), strict=True):
-            for kind, marker in zip(KINDS, "ov^s", strict=True):
+            for kind, marker, color in zip(KINDS, "ov^s", COLORS, strict=True):
                 own = runs[(runs["partition"] == partition) & runs["row"].str.startswith(kind)]
                 rows = own.groupby("row")
                 sent = rows["bytes_sent_per_worker"].mean().sort_values() / 1e6
                 error = 100 - 100 * rows[score].mean()[sent.index]
                 half = 100 * stats.t.ppf(0.975, len(SEEDS) - 1) * rows[score].sem()[sent.index]
-                ax.errorbar(sent, error, half, marker=marker, capsize=2, label=kind)
+                ax.errorbar(sent, error, half, marker=marker, color=color, capsize=2, label=kind)
             ax.set(xscale="log", title=f"{partition}, {name}", ylabel="test error (%)")
             ax.set_xticks((2, 5, 10, 20, 50), ("2", "5", "10", "20", "50"))
             ax.minorticks_off()
             ax.grid(alpha=0.3)
         panels[1, column].set_xlabel("MB sent by a worker (log scale)")
-    panels[0, 0].legend(title="p")
+    title = f"p; bars are 95% intervals of the mean of {len(SEEDS)} seeds"
+    figure.legend(
+        *panels[0, 0].get_legend_handles_labels(), title=title, loc="outside upper center", ncols=4
+    )
     figure.savefig(path, dpi=110)
 
 

@@ -1,18 +1,24 @@
 """Schedules and controllers of p and α with several processes."""
 
+import numpy as np
 import pytest
 
-from tests.cluster.test_distributed_runs import Run, assert_as_in_one_process, results  # noqa: F401
+from gossip_jax import runner
+from gossip_jax.runner.util.spelling import flag
+from tests.cluster.test_distributed_runs import Run, results
+from tests.runner.trainer import test_control as control
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shallow_mlp")]
 
 FLAGS = "--workers 2 --width 16 --epochs 3 --alpha 1/2,1/8@50%"
 
 
-def test_falling_p_and_alpha_give_the_result_of_one_process(fork, assert_as_in_one_process, tmp_path):  # noqa: F811
-    flags = f"{FLAGS} --p 1,1/4@7"
-    Run(fork, flags, tmp_path / "two", {}, {}).finish(0, 0)
-    assert_as_in_one_process(tmp_path / "two", flags)
+def test_falling_p_and_alpha_equal_numpy(fork, tmp_path):
+    settings = control.SETTINGS | control.FALLING
+    flags = " ".join(flag(name, value) for name, value in settings.items() if name != "backend")
+    Run(fork, f"{flags} --task {control.__name__}:TASK", tmp_path / "run", {}, {}).finish(0, 0)
+    found = [runner.load_model(tmp_path / "run", worker=one)["params"][0] for one in range(control.W)]
+    np.testing.assert_allclose(found, control.replayed(control.P, control.ALPHA)[0][-1], rtol=1e-5)
 
 
 def test_a_controlled_run_whose_trainer_is_killed_continues_bit_exactly(fork, tmp_path):
