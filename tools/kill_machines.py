@@ -83,9 +83,8 @@ class Machines:
         supervisor, deadline = psutil.Process(self._processes[machine].pid), time.monotonic() + PATIENCE
         trainer = max(supervisor.children(), key=psutil.Process.create_time)
         files = Path(f"/proc/{supervisor.pid}/fd").iterdir()
-        with next(one for one in files if "memfd:gossip_jax" in os.readlink(one)).open(
-            "rb"
-        ) as snapshot:
+        unnamed = [one for one in files if os.readlink(one).endswith("(deleted)")]  # in RAM, or on disk
+        with max(unnamed, key=os.path.getsize).open("rb") as snapshot:
             while time.monotonic() < deadline:
                 if not any(os.pread(snapshot.fileno(), 16, 0)):
                     trainer.suspend()
