@@ -329,7 +329,7 @@ def _record(
         settings=settings,
         updates=last.updates - first.updates,
         seconds=last.seconds - first.seconds,
-        exchanges=last.exchanges - first.exchanges,
+        exchanges=int(last.exchanges - first.exchanges),
         bytes_counted=[last.bytes_sent_per_worker - first.bytes_sent_per_worker],
         bytes_sent=sent,
         bytes_framed=None if settings["rate"] == UNLIMITED else framed,
