@@ -5,6 +5,7 @@ import json
 import os
 import re
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -338,6 +339,8 @@ def test_a_protocol_that_needs_every_worker_stops_and_resumes_from_its_checkpoin
     processes[0].expect(rf"error: process 1 \(.*PID {processes[1].pid}\) is lost: .* --resume ")
     assert not (processes.out / "result.json").exists()
     Run(fork, f"--resume {processes.out}", processes.out, {}, {}).finish(0, 0)
+    for aside in processes.out.glob("set-aside-*"):  # if the kill came before its save had ended
+        shutil.rmtree(aside)
     assert_as_in_one_process(processes.out, flags)
 
 
