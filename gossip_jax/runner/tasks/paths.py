@@ -1,11 +1,14 @@
 """Finds and lists a user's data files, in the same order on every machine."""
 
+import contextlib
 import hashlib
 import os
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePath
+
+from gossip_jax.runner.util.files import reason
 
 _SYSTEM_FILES = {"__macosx", "__pycache__", "thumbs.db", "desktop.ini"}
 
@@ -63,3 +66,16 @@ def fingerprint(files: Iterable[Path]) -> str:
         version = stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns  # `cp -p` keeps the first time
         digest.update(b"%s\0%d %d %d\0" % (bytes(file.absolute()), *version))
     return digest.hexdigest()
+
+
+@contextlib.contextmanager
+def errors_named(dataset: str) -> Iterator[None]:
+    """Begins the message of a ValueError or an OSError with the dataset that was being read."""
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f"the dataset {dataset} cannot be read: {error}") from error
+    except OSError as error:
+        raise OSError(
+            f"the dataset {dataset} cannot be read: {reason(error)}; nothing was changed"
+        ) from error

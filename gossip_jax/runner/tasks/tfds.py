@@ -14,7 +14,7 @@ from typing import Any
 
 from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.util import extras
-from gossip_jax.runner.util.files import brief, checksum, exists, files_below, reason
+from gossip_jax.runner.util.files import brief, checksum, exists
 from gossip_jax.runner.util.spelling import flag
 
 NAME = re.compile(r"[a-zA-Z]\w*(/\w[\w.+-]*)?(:\d+\.\d+\.\d+)?")
@@ -39,10 +39,8 @@ def find(name: str, data_dir: Path) -> Path | None:
       ValueError: it has several configs, and `name` selects none.
       OSError: a folder cannot be read.
     """
-    try:
+    with paths.errors_named(f"{name} in {data_dir}"):
         return version_in(_folder(name, data_dir))
-    except OSError as error:
-        raise _unreadable(name, data_dir, error) from error
 
 
 def version_in(folder: Path) -> Path | None:
@@ -70,73 +68,63 @@ def how_to_prepare(name: str, data_dir: Path | str) -> str:
     )
 
 
-def files(name: str, data_dir: Path, folder: Path, read_whole: bool = False) -> list[Path]:
-    """Returns the files of a dataset, or raises OSError if one cannot be opened, or read whole.
+class Prepared:
+    """Opens a dataset in the folder of its version.
 
-    tensorflow-datasets would report a forbidden file as absent, and an I/O error as damage.
-    """
-    try:
-        found = files_below(folder, follows_links=True)
-        for file in found:
-            if read_whole:
-                checksum(file)
-            else:
-                file.open("rb").close()
-    except OSError as error:
-        raise _unreadable(name, data_dir, error) from error
-    return found
-
-
-@contextlib.contextmanager
-def opened(name: str, data_dir: Path, folder: Path) -> Iterator[Any]:
-    """Yields a dataset's builder, and turns any failure to read it into a one-line error.
+    Attributes:
+      info: its `DatasetInfo`.
 
     Raises:
       ValueError: the extra `tfds` is missing, or the dataset is damaged or in an unsupported format.
       OSError: a file cannot be read.
     """
-    extras.require("tensorflow_datasets", "tfds", f"reading the prepared dataset {name}")
-    logging.getLogger("absl").setLevel(logging.CRITICAL)  # it lists optional packages that it misses
-    import tensorflow_datasets
 
-    builder: Any = None
-    try:
-        builder = tensorflow_datasets.builder_from_directory(folder)
-        yield builder
-    except UnsuitableError:
-        raise
-    except Exception as error:  # the library raises many kinds
-        files(name, data_dir, folder, read_whole=True)
-        problem = f"cannot be read: {brief(error)}"
-        if builder is not None and isinstance(error, NotImplementedError):
-            problem = f"is prepared as {builder.info.file_format.value}, which needs TensorFlow"
-        raise ValueError(
-            f"the dataset {name} in {data_dir} {problem}. Point {flag('data_dir')} at another copy, or "
-            f"prepare it in another directory: {how_to_prepare(name, 'DIRECTORY')}"
-        ) from error
+    def __init__(self, name: str, folder: Path):
+        extras.require("tensorflow_datasets", "tfds", "a prepared dataset")
+        logging.getLogger("absl").setLevel(logging.CRITICAL)  # it lists optional packages it misses
+        import tensorflow_datasets
 
+        self._name, self._files = name, [*paths.files(folder)]
+        for file in self._files:  # the library would take a forbidden file for an absent one
+            file.open("rb").close()
+        with self._failures_explained():
+            self._builder = tensorflow_datasets.builder_from_directory(folder)
+            self.info: Any = self._builder.info
 
-class UnsuitableError(ValueError):
-    """A dataset is intact, but does not suit the task. `opened` passes it on unchanged."""
+    def examples(self, split: str) -> Iterator[dict[str, Any]]:
+        """Yields the decoded examples of a split, in their stored order. Raises like the class."""
+        with self._failures_explained():
+            count, total = 0, self.info.splits[split].num_examples
+            for count, example in enumerate(self._decoded(split), 1):
+                if count > total:
+                    break
+                yield example
+            if count != total:
+                raise ValueError(f"{split} does not have the {total} examples of its description")
 
+    def _decoded(self, split: str) -> Iterator[dict[str, Any]]:
+        if (kind := getattr(self.info.file_format, "value", "tfrecord")) == "tfrecord":
+            for file in self.info.splits[split].filepaths:
+                yield from map(self.info.features.deserialize_example_np, _tf_records(Path(file)))
+            return
+        try:
+            source: Any = self._builder.as_data_source(split=split)
+        except NotImplementedError as error:
+            raise ValueError(f"it is prepared as {kind}, which needs TensorFlow") from error
+        for start in range(0, len(source), _READ_AT_ONCE):
+            yield from source.__getitems__(range(len(source))[start:][:_READ_AT_ONCE])
 
-def examples(builder: Any, split: str) -> Iterator[dict[str, Any]]:
-    """Yields the decoded examples of a split, in their stored order."""
-    info, count = builder.info.splits[split], 0
-    if builder.info.file_format is None or builder.info.file_format.value == "tfrecord":
-        records = (record for file in info.filepaths for record in _tf_records(Path(file)))
-        found = map(builder.info.features.deserialize_example_np, records)
-    else:
-        source = builder.as_data_source(split=split)
-        indices = range(len(source))
-        blocks = (indices[start : start + _READ_AT_ONCE] for start in indices[::_READ_AT_ONCE])
-        found = (one for block in blocks for one in source.__getitems__(block))
-    for count, example in enumerate(found, 1):
-        if count > info.num_examples:
-            break
-        yield example
-    if count != info.num_examples:
-        raise ValueError(f"{split} does not have the {info.num_examples} examples of its description")
+    @contextlib.contextmanager
+    def _failures_explained(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # the library raises many kinds
+            for file in self._files:  # it reports an I/O error as damage
+                checksum(file)
+            raise ValueError(
+                f"{brief(error)}. Point {flag('data_dir')} at another copy, or prepare it in another "
+                f"directory: {how_to_prepare(self._name, 'DIRECTORY')}"
+            ) from error
 
 
 def order(split: str, num_examples: int) -> list[int]:
@@ -144,14 +132,10 @@ def order(split: str, num_examples: int) -> list[int]:
 
     The hash is the MD5 of the split's name and the decimal index (tensorflow_datasets/core/hashing.py).
     """
-    salt = hashlib.md5(split.encode(), usedforsecurity=False)
-
-    def key(index: int) -> bytes:
-        hashed = salt.copy()
-        hashed.update(str(index).encode())
-        return hashed.digest()
-
-    return sorted(range(num_examples), key=key)
+    return sorted(
+        range(num_examples),
+        key=lambda index: hashlib.md5(f"{split}{index}".encode(), usedforsecurity=False).digest(),
+    )
 
 
 def _tf_records(file: Path) -> Iterator[bytes]:
@@ -172,9 +156,3 @@ def _folder(name: str, data_dir: Path) -> Path:
 def _versions(folder: Path) -> list[Path]:
     found = paths.entries(folder) if folder.is_dir() else []
     return [path for path in found if _VERSION.fullmatch(path.name) and exists(path / _INFO)]
-
-
-def _unreadable(name: str, data_dir: Path, error: OSError) -> OSError:
-    return OSError(
-        f"the dataset {name} in {data_dir} cannot be read: {reason(error)}; nothing was changed"
-    )

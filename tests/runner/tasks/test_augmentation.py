@@ -8,9 +8,20 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from gossip_jax.runner.tasks.images.classification import draw, random_crop_and_flip
+from gossip_jax.runner.tasks.images.classification import random_crop_and_flip
 
 KEY = jax.random.key(7)
+
+
+def draw(key: Any, count: int, padding: int) -> tuple[np.ndarray, np.ndarray]:
+    """The offsets and flips of a key, as two pixels of images with numbered pixels show them."""
+    side = 2 * padding + 2
+    images = np.broadcast_to(
+        np.arange(side**2, dtype=np.uint8).reshape(side, side, 1), (count, side, side, 1)
+    )
+    found = jax.jit(random_crop_and_flip, static_argnums=2)(key, images, padding)
+    left, right = np.asarray(found)[:, padding, padding : padding + 2, 0].T.astype(int)
+    return np.stack(divmod(np.minimum(left, right), side), axis=1), left > right
 
 
 def augmented(images: np.ndarray, offsets: Any, flips: Any, padding: int) -> np.ndarray:
@@ -55,6 +66,7 @@ def test_by_default_an_image_moves_by_four_pixels_at_most_and_is_padded_with_bla
     assert {*down} == {*right} == {*range(-4, 5)}
 
 
+@pytest.mark.slow
 def test_offsets_and_flips_are_uniform_and_independent():
     offsets, flips = map(np.asarray, draw(KEY, 100_000, 4))
     cells = np.ravel_multi_index((*offsets.T, flips), (9, 9, 2))

@@ -14,7 +14,7 @@ import pytest
 
 from gossip_jax.runner.tasks import tfds
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import cifar, datasets
+from gossip_jax.runner.tasks.images import datasets, standard
 from tests.runner.tasks.test_idx import in_order_of_tfds
 
 NAMES = [*(f"data_batch_{number}" for number in range(1, 6)), "test_batch"]
@@ -185,9 +185,9 @@ def test_a_batch_that_is_missing_or_too_large_is_named(store, tmp_path, monkeypa
     files = batches()
     del files["data_batch_3.bin"]
     place = store(tmp_path / "copy", files)
-    with pytest.raises(ValueError, match="it lacks data_batch_3"):
+    with pytest.raises(ValueError, match="data_batch_3 is missing"):
         datasets.load("cifar10", place)
-    monkeypatch.setattr(cifar, "MAX_BYTES", 100)
+    monkeypatch.setattr(standard, "MAX_BYTES", 100)
     with pytest.raises(ValueError, match="which is the limit"):
         datasets.load("cifar10", place)
 

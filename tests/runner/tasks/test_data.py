@@ -118,7 +118,7 @@ def test_a_damaged_dataset_is_named(damage, copy_of_mnist):
     data_dir = copy_of_mnist.parents[1]
     with pytest.raises(
         ValueError,
-        match=f"mnist in {data_dir} cannot be read",
+        match=f"mnist in {copy_of_mnist} cannot be read",
     ) as error:
         datasets.load("mnist", data_dir)
     assert "--data-dir" in str(error.value)

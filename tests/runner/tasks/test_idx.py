@@ -11,7 +11,7 @@ from tensorflow_datasets.core.hashing import Hasher
 
 from gossip_jax.runner.storage import provenance
 from gossip_jax.runner.tasks.data import Examples
-from gossip_jax.runner.tasks.images import datasets, idx
+from gossip_jax.runner.tasks.images import datasets, standard
 
 SIZES = {"train": 60, "test": 20}
 
@@ -25,7 +25,7 @@ def write(directory: Path, arrays: dict[str, Examples], ending: str = "") -> Non
     for split, examples in arrays.items():
         image = np.asarray(examples.image)[..., 0]
         label = np.asarray(examples.label, np.uint8)
-        for name, array in zip(idx.FILES[split], (image, label), strict=True):
+        for name, array in zip(standard.IDX[split], (image, label), strict=True):
             content = header(*array.shape) + array.tobytes()
             content = gzip.compress(content, compresslevel=1) if ending == ".gz" else content
             (directory / f"{name}{ending}").write_bytes(content)
@@ -113,7 +113,7 @@ def test_an_unpacked_file_that_is_still_named_gz_is_read(files):
     assert len(datasets.load("mnist", files).train.label) == SIZES["train"]
 
 
-IMAGES, LABELS = idx.FILES["train"]
+IMAGES, LABELS = standard.IDX["train"]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_no_examples_at_all_are_refused(files):
         datasets.load("mnist", files)
 
 
-@pytest.mark.parametrize("name", [name for names in idx.FILES.values() for name in names])
+@pytest.mark.parametrize("name", [name for names in standard.IDX.values() for name in names])
 def test_a_file_that_is_missing_is_named(name, files):
     (files / name).unlink()
     with pytest.raises(ValueError, match=f"{name} is missing"):
@@ -231,7 +231,7 @@ def test_fashion_mnist_is_not_read_from_the_folder_of_mnist(arrays, tmp_path):
 
 
 def test_a_file_that_expands_past_the_limit_is_refused(files, monkeypatch):
-    monkeypatch.setattr(idx, "MAX_BYTES", 2**20)
+    monkeypatch.setattr(standard, "MAX_BYTES", 2**20)
     (files / IMAGES).write_bytes(gzip.compress(bytes(2**21)))
     with pytest.raises(ValueError, match=f"{IMAGES} holds more than 1 MiB"):
         datasets.load("mnist", files)

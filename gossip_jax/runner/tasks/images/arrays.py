@@ -11,7 +11,6 @@ import zipfile
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import IO, NamedTuple
 
 import numpy as np
 
@@ -49,7 +48,6 @@ _PARTIAL_SPLITS = {
     "validation": ("val", "valid", "validation"),
     "test": ("test",),
 }
-_BLOCK_BYTES = 2**22
 
 
 def split_named(name: str) -> str | None:
@@ -58,10 +56,11 @@ def split_named(name: str) -> str | None:
     return next((split for split, names in _SPLIT_NAMES.items() if word in names), None)
 
 
-def check_size(num_bytes: int, remedy: str) -> None:
+def check_size(num_bytes: int, remedy: str = "") -> None:
     """Raises ValueError if a dataset of this size is past the limit. Call it before allocating."""
     limit = min(MAX_BYTES, memory.host_limit() / 4)  # splitting and sharding make copies
     if num_bytes > limit:
+        remedy = remedy or f"use a smaller {flag('image_size')}"
         raise ValueError(
             f"it needs {num_bytes / 2**30:,.1f} GiB, and the limit is {limit / 2**30:,.1f} GiB (a "
             f"quarter of the memory, at most {MAX_BYTES >> 30} GiB); {remedy}"
@@ -271,13 +270,6 @@ def _blocks(array: np.ndarray) -> Iterator[np.ndarray]:
     return (array[start : start + rows] for start in range(0, len(array), rows))
 
 
-class _Header(NamedTuple):
-    shape: tuple[int, ...]
-    is_fortran: bool
-    stored: np.dtype
-    loaded: np.dtype
-
-
 def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     """Returns the arrays of each split in an .npz file, without unpickling, and checking sizes first.
 
@@ -293,19 +285,21 @@ def read_npz(path: Path, is_partial: bool = False) -> dict[str, Examples]:
     try:
         with zipfile.ZipFile(path) as archive:
             members = _members(archive.namelist(), _PARTIAL_SPLITS if is_partial else _NPZ_SPLITS)
-            headers = {}
-            for names in members.values():
-                for name, is_input in zip(names, (True, False), strict=True):
-                    with archive.open(name) as stream:
-                        headers[name] = _header(stream, archive.getinfo(name), is_input)
-            for name in () if is_partial else sorted({*archive.namelist()} - headers.keys()):
-                _check_unused(archive, name, headers[members["train"][0]].shape)
-            size = sum(math.prod(one.shape) * one.loaded.itemsize for one in headers.values())
-            check_size(size, "use fewer examples, or save images as uint8")
-            return {
-                split: Examples(*(_array(archive, name, headers[name]) for name in names))
-                for split, names in members.items()
+            headers = {
+                name: _header(archive, name, is_input=name == inputs)
+                for inputs, labels in members.values()
+                for name in (inputs, labels)
             }
+            for name in () if is_partial else sorted({*archive.namelist()} - headers.keys()):
+                _check_unused(archive, name, headers[members["train"][0]][0])
+            size = sum(math.prod(shape) * dtype.itemsize for shape, dtype in headers.values())
+            check_size(size, "use fewer examples, or save images as uint8")
+
+            def array(name: str) -> np.ndarray:
+                with archive.open(name) as stream, np.errstate(over="ignore"):
+                    return np.lib.format.read_array(stream).astype(headers[name][1], copy=False)
+
+            return {split: Examples(*map(array, names)) for split, names in members.items()}
     except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
         raise ValueError(
             f"it is not a complete .npz file, as numpy.savez writes: {brief(error)}"
@@ -338,8 +332,7 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -
     """Refuses an array that is not read, if it has the shape or the name of inputs."""
     key = name.removesuffix(".npy")
     try:
-        with archive.open(name) as stream:
-            shape, _, dtype, _ = _header(stream, archive.getinfo(name), is_input=True)
+        shape, dtype = _header(archive, name, is_input=True)
     except ValueError:  # such as a pickled description
         return
     words = re.findall(r"[A-Z]?[a-z]+|[A-Z]", key)
@@ -352,13 +345,15 @@ def _check_unused(archive: zipfile.ZipFile, name: str, train: tuple[int, ...]) -
         )
 
 
-def _header(stream: IO[bytes], member: zipfile.ZipInfo, is_input: bool) -> _Header:
-    key = member.filename.removesuffix(".npy")
+def _header(archive: zipfile.ZipFile, name: str, is_input: bool) -> tuple[tuple[int, ...], np.dtype]:
+    """Returns the shape of an array, and the type in which it is held."""
+    key, npy = name.removesuffix(".npy"), np.lib.format
     try:
-        is_first_version = np.lib.format.read_magic(stream) == (1, 0)
-        formats = np.lib.format
-        read = formats.read_array_header_1_0 if is_first_version else formats.read_array_header_2_0
-        shape, is_fortran, dtype = read(stream)
+        with archive.open(name) as stream:
+            is_first_version = npy.read_magic(stream) == (1, 0)
+            read = npy.read_array_header_1_0 if is_first_version else npy.read_array_header_2_0
+            shape, _, dtype = read(stream)
+            size = archive.getinfo(name).file_size - stream.tell()
     except (ValueError, TypeError, SyntaxError, tokenize.TokenError) as error:
         raise ValueError(f"{key} is not a NumPy array: {brief(error)}") from error
     if dtype.hasobject:
@@ -366,20 +361,7 @@ def _header(stream: IO[bytes], member: zipfile.ZipInfo, is_input: bool) -> _Head
             f"{key} holds pickled Python objects, which are unsafe to load; save it with "
             f".astype({'float' if is_input else 'str'}), all examples in one shape"
         )
-    if not dtype.itemsize or math.prod(shape) * dtype.itemsize != member.file_size - stream.tell():
+    if not dtype.itemsize or math.prod(shape) * dtype.itemsize != size:
         raise ValueError(f"{key} is damaged: its size does not match its shape {shape}")
     is_wide = is_input and dtype.kind in "iuf" and dtype.itemsize > 4
-    loaded = np.dtype(np.float32) if is_wide else dtype.newbyteorder("=")
-    return _Header(shape, is_fortran, dtype, loaded)
-
-
-def _array(archive: zipfile.ZipFile, name: str, header: _Header) -> np.ndarray:
-    """Converts block by block, so that 64-bit inputs are never in memory whole."""
-    flat = np.empty(math.prod(header.shape), header.loaded)
-    step = max(_BLOCK_BYTES // header.stored.itemsize, 1)
-    with archive.open(name) as stream, np.errstate(over="ignore"):
-        stream.read(archive.getinfo(name).file_size - flat.size * header.stored.itemsize)
-        for start in range(0, flat.size, step):
-            block = stream.read(step * header.stored.itemsize)
-            flat[start : start + step] = np.frombuffer(block, header.stored)
-    return flat.reshape(header.shape, order="F" if header.is_fortran else "C")
+    return shape, np.dtype(np.float32) if is_wide else dtype.newbyteorder("=")

@@ -150,7 +150,9 @@ def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:
     Returns:
       Images of the shape and dtype of `images`.
     """
-    offsets, flips = draw(key, len(images), padding)
+    offset_key, flip_key = jax.random.split(key)
+    offsets = jax.random.randint(offset_key, (len(images), 2), 0, 2 * padding + 1, dtype=jnp.int32)
+    flips = jax.random.bernoulli(flip_key, shape=(len(images),))
     padded = jnp.pad(images, ((0, 0), (padding, padding), (padding, padding), (0, 0)))
 
     def augment(image: Array, offset: Array, flip: Array) -> Array:
@@ -165,20 +167,3 @@ def random_crop_and_flip(key: Array, images: Array, padding: int = 4) -> Array:
         return jnp.where(flip, image[:, ::-1], image)
 
     return jax.vmap(augment)(padded, offsets, flips)
-
-
-def draw(key: Array, num_images: int, padding: int) -> tuple[Array, Array]:
-    """Draws where each padded image is cropped, and whether it is flipped.
-
-    Args:
-      key: a random key.
-      num_images: the batch size, B.
-      padding: how many pixels were added on each side.
-
-    Returns:
-      Offsets of the crop from the top and from the left, int32 [B, 2], uniform on 0 to 2 padding
-      inclusive; and flips, bool [B], true with probability 1/2.
-    """
-    offset_key, flip_key = jax.random.split(key)
-    offsets = jax.random.randint(offset_key, (num_images, 2), 0, 2 * padding + 1, dtype=jnp.int32)
-    return offsets, jax.random.bernoulli(flip_key, shape=(num_images,))

@@ -5,7 +5,7 @@ import difflib
 import hashlib
 import importlib.util
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,9 +15,10 @@ import numpy as np
 from gossip_jax._base import keys
 from gossip_jax.runner.tasks import data, paths, tfds
 from gossip_jax.runner.tasks.data import Examples, Images
-from gossip_jax.runner.tasks.images import arrays, cifar, folder, idx, prepared, published
+from gossip_jax.runner.tasks.images import arrays, folder, prepared, published, standard
+from gossip_jax.runner.tasks.paths import errors_named
 from gossip_jax.runner.tasks.spec import Reader
-from gossip_jax.runner.util.files import exists, reason
+from gossip_jax.runner.util.files import exists
 from gossip_jax.runner.util.messages import progress
 from gossip_jax.runner.util.spelling import flag
 
@@ -42,6 +43,11 @@ _UNORDERED_SHA256 = {
     "cifar10": "0b985309ea176b03935cd04b62e81518f7eb6e90a2485d9619efd43c27b99776",
 }
 
+_IDX_FILES = "the IDX files (train-images-idx3-ubyte.gz, ...)"
+_ARCHIVES = "its archive (cifar-10-binary.tar.gz or cifar-10-python.tar.gz), packed or not"
+
+_Read = Callable[[str, Path], dict[str, Examples]]
+
 NAMES = ("digits", *_STANDARD)
 """The built-in image datasets."""
 
@@ -63,8 +69,11 @@ def load(name: str, data_dir: Path | None = None, download: bool = False) -> Ima
         return _load_digits()
     found = None
     with contextlib.suppress(ValueError) if download else contextlib.nullcontext():
-        found = _read(name, data_dir)
-    train, test, about = found or _read_published(name, data_dir)
+        found = _read(name, *_find(name, data_dir))
+    if found is None:
+        archive = published.FILES[name][0].name if name == "cifar10" else ""
+        found = _read(name, published.download(name, data_dir) / archive, standard.read)
+    train, test, about = found
     if about.get("is_standard") is False:
         progress.warning(
             f"this copy of {name} does not hold the standard images and labels, so results differ from "
@@ -84,51 +93,37 @@ def blank(name: str) -> Images:
     return Images(train, test, num_classes=10, white=255, **_STANDARD[name]._asdict())
 
 
-def _read(name: str, data_dir: Path | None) -> tuple[Examples, Examples, dict[str, str | bool]]:
-    """Returns the training set, the test set and the description of a standard dataset."""
-    where = data_dir or tfds.default_dir(name)
-    version = tfds.find(name, where)
-    if name == "cifar10":
-        reader, found = cifar, cifar.find(where)
-        if not (found or version or data_dir):
-            keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
-            found = cifar.find(Path(keras, "datasets"))
-    else:
-        reader, found = idx, idx.find(name, where)
+def _find(name: str, data_dir: Path | None) -> tuple[Path, _Read]:
+    """Returns where a standard dataset is, and the function that reads it there."""
+    where, is_cifar = data_dir or tfds.default_dir(name), name == "cifar10"
+    version, found = tfds.find(name, where), standard.find(name, where)
+    if is_cifar and not (found or version or data_dir):
+        keras = os.path.expanduser(os.environ.get("KERAS_HOME") or "~/.keras")
+        found = standard.find(name, Path(keras, "datasets"))
     # The published files need no extra, and give the same examples in the same order.
     if found and not (version and importlib.util.find_spec("tensorflow_datasets")):
-        with _errors_named(f"{name} in {found}"):
-            splits = reader.read(found)
-    elif version:
-        splits = prepared.read(name, where, version)
-    else:
-        raise ValueError(
-            f"the dataset {name} is not in {where}. Add {flag('download', True)} to fetch it, or point "
-            f"{flag('data_dir')} at a directory that holds {reader.FORMS}, or a copy prepared by `tfds "
-            "build`"
-        )
-    if "test" not in splits:
-        raise ValueError(
-            f"the dataset {name} in {where} has no test set; give another {flag('data_dir')}"
-        )
+        return found, standard.read
+    if version:
+        return version, prepared.read
+    raise ValueError(
+        f"the dataset {name} is not in {where}. Add {flag('download', True)} to fetch it, or point "
+        f"{flag('data_dir')} at a directory that holds {_ARCHIVES if is_cifar else _IDX_FILES}, or a "
+        f"copy prepared by `tfds build`"
+    )
+
+
+def _read(name: str, place: Path, read: _Read) -> tuple[Examples, Examples, dict[str, str | bool]]:
+    """Returns the training set, the test set and the description of a standard dataset."""
+    with errors_named(f"{name} in {place}"):
+        if "test" not in (splits := read(name, place)):
+            raise ValueError(f"it has no test set; give another {flag('data_dir')}")
     about = _describe(name, splits["train"], splits["test"])
     if name != "mnist" and about["unordered_sha256"] == _UNORDERED_SHA256["mnist"]:
         raise ValueError(  # the files of both have the same names
-            f"the files in {found or version} hold mnist, not {name}. Add {flag('download', True)} to "
-            f"fetch it, or give another {flag('data_dir')}"
+            f"the files in {place} hold mnist, not {name}. Add {flag('download', True)} to fetch it, "
+            f"or give another {flag('data_dir')}"
         )
     return splits["train"], splits["test"], about
-
-
-def _read_published(
-    name: str, data_dir: Path | None
-) -> tuple[Examples, Examples, dict[str, str | bool]]:
-    """Like `_read`, for exactly the published files, which it downloads if they are not there."""
-    place = published.download(name, data_dir)
-    with _errors_named(f"{name} in {place}"):
-        is_archive = name == "cifar10"
-        splits = cifar.read(place / published.FILES[name][0].name) if is_archive else idx.read(place)
-    return splits["train"], splits["test"], _describe(name, splits["train"], splits["test"])
 
 
 def _describe(name: str, *splits: Examples) -> dict[str, str | bool]:
@@ -181,43 +176,32 @@ def load_own(
     where, is_partial = data_dir or tfds.default_dir(dataset), reader <= Reader.PARTIAL
     version = tfds.find(dataset, where) if is_name and (data_dir or not os.path.lexists(path)) else None
     if version is None:
-        with _errors_named(dataset):
-            is_there = exists(path)
-            where, version = path.parent, tfds.version_in(path)
+        with errors_named(dataset):
+            is_there, version = exists(path), tfds.version_in(path)
         if not is_there:
-            raise ValueError(_not_found(dataset, data_dir, built_in))
+            raise ValueError(_not_found(dataset, where, built_in))
         if is_name and data_dir:
             progress.warning(f"{flag('data_dir')} has no effect: the dataset is read from {path}")
-    splits = version and prepared.read(dataset, where, version, image_size, is_partial)
-    with _errors_named(dataset):
-        if not splits and path.is_dir():
+    with errors_named(f"{dataset} in {version}" if version else dataset):
+        if version:
+            splits = prepared.read(dataset, version, image_size, is_partial)
+        elif path.is_dir():
             splits = folder.read(path, image_size, is_partial)
-        return arrays.to_dataset(path.name, splits or arrays.read_npz(path, is_partial), is_partial)
+        else:
+            splits = arrays.read_npz(path, is_partial)
+        return arrays.to_dataset(path.name, splits, is_partial)
 
 
-def _not_found(dataset: str, data_dir: Path | None, built_in: Sequence[str]) -> str:
+def _not_found(dataset: str, where: Path, built_in: Sequence[str]) -> str:
     message = f"{flag('dataset', dataset)}: there is no such file or folder"
     if not may_be_prepared(dataset):
         return message
-    where = data_dir or tfds.default_dir(dataset)
     message += f", and no such dataset is built in ({', '.join(built_in)}) or prepared in {where}"
     if close := difflib.get_close_matches(dataset.lower(), built_in, n=1, cutoff=0.75):
         message += f". Did you mean {close[0]}? Otherwise"
     else:
         message += ". To use one of tensorflow-datasets"
     return f"{message}, give {flag('data_dir')}, or prepare it: {tfds.how_to_prepare(dataset, where)}"
-
-
-@contextlib.contextmanager
-def _errors_named(dataset: str) -> Iterator[None]:
-    try:
-        yield
-    except ValueError as error:
-        raise ValueError(f"the dataset {dataset} cannot be read: {error}") from error
-    except OSError as error:
-        raise OSError(
-            f"the dataset {dataset} cannot be read: {reason(error)}; nothing was changed"
-        ) from error
 
 
 def _load_digits() -> Images:

@@ -24,13 +24,11 @@ from gossip_jax.runner.tasks.images.pixels import Picture, Shades
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.messages import counted
-from gossip_jax.runner.util.spelling import flag
 
 MAX_PIXELS = 2**27
 """The largest image file, in pixels."""
 
 _FORMATS = ("PNG", "JPEG", "BMP", "GIF", "TIFF", "WEBP", "PPM", "AVIF")
-_DECODED_AT_ONCE = 256
 
 T = TypeVar("T")
 
@@ -62,10 +60,8 @@ def read(folder: Path, image_size: int | None, is_partial: bool = False) -> dict
     files = [file for found in splits.values() for file, _ in found]
     key = [pixels.REVISION, PIL.__version__, image_size, is_partial, paths.fingerprint(files)]
     name = f"folder-{hashlib.sha256(bytes(folder.resolve())).hexdigest()[:16]}"
-    images = cache.arrays(name, key, lambda: {"images": _decode(files, image_size, is_partial)})[
-        "images"
-    ]
-    parts = np.split(images, np.cumsum([len(found) for found in splits.values()])[:-1])
+    cached = cache.arrays(name, key, lambda: {"images": _decode(files, image_size, is_partial)})
+    parts = np.split(cached["images"], np.cumsum([len(found) for found in splits.values()])[:-1])
     return {
         split: Examples(part, np.array([label for _, label in found]))
         for (split, found), part in zip(splits.items(), parts, strict=True)
@@ -101,9 +97,7 @@ def _decode(files: list[Path], image_size: int | None, is_partial: bool) -> np.n
         surveyed = list(itertools.compress(files, to_survey))
         tones = Shades.of(_each(lambda one: pixels.survey(upright(one)), surveyed, threads), is_partial)
         shape = len(files), size[1], size[0], channels
-        arrays.check_size(
-            math.prod(shape) * tones.dtype.itemsize, (f"use a smaller {flag('image_size')}")
-        )
+        arrays.check_size(math.prod(shape) * tones.dtype.itemsize)
 
         def decode(image: Image.Image) -> np.ndarray:
             image.draft(None, (2 * max(size), 2 * max(size)))  # a JPEG decodes faster if smaller
@@ -124,13 +118,7 @@ def _each(function: Callable[[Image.Image], T], files: list[Path], threads: int)
             return function(image)
 
     with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        each = pool.map if threads > 1 else map
-        results = (
-            result
-            for start in range(0, len(files), _DECODED_AT_ONCE)
-            for result in each(of_file, files[start : start + _DECODED_AT_ONCE])
-        )
-        yield from counted(results, len(files))
+        yield from counted((pool.map if threads > 1 else map)(of_file, files), len(files))
 
 
 def _header(file: Path) -> _Header:
@@ -193,14 +181,18 @@ def _splits(folder: Path, is_partial: bool = False) -> dict[str, list[tuple[Path
         split: root / root.name if _subfolders(root) == [root / root.name] else root
         for split, root in roots.items()
     }
-    found = {split: _labelled_files(root) for split, root in roots.items()}
+    found = {split: _labelled_files(root, is_partial) for split, root in roots.items()}
     if not found["train"]:
         raise ValueError(
             f"{roots['train']} has no images in subfolders; it needs a subfolder for each class, such "
             f"as cat/1.png and dog/1.jpg"
         )
     for root in () if is_partial else roots.values():
-        _check_images(root)
+        if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
+            raise ValueError(
+                f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a subfolder "
+                f"for their class, or away"
+            )
     return {split: files for split, files in found.items() if files}
 
 
@@ -266,32 +258,22 @@ def _check_classes(folder: Path) -> None:
         )
 
 
-def _check_images(root: Path) -> None:
-    """Refuses images of a split that would be left out."""
-    if loose := [path for path in paths.entries(root) if _is_image(path) and path.is_file()]:
-        raise ValueError(
-            f"{len(loose)} image(s) have no class, such as {loose[0]}; move them into a subfolder for "
-            f"their class, or away"
-        )
-    for folder in _subfolders(root):
-        files = list(paths.files(folder, frozenset([root.resolve()])))
-        # A raw file or a drawing may lie beside the image that was made from it.
-        converted = {file.with_suffix("") for file in files if _is_image(file)}
-        for file in files:
-            if file.suffix.lower() in _UNSUPPORTED and file.with_suffix("") not in converted:
-                raise ValueError(f"{file}: {file.suffix} is not supported; convert it to JPEG or PNG")
-
-
 def _subfolders(folder: Path) -> list[Path]:
     return [path for path in paths.entries(folder) if path.is_dir()]
 
 
-def _labelled_files(root: Path) -> list[tuple[Path, str]]:
+def _labelled_files(root: Path, is_partial: bool) -> list[tuple[Path, str]]:
+    """Returns the images of a split with their classes, and refuses those that would be left out."""
     found = []
     for folder in _subfolders(root):
         label = unicodedata.normalize("NFC", os.fsencode(folder.name).decode(errors="replace"))
-        files = paths.files(folder, frozenset([root.resolve()]))
+        files = list(paths.files(folder, frozenset([root.resolve()])))
         found += [(file, label) for file in files if _is_image(file)]
+        # A raw file or a drawing may lie beside the image that was made from it.
+        converted = {file.with_suffix("") for file in files if _is_image(file)}
+        for file in () if is_partial else files:
+            if file.suffix.lower() in _UNSUPPORTED and file.with_suffix("") not in converted:
+                raise ValueError(f"{file}: {file.suffix} is not supported; convert it to JPEG or PNG")
     return found
 
 

@@ -147,7 +147,11 @@ class EvoNormS0(nn.Module):
 
 
 def _normed_relu(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
-    return nn.relu(normalise(x, train, scale_init))
+    """A new batch norm and ReLU. Unlike in PyTorch, the running variance has no factor n / (n - 1)."""
+    if train and is_on_cpu():
+        return nn.relu(BatchNorm(scale_init)(x))
+    norm = nn.BatchNorm(not train, momentum=_MOMENTUM, epsilon=_EPSILON, scale_init=scale_init)
+    return nn.relu(norm(x))
 
 
 def _evonorm(x: Array, train: bool) -> Array:
@@ -231,18 +235,6 @@ def make_model(name: str, num_classes: int, width: int, dropout: float = MLP.dro
     return (
         _IMAGE_MODELS[name](num_classes) if name in _IMAGE_MODELS else MLP(num_classes, width, dropout)
     )
-
-
-def normalise(x: Array, train: bool, scale_init: Initializer = nn.initializers.ones) -> Array:
-    """Applies a new batch norm to the last axis. Call it inside a compact Flax module.
-
-    Unlike in PyTorch, the running variance is not corrected by n / (n - 1).
-    """
-    if train and is_on_cpu():
-        return BatchNorm(scale_init)(x)
-    return nn.BatchNorm(
-        use_running_average=not train, momentum=_MOMENTUM, epsilon=_EPSILON, scale_init=scale_init
-    )(x)
 
 
 class BatchNorm(nn.Module):

@@ -3,17 +3,18 @@
 import itertools
 import math
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from PIL import Image
 
-from gossip_jax.runner.tasks import paths, tfds
+from gossip_jax.runner.tasks import paths
 from gossip_jax.runner.tasks.data import Examples
 from gossip_jax.runner.tasks.images import arrays, pixels
 from gossip_jax.runner.tasks.images.pixels import Picture, Shades
+from gossip_jax.runner.tasks.tfds import Prepared
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.messages import counted, progress
 from gossip_jax.runner.util.spelling import flag
@@ -23,13 +24,12 @@ _SIZES_SAMPLED = 200  # images that decide the size, if sizes vary
 
 
 def read(
-    name: str, data_dir: Path, folder: Path, image_size: int | None = None, is_partial: bool = False
+    name: str, folder: Path, image_size: int | None = None, is_partial: bool = False
 ) -> dict[str, Examples]:
     """Returns the labelled splits among train, validation and test. The result is cached.
 
     Args:
       name: the dataset's name.
-      data_dir: where it was looked up, for messages.
       folder: the folder of its version.
       image_size: the side of the square that images are scaled to. Default: see `pixels.common_size`.
       is_partial: as `Reader.PARTIAL`: only those three names, and scaled in 8 bits.
@@ -38,14 +38,9 @@ def read(
       ValueError: it is damaged, too large, or no classification dataset.
       OSError: a file cannot be read.
     """
-    key = [
-        pixels.REVISION,
-        image_size,
-        is_partial,
-        paths.fingerprint(tfds.files(name, data_dir, folder)),
-    ]
+    key = [pixels.REVISION, image_size, is_partial, paths.fingerprint(paths.files(folder))]
     cached = re.sub(r"[^\w.-]", "_", name)
-    found = cache.arrays(cached, key, lambda: _decode(name, data_dir, folder, image_size, is_partial))
+    found = cache.arrays(cached, key, lambda: _decode(Prepared(name, folder), image_size, is_partial))
     return {
         split: Examples(found[f"{split}_image"], found[f"{split}_label"])
         for split in _SPLITS
@@ -53,49 +48,49 @@ def read(
     }
 
 
-def _decode(
-    name: str, data_dir: Path, folder: Path, image_size: int | None, is_partial: bool
-) -> dict[str, np.ndarray]:
-    found = {}
-    with tfds.opened(name, data_dir, folder) as builder:
-        if "train" not in builder.info.splits:
-            raise _unsuitable(
-                name, data_dir, f"it has no split train, only {list(builder.info.splits)}"
+def _decode(dataset: Prepared, image_size: int | None, is_partial: bool) -> dict[str, np.ndarray]:
+    sizes = {name: split.num_examples for name, split in dataset.info.splits.items()}
+    if "train" not in sizes:
+        raise ValueError(f"it has no split train, only {list(sizes)}")
+    inputs, labels = _feature_names(dataset.info)
+    named = {} if is_partial else {arrays.split_named(one): one for one in sizes}
+    named |= {split: split for split in _SPLITS if split in sizes}
+    splits = {split: named[split] for split in _SPLITS if split in named}  # as validation: dev
+    if others := ", ".join(stored for stored in sizes if stored not in splits.values()):
+        if len(splits) == 1 and not is_partial:
+            raise ValueError(
+                f"none of its splits {others} is named as a test set; write a {flag('task')}"
             )
-        inputs, labels = _feature_names(builder.info, name, data_dir)
-        named = {} if is_partial else {arrays.split_named(one): one for one in builder.info.splits}
-        named |= {split: split for split in _SPLITS if split in builder.info.splits}
-        splits = {split: named[split] for split in _SPLITS if split in named}  # as validation: dev
-        shape, dtype = _input_type(builder, inputs, image_size)
-        total = sum(builder.info.splits[stored].num_examples for stored in splits.values())
-        try:
-            tones = Shades.of(_surveys(builder, splits.values(), inputs, shape), is_partial)
-            dtype = tones.dtype if dtype == np.uint8 else dtype
-            arrays.check_size(
-                total * math.prod(shape) * dtype.itemsize, (f"use a smaller {flag('image_size')}")
-            )
-        except ValueError as error:
-            raise _unsuitable(name, data_dir, str(error)) from error
-        for split, stored in splits.items():
-            image, label = _read_split(builder, stored, inputs, labels, shape, dtype, tones)
-            if split != "train" and (label == -1).all():  # the labels of some test sets are secret
-                continue
-            if not 0 <= label.min() <= label.max() < builder.info.features[labels].num_classes:
-                raise ValueError(f"{split} has labels from {label.min()} to {label.max()}")
-            found |= {f"{split}_image": image, f"{split}_label": label}
-        others = [stored for stored in builder.info.splits if stored not in splits.values()]
-    if others and len(splits) == 1 and not is_partial:
-        raise _unsuitable(
-            name,
-            data_dir,
-            f"none of its splits {', '.join(others)} is named as a test set; write a {flag('task')}",
-        )
-    if others:
-        progress.info(f"{name}: left out the split(s) {', '.join(others)}")
+        progress.info(f"{dataset.info.name}: left out the split(s) {others}")
+
+    def examples(stored: str) -> Iterator[dict[str, Any]]:
+        return counted(dataset.examples(stored), sizes[stored])
+
+    feature, found = dataset.info.features[inputs], {}
+    shape, dtype = _input_type(dataset, inputs, image_size)
+    is_opaque_bytes = feature.np_dtype == np.uint8 and feature.shape[-1:] in ((1,), (3,))
+    surveyed = () if feature.shape == shape or is_opaque_bytes else splits.values()
+    pictures = (_picture(one[inputs]) for stored in surveyed for one in examples(stored))
+    tones = Shades.of(map(pixels.survey, pictures), is_partial)
+    dtype = tones.dtype if dtype == np.uint8 else dtype
+    total = sum(sizes[stored] for stored in splits.values())
+    arrays.check_size(total * math.prod(shape) * dtype.itemsize)
+    for split, stored in splits.items():
+        image, label = np.empty((sizes[stored], *shape), dtype), np.empty(sizes[stored], np.int32)
+        for index, example in enumerate(examples(stored)):
+            one = np.asarray(example[inputs])
+            if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
+                one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
+            image[index], label[index] = one, example[labels]
+        if split != "train" and (label == -1).all():  # the labels of some test sets are secret
+            continue
+        if not 0 <= label.min() <= label.max() < dataset.info.features[labels].num_classes:
+            raise ValueError(f"{split} has labels from {label.min()} to {label.max()}")
+        found |= {f"{split}_image": image, f"{split}_label": label}
     return found
 
 
-def _feature_names(info: Any, name: str, data_dir: Path) -> tuple[str, str]:
+def _feature_names(info: Any) -> tuple[str, str]:
     """The features that hold the inputs and the labels."""
     features = dict(info.features.items()) if hasattr(info.features, "items") else {}
     kinds = {key: type(feature).__name__ for key, feature in features.items()}
@@ -110,64 +105,25 @@ def _feature_names(info: Any, name: str, data_dir: Path) -> tuple[str, str]:
     if inputs and labels and (kinds[inputs] == "Image" or None not in features[inputs].shape):
         return inputs, labels
     listed = ", ".join(f"{key} ({kind})" for key, kind in kinds.items())
-    raise _unsuitable(name, data_dir, f"it needs one image and one class label, and has {listed}")
+    raise ValueError(f"classification needs one image and one class label, and it has {listed}")
 
 
-def _input_type(builder: Any, inputs: str, image_size: int | None) -> tuple[tuple[int, ...], np.dtype]:
-    feature = builder.info.features[inputs]
+def _input_type(dataset: Prepared, inputs: str, side: int | None) -> tuple[tuple[int, ...], np.dtype]:
+    feature = dataset.info.features[inputs]
     if type(feature).__name__ != "Image":
         return feature.shape, np.dtype(feature.np_dtype)
     height, width, channels = feature.shape
     sizes = [(width, height)]
     if None in (height, width):
-        first = itertools.islice(tfds.examples(builder, "train"), _SIZES_SAMPLED)
+        first = itertools.islice(dataset.examples("train"), _SIZES_SAMPLED)
         sizes = [(example[inputs].shape[1], example[inputs].shape[0]) for example in first]
-    size = pixels.common_size(sizes, image_size)
+    size = pixels.common_size(sizes, side)
     if size == (width, height) and channels:
         return feature.shape, np.dtype(feature.np_dtype)
     return (size[1], size[0], 1 if channels == 1 else 3), np.dtype(np.uint8)
-
-
-def _surveys(
-    builder: Any, splits: Iterable[str], inputs: str, shape: tuple[int, ...]
-) -> Iterator[pixels.Survey]:
-    """Surveys the images if they must be converted, and may be deep or transparent."""
-    feature = builder.info.features[inputs]
-    if feature.shape == shape or (feature.np_dtype == np.uint8 and feature.shape[-1] in (1, 3)):
-        return
-    for split in splits:
-        total = builder.info.splits[split].num_examples
-        for example in counted(tfds.examples(builder, split), total):
-            yield pixels.survey(_picture(np.asarray(example[inputs])))
 
 
 def _picture(values: np.ndarray) -> Picture:
     if values.dtype != np.uint8:
         return values
     return Image.fromarray(values[..., 0] if values.shape[-1] == 1 else values)
-
-
-def _read_split(
-    builder: Any,
-    split: str,
-    inputs: str,
-    labels: str,
-    shape: tuple[int, ...],
-    dtype: np.dtype,
-    tones: Shades,
-) -> Examples:
-    total = builder.info.splits[split].num_examples
-    image, label = np.empty((total, *shape), dtype), np.empty(total, np.int32)
-    for index, example in enumerate(counted(tfds.examples(builder, split), total)):
-        one = np.asarray(example[inputs])
-        if one.shape != shape or (len(shape) == 3 and one.dtype != dtype):
-            one = pixels.to_array(tones.apply(_picture(one)), (shape[1], shape[0]), shape[2])
-        image[index], label[index] = one, example[labels]
-    return Examples(image, label)
-
-
-def _unsuitable(name: str, data_dir: Path, why: str) -> ValueError:
-    return tfds.UnsuitableError(
-        f"the dataset {name} in {data_dir} ({flag('data_dir')}) cannot be used for classification: "
-        f"{why}"
-    )

@@ -1,6 +1,5 @@
 """Downloads the files in which MNIST, Fashion-MNIST and CIFAR-10 were published."""
 
-import contextlib
 import dataclasses
 import gzip
 import os
@@ -9,13 +8,11 @@ import ssl
 import tempfile
 import threading
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from rich.filesize import decimal
 
 from gossip_jax.runner.tasks import tfds
-from gossip_jax.runner.tasks.images import idx
 from gossip_jax.runner.util import ownership
 from gossip_jax.runner.util.files import brief, checksum, make_directory, reason, write_atomically
 from gossip_jax.runner.util.messages import Reporter, progress
@@ -56,58 +53,26 @@ ADDRESSES = {
     "fashion_mnist": "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com",
     "cifar10": "https://www.cs.toronto.edu/~kriz",
 }
+_CHECKSUMS = {
+    "mnist": """
+    t10k-images-idx3-ubyte.gz 1648877 8d422c7b0a1c1c79245a5bcf07fe86e33eeafee792b84584aec276f5a2dbc4e6
+    t10k-labels-idx1-ubyte.gz 4542 f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6
+    train-images-idx3-ubyte.gz 9912422 440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609
+    train-labels-idx1-ubyte.gz 28881 3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c
+    """,
+    "fashion_mnist": """
+    t10k-images-idx3-ubyte.gz 4422102 346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073
+    t10k-labels-idx1-ubyte.gz 5148 67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5
+    train-images-idx3-ubyte.gz 26421880 3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84
+    train-labels-idx1-ubyte.gz 29515 a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845
+    """,
+    "cifar10": """
+    cifar-10-binary.tar.gz 170052171 c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd
+    """,
+}
 FILES = {
-    "mnist": (
-        File(
-            "t10k-images-idx3-ubyte.gz",
-            1_648_877,
-            "8d422c7b0a1c1c79245a5bcf07fe86e33eeafee792b84584aec276f5a2dbc4e6",
-        ),
-        File(
-            "t10k-labels-idx1-ubyte.gz",
-            4_542,
-            "f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6",
-        ),
-        File(
-            "train-images-idx3-ubyte.gz",
-            9_912_422,
-            "440fcabf73cc546fa21475e81ea370265605f56be210a4024d2ca8f203523609",
-        ),
-        File(
-            "train-labels-idx1-ubyte.gz",
-            28_881,
-            "3552534a0a558bbed6aed32b30c495cca23d567ec52cac8be1a0730e8010255c",
-        ),
-    ),
-    "fashion_mnist": (
-        File(
-            "t10k-images-idx3-ubyte.gz",
-            4_422_102,
-            "346e55b948d973a97e58d2351dde16a484bd415d4595297633bb08f03db6a073",
-        ),
-        File(
-            "t10k-labels-idx1-ubyte.gz",
-            5_148,
-            "67da17c76eaffca5446c3361aaab5c3cd6d1c2608764d35dfb1850b086bf8dd5",
-        ),
-        File(
-            "train-images-idx3-ubyte.gz",
-            26_421_880,
-            "3aede38d61863908ad78613f6a32ed271626dd12800ba2636569512369268a84",
-        ),
-        File(
-            "train-labels-idx1-ubyte.gz",
-            29_515,
-            "a04f17134ac03560a47e3764e11b92fc97de4d1bfaf8ba1a3aa29af54cc90845",
-        ),
-    ),
-    "cifar10": (
-        File(
-            "cifar-10-binary.tar.gz",
-            170_052_171,
-            "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd",
-        ),
-    ),
+    dataset: [File(name, int(size), sha) for name, size, sha in re.findall(r"(\S+) (\d+) (\w+)", lines)]
+    for dataset, lines in _CHECKSUMS.items()
 }
 
 
@@ -141,8 +106,8 @@ def download(dataset: str, data_dir: Path | None = None, control: Control | None
             if os.path.lexists(path) and not file.is_in(folder):
                 ownership.set_aside(path, "is not the published file")
             write_atomically(path, contents[file])
-        unpacked = path.with_suffix("")  # `idx` prefers it
-        is_rival = dataset in idx.FOLDERS and unpacked.is_file()
+        unpacked = path.with_suffix("")  # `standard.read` prefers it
+        is_rival = dataset != "cifar10" and unpacked.is_file()
         if is_rival and unpacked.read_bytes() != gzip.decompress(path.read_bytes()):
             ownership.set_aside(unpacked, f"would be read in place of {path.name}")
     return folder
@@ -156,28 +121,22 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
     pooch.get_logger().setLevel("WARNING")  # it would print a mirror's password
 
     def attempt(url: str, path: str, _: object) -> None:
-        def write(chunk: bytes) -> None:
-            if control.stop.is_set():
-                raise OSError("the download was stopped")
-            if (size := stored.tell() + stored.write(chunk)) > file.size:
-                raise OSError("it is longer than the published file")
-            control.trouble = "" if chunk else control.trouble
-            report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
-
-        with open(path, "wb") as stored, contextlib.ExitStack() as responses:
-            hooks = [lambda response, **_: responses.enter_context(response), _require_retry]
-            get: Any = pooch.HTTPDownloader(
-                chunk_size=2**16, timeout=_TIMEOUT, hooks={"response": hooks}
-            )
-            report = Reporter()
-            write(b"")  # to notice a stop during the pause
-            progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
-            try:
-                get(url, SimpleNamespace(write=write, flush=stored.flush), None)
-            except requests.RequestException as error:
-                control.trouble = _cause(error)
-                progress.info(f"{file.name}: {control.trouble}")
-                raise
+        _require_running(control)
+        progress.info(f"downloading {_without_password(url)} ({decimal(file.size)})")
+        size, report = 0, Reporter()
+        try:
+            with requests.get(url, stream=True, timeout=_TIMEOUT) as response, open(path, "wb") as copy:
+                _require_success(response)
+                for chunk in response.iter_content(2**16):
+                    _require_running(control)
+                    if (size := size + copy.write(chunk)) > file.size:
+                        raise OSError("it is longer than the published file")
+                    control.trouble = ""
+                    report(f"downloaded {decimal(size)} of {decimal(file.size)} of {file.name}")
+        except requests.RequestException as error:
+            control.trouble = _cause(error)
+            progress.info(f"{file.name}: {control.trouble}")
+            raise
 
     with tempfile.TemporaryDirectory() as staging:  # pooch would overwrite a user's file
         source = pooch.Pooch(Path(staging), "", {file.name: file.sha256}, {file.name: url}, _RETRIES)
@@ -189,13 +148,19 @@ def _fetch(url: str, file: File, control: Control) -> bytes:
             raise OSError("it has another SHA-256 than the published file") from error
 
 
-def _require_retry(response: Any, **_: object) -> None:
-    """Raises an OSError, which ends pooch's attempts, if a server does not want another one soon."""
+def _require_running(control: Control) -> None:
+    if control.stop.is_set():
+        raise OSError("the download was stopped")
+
+
+def _require_success(response: Any) -> None:
+    """Raises a plain OSError, which ends pooch's attempts, if a server does not want another soon."""
     status, pause = response.status_code, response.headers.get("Retry-After", "0")
     is_final = 400 <= status < 500 and status not in _TEMPORARY_REFUSALS
     if is_final or (status >= 400 and pause not in ("0", "1")):
         wish = f", and the server asks to retry after {pause}{' s' * pause.isdecimal()}"
         raise OSError(f"HTTP {status} {response.reason}{wish * (not is_final)}")
+    response.raise_for_status()
 
 
 def _cause(error: BaseException) -> str:

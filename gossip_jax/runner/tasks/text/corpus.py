@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_jax.runner.tasks import tfds
+from gossip_jax.runner.tasks import paths, tfds
 from gossip_jax.runner.tasks.records import containers, decoding, hub, json_lines, reader
 from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
@@ -156,8 +156,8 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
             f"the dataset {name} is not prepared in {where}. Point {flag('data_dir')} at a directory "
             f"that holds it, or prepare it: {tfds.how_to_prepare(name, where)}"
         )
-    with tfds.opened(name, where, folder) as builder:
-        splits = (tfds.examples(builder, split) for split in ("train", "validation", "test"))
+    with paths.errors_named(f"{name} in {where}"):
+        splits = map(tfds.Prepared(name, folder).examples, (TRAIN, VALIDATION, TEST))
         return from_bytes(name, b"".join(bytes(one["text"]) for split in splits for one in split))
 
 
