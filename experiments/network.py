@@ -222,7 +222,7 @@ def _missing(options: Options, rate: str) -> dict[str, Resolved]:
     missing, straggler = {}, options.straggler
     for repeat, (name, config) in itertools.product(range(options.seeds), options.runs.items()):
         if repeat:
-            config = config.replace(seed=config["seed"] + repeat)
+            config = resolve(config.replace(seed=config["seed"] + repeat))
             name = f"{name}-seed{config['seed']}"
         of_straggler = "" if straggler == 1 else f"-straggler{straggler:g}"
         path = options.out.absolute() / "network" / f"{name}{of_straggler}-{rate}.json"
@@ -236,7 +236,7 @@ def _missing(options: Options, rate: str) -> dict[str, Resolved]:
 
 def _run(options: Options, rate: str, runs: dict[str, Resolved]) -> None:
     cache.use()  # the dataset is decoded once here, and not by each worker
-    dataset = next(iter(runs.values())).replace(data_dir=options.data_dir).load()
+    dataset = resolve(next(iter(runs.values())).replace(data_dir=options.data_dir)).load()
     for path, config in runs.items():
         record = _measure(options, rate, set_up(config, dataset))
         link_records.write(Path(path), record)

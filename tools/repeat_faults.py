@@ -26,6 +26,7 @@ import numpy as np
 
 from experiments.links.namespaces import UNLIMITED, address, inside, network, set_link
 from gossip_jax.cluster.messages import LEFT_BEHIND, PEER_LOST
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.recovery import restore
@@ -147,7 +148,7 @@ def distance_from_isolated(out: Path) -> float:
       The largest difference of a parameter.
     """
     directory = RunDirectory(out)
-    config = directory.read_config().replace(backend="vmap")
+    config = resolve(directory.read_config().replace(backend="vmap"))
     lost = records.read(out / "result.json").provenance[-1].get("lost", {})
     setup = set_up(config, config.load())
     progress = initial_progress(setup)

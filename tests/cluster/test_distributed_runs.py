@@ -23,6 +23,7 @@ from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.group import DistributedGroup
 from gossip_jax.cluster.messages import PEER_LOST, Route
 from gossip_jax.cluster.supervisor import Supervisor
+from gossip_jax.runner.config import resolve
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.tasks.images import models
@@ -281,7 +282,7 @@ def test_diloco_continues_without_a_process_and_takes_it_back(fork, tmp_path):
     assert None not in processes.record["result"]["worker_accuracy"]
 
     directory = RunDirectory(processes.out)
-    config = directory.read_config().replace(backend="vmap")
+    config = resolve(directory.read_config().replace(backend="vmap"))
     dataset = config.load()
     three, two = (set_up(config, dataset, workers=these) for these in ([0, 1, 2], [0, 2]))
     assert all(three.steps_after(epoch) % period for epoch in (2, 4))

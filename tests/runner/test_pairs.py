@@ -14,7 +14,7 @@ import safetensors.numpy
 from gossip_jax import runner
 from gossip_jax._base import axis, keys
 from gossip_jax.runner import Config, Dataset, Task
-from gossip_jax.runner.config import resolve, to_stored
+from gossip_jax.runner.config import Resolved, resolve, to_stored
 from gossip_jax.runner.config.config import FIELDS
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
@@ -117,7 +117,7 @@ class Life:
             self.policy = "isolate" if config.spec.tolerates_dropout else "continue"
         sizes = SIZES if "STREAM" in settings or config["shards"] == "by_group" else np.ones(W)
         trainer = Trainer(
-            config.replace(on_nan=self.policy), self.examples_of, "on_nan" in settings, sizes
+            Resolved(**config.groups, on_nan=self.policy), self.examples_of, "on_nan" in settings, sizes
         )
         self.outcomes = {epoch: trainer.epoch() for epoch in range(1, EPOCHS + 1)}
         is_lost = np.isnan(self.outcomes[EPOCHS][1].params[:, :FRAGILE]).any()

@@ -5,7 +5,7 @@ import difflib
 from collections.abc import Iterable
 from dataclasses import field
 from pathlib import Path
-from typing import Annotated, Any, Self
+from typing import Annotated, Any
 
 import tyro
 
@@ -74,11 +74,11 @@ class Config:
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, _GROUP_OF[name]), name)
 
-    def replace(self, **settings: Any) -> Self:
-        """Returns a copy with other values of some settings."""
+    def replace(self, **settings: Any) -> "Config":
+        """Returns a copy with other values of some settings. It is never `Resolved`."""
         if settings.get("protocol", self["protocol"]) != self["protocol"]:
             settings.setdefault("protocol_info", None)
-        copy = dataclasses.replace(self, **settings)
+        copy = Config(**self.groups | settings)
         vars(copy)["_named"] |= self.named - settings.keys()
         return copy
 
@@ -88,11 +88,16 @@ class Config:
         return self.select(name for name in FIELDS if name in named or self[name] != DEFAULTS[name])
 
     @property
+    def groups(self) -> dict[str, Any]:
+        """The groups, by name."""
+        return {group: getattr(self, group) for group in GROUPS}
+
+    @property
     def named(self) -> frozenset[str]:
         """The settings that were given a value by name, and not by `resolve`."""
         return vars(self)["_named"]
 
-    def as_typed(self, arguments: Iterable[str]) -> Self:
+    def as_typed(self, arguments: Iterable[str]) -> "Config":
         """Returns a copy in which exactly the flags of a command line count as named.
 
         A parser fills in the others, and `--no-nesterov` would look like no flag at all.

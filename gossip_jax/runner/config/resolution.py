@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.runner.config import own, validation
-from gossip_jax.runner.config.config import GROUPS, Config
+from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.resolved import FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import parse
@@ -30,19 +30,25 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
       ValueError: a setting is out of range or incompatible with another, or a user's code fails.
     """
     validation.check_ranges(given)
-    config = Resolved(**{group: getattr(given, group) for group in GROUPS})
-    vars(config)["_named"] = given.named
+    config = _completed(given, {})
     for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
         is_own = config["task"] is not None if name == "task" else own.is_own(config[name])
         if is_own and config[f"{name}_info"] is None:
             ask, what = functools.partial(describe, config), f"the import of {flag(name, config[name])}"
             info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
-            config = config.replace(**{f"{name}_info": info})
-    config = _filled(config)
+            config = _completed(config, {f"{name}_info": info})
+    config = _completed(config, _defaults(config))
+    config = _completed(config, _implied(config))
     validation.check_ranges(config)  # a task's own defaults
     validation.check_compatible(config)
-    vars(config)["_named"] = given.named
     return config
+
+
+def _completed(config: Config, settings: dict[str, Any]) -> Resolved:
+    """Adds settings that do not count as named."""
+    found = Resolved(**config.groups, **settings)
+    vars(found)["_named"] = config.named
+    return found
 
 
 def _describe_task(config: Resolved) -> TaskInfo:
@@ -50,8 +56,8 @@ def _describe_task(config: Resolved) -> TaskInfo:
     return dataclasses.replace(info, metrics=with_directions(info.metrics))
 
 
-def _filled(config: Resolved) -> Resolved:
-    """Returns the config with a value for each setting that was left to its protocol or task."""
+def _defaults(config: Resolved) -> dict[str, Any]:
+    """Returns a value for each setting that was left to its protocol or task."""
     spec, task = config.spec, config.task
     defaults = FALLBACKS | {"model": next(iter(task.models), None)}
     if spec.rounds in ("graph", "fixed graph"):
@@ -65,37 +71,40 @@ def _filled(config: Resolved) -> Resolved:
     defaults |= {option.name: option.default_for(config.training.workers) for option in spec.options}
     if config.has_own_compressor:  # it may have defaults of its own
         defaults |= dict.fromkeys(own.SIZES)
-    if config.data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS):
-        defaults["task_dir"] = Path.cwd()
     data = config.data
     if data.text_file is None:
         defaults["text_bytes"] = _BUILT_IN_TEXT_BYTES
-    if "task_dir" in task.reads or any(
-        p and not p.is_absolute() for p in (data.text_file, data.data_dir)
-    ):
+    has_own_code = data.task is not None or any(own.is_own(config[name]) for name in own.SETTINGS)
+    has_relative_path = any(path and not path.is_absolute() for path in (data.text_file, data.data_dir))
+    if has_own_code or has_relative_path or "task_dir" in task.reads:
         defaults["task_dir"] = Path.cwd()
+    return {name: value for name, value in defaults.items() if config[name] is None}
+
+
+def _implied(config: Resolved) -> dict[str, Any]:
+    """Returns the settings that follow from others, and paths and rates in their standard form."""
+    found: dict[str, Any] = {}
     if config.data.task_dir is not None:
-        config = config.replace(task_dir=config.data.task_dir.absolute())
-    config = config.replace(**{name: value for name, value in defaults.items() if config[name] is None})
+        found["task_dir"] = config.data.task_dir.absolute()
     for name in own.RATES:  # such as 1/32
         if isinstance(text := config[name], str) and not own.is_own(text) and "," not in text:
-            config = config.replace(**{name: parse(name, text, None)[0][1]})
+            found[name] = parse(name, text, None)[0][1]
     has_b1 = any(one.startswith("b1=") for one in config["optimizer_args"])
-    if config["optimizer"] in ("adam", "adamw") and spec.defaults.get("momentum") == 0 and not has_b1:
-        # Adam would add its default momentum to that of the protocol.
-        config = config.replace(optimizer_args=(*config["optimizer_args"], "b1=0.0"))
+    has_momentum = config.spec.defaults.get("momentum") == 0  # to which Adam would add its default one
+    if config["optimizer"] in ("adam", "adamw") and has_momentum and not has_b1:
+        found["optimizer_args"] = (*config["optimizer_args"], "b1=0.0")
     if config["optimizer"] in LAYERWISE and config["layerwise"] is None:
-        config = config.replace(layerwise=True)
+        found["layerwise"] = True
     if config["participation"] < 1 and config["share_statistics"] is None:
-        config = config.replace(share_statistics=True)
+        found["share_statistics"] = True
     if config.communication.shares:
-        config = config.replace(balance=True)
+        found["balance"] = True
     if config.asynchrony.ray is not None:
-        config = config.replace(asynchronous=True)
-    if (steps := config.training.steps) is None:
-        return config
-    every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
-    return config.replace(eval_every=every, epochs=-(-steps // every))
+        found["asynchronous"] = True
+    if (steps := config.training.steps) is not None:
+        every = config.training.eval_every or min(-(-steps // 10), _MAX_DEFAULT_EVAL_EVERY)
+        found |= {"eval_every": every, "epochs": -(-steps // every)}
+    return found
 
 
 def _of_protocol(config: Resolved) -> dict[str, Any]:

@@ -66,6 +66,7 @@ class Resolved(Config):
     """Settings with all defaults filled in: the result of `resolve`, or those of a stored run.
 
     A user's code is described by `task_info` and `protocol_info`, so it is imported only for training.
+    `replace` returns a plain `Config`, which the trainer does not take before it is resolved again.
     """
 
     @property
@@ -228,8 +229,7 @@ class Resolved(Config):
 
     def of_workers(self, count: int) -> "Resolved":
         """Returns the settings of the program for `count` of the workers, which keep their batches."""
-        local_batch = self.training.batch_size // self.training.workers
-        return self.replace(workers=count, batch_size=local_batch * count)
+        return Resolved(**self.groups, workers=count, batch_size=self.training.local_batch * count)
 
     @property
     def unused(self) -> set[str]:

@@ -8,7 +8,7 @@ from gossip_jax._base import checks
 from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import CompressorName
 from gossip_jax.runner.config import optimizers, own, values
-from gossip_jax.runner.config.config import GROUPS, Config
+from gossip_jax.runner.config.config import Config
 from gossip_jax.runner.config.groups import AsynchronousConfig
 from gossip_jax.runner.config.resolved import DEPENDS_ON, FALLBACKS, Resolved
 from gossip_jax.runner.config.schedules import GraphName, PeersName, parse
@@ -96,8 +96,8 @@ _WITH_ASYNCHRONOUS: dict[str, tuple[object, ...]] = {
 
 def check_ranges(config: Config) -> None:
     """Raises ValueError if a setting is out of range. Settings that are None are skipped."""
-    for group in GROUPS:
-        values.require_types(getattr(config, group))
+    for group in config.groups.values():
+        values.require_types(group)
     for name in (*LIMITS, *_COUNTS):
         if (value := config[name]) is not None:
             checks.at_least_one("train", flag(name), value)

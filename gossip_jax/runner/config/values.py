@@ -69,7 +69,8 @@ def require_types(group: object, owner: str = "train") -> None:
     """Raises ValueError if a setting of a group has a value of the wrong kind."""
     for name, kinds in _declared(type(group)).items():
         value = getattr(group, name)
-        if not any(_is_of(kind, value) for kind in kinds):
+        is_default = value is getattr(type(group), name, ...)  # most are, and need no check
+        if not (is_default or any(_is_of(kind, value) for kind in kinds)):
             allowed = " or ".join(_described(kind) for kind in kinds if kind is not NoneType)
             got = value if isinstance(value, str) and "one of" in allowed else f"{value!r:.80}"
             hint = "" if isinstance(value, str) else own_form(name)

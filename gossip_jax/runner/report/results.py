@@ -363,7 +363,7 @@ class Results:
             if name != path.parent.name and path.parents[1] / name / path.name in self.records:
                 continue  # a later release trained this run again, under its present name
             try:
-                expected = expected_settings(config.replace(seed=settings["seed"]), record)
+                expected = expected_settings(config, record) | {"seed": settings["seed"]}
                 records.require_equal(path, settings, expected | of_jax)
                 records.require_scored(path, record, table.metric)
             except ValueError as error:
@@ -403,7 +403,8 @@ class Results:
             length = longest.select(("epochs", "steps", "train_examples"))
             labels = {path: LENGTH_IN_NAME.sub("", self.folder_of(path)) for path in own}
             rows = {
-                label: Row(label, configs[path].replace(**length)) for path, label in labels.items()
+                label: Row(label, from_stored(self.records[path].settings | length))
+                for path, label in labels.items()
             }
             name = f"{group}-{number + 1}" if number else group
             table = Table(slug(name), name, group, 1_000, tuple(rows.values()))

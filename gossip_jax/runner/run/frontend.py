@@ -87,7 +87,7 @@ def configure(
     if divide is None or resume.has_finished(config):
         return config
     counts = divide(config)
-    return config.replace(workers_per_process=counts if len({*counts}) > 1 else ())
+    return resolve(config.replace(workers_per_process=counts if len({*counts}) > 1 else ()))
 
 
 def with_workers(given: Config, count_workers: CountWorkers) -> Config:

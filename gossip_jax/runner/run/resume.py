@@ -28,7 +28,7 @@ _KEPT_UNLESS_GIVEN = ("reader", "workers_per_process")
 
 def stored_config(path: Path) -> Resolved:
     """Returns the settings of the run in a directory, for resuming it."""
-    return RunDirectory(path).read_config().replace(resume=path)
+    return resolve(RunDirectory(path).read_config().replace(resume=path))
 
 
 def stored_run(output: OutputConfig) -> Path | None:
@@ -62,7 +62,7 @@ def located(config: Resolved, given: Config) -> Resolved:
         _copy(source, out, may_exist)
     stored = stored_config(out)
     kept = stored.select(name for name in _KEPT_UNLESS_GIVEN if given[name] == DEFAULTS[name])
-    kept |= kept_defaults(config.replace(**given.given()), stored.settings())
+    kept |= kept_defaults(config, stored.settings(), given.given())
     if config.training.steps is not None:  # they were derived from the steps
         kept["epochs"] = stored.training.epochs
     return resolve(checked(stored, config.replace(resume=out, out=None, **kept)))

@@ -11,7 +11,7 @@ import numpy as np
 
 from gossip_jax._training.metrics import mean_replica
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved, moved_task_args
+from gossip_jax.runner.config import Resolved, moved_task_args, resolve
 from gossip_jax.runner.storage import changes, leaves, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import Checkpoints, DamagedCheckpointError
@@ -311,13 +311,14 @@ class TrainedModel:
         source, stored = self._source, self.provenance.get("identity")
         if not (source and stored and source.is_edited(self.provenance.get("source"))):
             return
-        config = self.config.replace(
+        moved = self.config.replace(
             task=source.reference,
             task_args=source.arguments,
             task_dir=source.directory or Path.cwd(),
             task_object=source.given,
         )
         try:
+            config = resolve(moved)
             with jax.enable_x64(self._has_x64):
                 identity = Identity(config, config.load(), functools.cache(config.task.frozen))
                 now = identity.of_model(stored[0]["batch_size"])

@@ -169,7 +169,7 @@ class SweepOptions:
         name, *old_names = row.names(config)
         values = row.tuned_values(row.choice_of(config.settings()))
         choice = "".join(f" {setting} = {value}" for setting, value in values.items())
-        config = resolve(self.placed(config.replace(**dict(row.kept))))
+        config = self.placed(config, **dict(row.kept))
         return PlannedRun(
             escaping.one_line(row.label), table.group, name, config, choice, (*old_names,)
         )
@@ -178,9 +178,9 @@ class SweepOptions:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
         return row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
 
-    def placed(self, config: Resolved) -> Resolved:
-        """Returns the settings with those flags that change no result."""
-        return config.replace(
+    def placed(self, config: Resolved, **kept: object) -> Resolved:
+        """Returns the settings with those flags that change no result, and any `kept` defaults."""
+        changed = config.replace(
             backend=self.backend,
             steps_per_launch=self.steps_per_launch,
             # Absolute, because a relative path would start at the table's file.
@@ -188,7 +188,9 @@ class SweepOptions:
             download=self.download and "download" in config.task.reads,
             accept_changes=self.accept_changes,
             log=self.log,
+            **kept,
         )
+        return resolve(changed)
 
     def warnings(self, rows: Sequence[Row]) -> list[str]:
         """Describes the flags and the table's settings that do not take effect in these rows."""

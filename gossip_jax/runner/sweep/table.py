@@ -192,7 +192,7 @@ class Row:
 
     def names(self, config: Resolved) -> tuple[str, ...]:
         """Returns `name(config)`, followed by any other name that its stored runs may have."""
-        others = [config.replace(**dict(self.once_in_names))] if self.once_in_names else []
+        others = [Resolved(**config.groups, **dict(self.once_in_names))] if self.once_in_names else []
         return tuple(map(self.name, (config, *others)))
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from jaxtyping import PyTree
 
-from gossip_jax.runner.config import Resolved, own
+from gossip_jax.runner.config import Resolved, own, resolve
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
@@ -168,7 +168,7 @@ class Matcher:
                 for version, folder in folders.get(stem, ()):
                     for settings, starts, path in _runs_in(self._options.out, table.group, folder):
                         kept = kept_defaults(config, settings)
-                        run = _Stored(config.replace(**kept), kept, settings, starts, path)
+                        run = _Stored(resolve(config.replace(**kept)), kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_jax.compression import Compressor
-from gossip_jax.runner.config import Resolved, own, typed
+from gossip_jax.runner.config import Resolved, own, resolve, typed
 from gossip_jax.runner.config.own_protocol import OwnSpec, states_dropout
 from gossip_jax.runner.trainer.optimizer import learning_rate, offered
 from gossip_jax.runner.util.spelling import flag
@@ -74,10 +74,10 @@ def require_same(config: Resolved, settings: Mapping[str, Any], path: Path) -> N
 
     This compares what `Resolved.left_to_factories` leaves open.
     """
-    stored = config.replace(**{name: typed(name, settings[name]) for name in config.left_to_factories})
-    if stored == config:
+    stored = {name: typed(name, settings[name]) for name in config.left_to_factories}
+    if stored == config.select(stored):
         return
-    there, here = of(stored), of(config)
+    there, here = of(resolve(config.replace(**stored))), of(config)
     for setting in here:
         if there.get(setting) != here[setting]:
             raise ValueError(

@@ -122,9 +122,9 @@ def test_only_a_numeric_default_keeps_the_runs_learning_rate_from_a_factory(defa
     make_parts(config.compiled(), config.traced, 10)
     assert rates[-1] == (0.7 if is_numeric else 0.25)
     stored = dataclasses.replace(config["protocol_info"], keeps_learning_rate=False)  # as before 0.9.0
-    make_parts(config.replace(protocol_info=stored).compiled(), config.traced, 10)
+    make_parts(resolve(config.replace(protocol_info=stored)).compiled(), config.traced, 10)
     assert rates[-1] == (0.7 if is_numeric and not warmup else 0.25)
-    decided = config.replace(protocol_args=["learning_rate=0.5"])
+    decided = resolve(config.replace(protocol_args=["learning_rate=0.5"]))
     make_parts(decided.compiled(), decided.traced, 10)
     assert (rates[-1], [*arguments.warnings(decided)]) == (0.5, [])
 

@@ -247,3 +247,9 @@ def test_wire_bits_are_refused_with_a_protocol_that_would_ignore_them():
     require_effect(resolve(Config(protocol="elastic_gossip", wire_bits=4)))
     with pytest.raises(ValueError, match="--wire-bits must be left out with diloco"):
         require_effect(resolve(Config(protocol="diloco", wire_bits=4)))
+
+
+def test_changed_settings_must_be_resolved_again():
+    changed = resolve(Config(steps=100, eval_every=10)).replace(steps=200)
+    assert type(changed) is Config
+    assert resolve(changed)["epochs"] == 20

@@ -42,7 +42,7 @@ def test_a_dataset_is_fetched_only_on_request_and_only_once(
         config.load()
     assert not mirror.requested
     assert not (tmp_path / "new").exists()
-    found = [config.replace(download=download).load().about for download in (True, True, False)]
+    found = [resolve(config.replace(download=one)).load().about for one in (True, True, False)]
     assert found == [datasets.load(name, mirror.root).about] * 3
     assert len(mirror.requested) == len(published.FILES[name])
     said = capsys.readouterr().err

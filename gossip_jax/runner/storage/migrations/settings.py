@@ -1,7 +1,7 @@
 """Brings stored settings into today's form: those of a `config.json`, a record or a checkpoint."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -133,8 +133,10 @@ def with_moved_task(settings: dict[str, Any], is_before_0_5_0: bool = False) -> 
     }
 
 
-def kept_defaults(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns a stored run's earlier defaults, of the settings that `config` leaves to today's."""
+def kept_defaults(
+    config: Resolved, stored: Mapping[str, Any], given: Collection[str] = ()
+) -> dict[str, Any]:
+    """Returns a stored run's earlier defaults, of the settings that are neither named nor `given`."""
     earlier: dict[str, Any] = dict(_BEFORE_0_7_0)
     if stored["shuffle_intervals"]:  # which only such runs have
         earlier |= BEFORE_0_9_0 | {
@@ -147,7 +149,7 @@ def kept_defaults(config: Resolved, stored: Mapping[str, Any]) -> dict[str, Any]
     found = {
         name: value
         for name, value in earlier.items()
-        if stored[name] == value and config[name] != value and name not in config.named
+        if stored[name] == value and config[name] != value and name not in {*config.named, *given}
     }
     *given, last = config["optimizer_args"] or [None]
     if (
