@@ -1,8 +1,11 @@
-"""Benchmarks of a training step: `python -m experiments.bench --help`."""
+"""The benchmarks: `python -m experiments.bench --help`."""
 
 import dataclasses
 import itertools
 import os
+import sys
+import tempfile
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args
@@ -11,23 +14,9 @@ import jax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import (
-    arrays,
-    coding,
-    commands,
-    compiling,
-    deep,
-    exchanges,
-    finetuning,
-    host,
-    limits,
-    loop,
-    steps,
-    tables,
-    thesis,
-    tpu,
-)
-from experiments.bench.limits import Rates
+from experiments.bench import finetuning, host, tables, thesis, tpu
+from experiments.bench.interfaces import library, ratios, trainer
+from experiments.bench.interfaces.ratios import Interface, Size, Timing
 from gossip_jax._base import checks
 from gossip_jax._base.limits import checked_workers
 from gossip_jax.runner.config import ProtocolName
@@ -44,72 +33,46 @@ from gossip_jax.runner.util.cli import (
 from gossip_jax.runner.util.files import write_atomically
 from gossip_jax.runner.util.grids import Grid
 from gossip_jax.runner.util.spelling import flag
-from gossip_jax.schedules import traffic
 
-Section = Literal[
-    "steps",
-    "overhead",
-    "scaling",
-    "compile",
-    "exchanges",
-    "coding",
-    "deep",
-    "commands",
-    "thesis",
-    "host",
-    "finetune",
-    "qlora",
-    "tpu",
-]
-BackendName = Literal["pmap", "shard_map", "vmap"]
-_SCALED = ("all_reduce", "elastic_gossip", "diloco")
-_EXCHANGED = ((4, 1), (4, 10), (4, 100), (2, 1), (8, 1), (16, 1))  # workers, leaves
+Section = Literal["interfaces", "thesis", "host", "finetune", "qlora", "tpu"]
 
 
 @dataclasses.dataclass(frozen=True)
 class Bench:
-    """Measure the cost of a training step and of an exchange on this machine.
+    """Measure gossip_jax on this machine, beside plain code that does the same work.
 
-    Times are medians over several repeats, in each of which every case runs once. Ratios to a baseline
-    are more reliable than the times themselves. docs/speed.md explains the tables.
+    Times are medians over several repeats, in each of which every case runs once. Ratios are more
+    reliable than the times themselves. docs/speed.md explains the tables.
     """
 
-    sections: tuple[Section, ...] = ("steps", "exchanges")
-    """What to measure. steps: the trainer's step against a hand-written one. overhead: a protocol's
-    silent step against the bare optimizer, in the README's loop. scaling: that loop with more and more
-    workers.
-    compile: the trainer's compile time for 16 workers. exchanges: communication alone.
-    coding: the arithmetic of --wire-bits, beside a copy. deep: compiling and running an update with the
-    most of --workers. These two use the arrays of a transformer and of ResNet-50, scaled by --width.
-    commands: whole training commands with a cold and a warm cache; needs MNIST in tensorflow-datasets.
+    sections: tuple[Section, ...] = ("interfaces",)
+    """What to measure. interfaces: each function, protocol, call and command, worst ratio first.
     thesis: the row EG-4-0.031 of both datasets on the CPU, as a whole command.
     host: what a step of the thesis's rows costs the host of an accelerator, beside a plain lax.scan.
     finetune: LoRA steps on the CPU beside PEFT; needs pip install '.[finetune,oracles]'.
     qlora: the same with and without a 4-bit base, beside PEFT with bitsandbytes.
     tpu: compiles for TPUs without needing one; needs pip install '.[tpu]'."""
 
-    protocols: tuple[ProtocolName, ...] | None = None
-    """Protocols to measure. Default: all for overhead, and a few common ones for the other sections."""
+    interfaces: tuple[Interface, ...] = get_args(Interface)
+    """The interfaces to time. peers are the asynchronous ones, in threads."""
 
-    deep_cases: tuple[deep.Name, ...] = get_args(deep.Name)
-    """The updates of deep. Compile times are also given relative to the first."""
+    sizes: tuple[Size, ...] = get_args(Size)
+    """The inputs of interfaces."""
+
+    protocols: tuple[ProtocolName, ...] | None = None
+    """Protocols to measure. Default: all for optax, and a few common ones for tpu."""
+
+    backend: Literal["vmap", "pmap", "shard_map"] = "vmap"
+    """How functions and optax map their four workers."""
 
     workers: tuple[int, ...] = (4, 8)
-    """Numbers of workers for steps, overhead and host."""
-
-    scaling_workers: tuple[int, ...] = (4, 16, 64, 256)
-    """Numbers of workers for scaling, which uses a quarter of --width so that they fit in memory."""
-
-    backends: tuple[BackendName, ...] = ("pmap", "vmap")
-    """Backends to measure. pmap and shard_map cost the same. They are skipped if there are fewer
-    devices than workers, except in scaling, which then puts several workers on each device.
-    """
+    """Numbers of workers for host. Those that exceed the devices are skipped."""
 
     width: int = 1024
-    """Units in each of the three hidden layers."""
+    """Units in each hidden layer of the MLP of thesis."""
 
     updates: int = 16
-    """Steps in one timing."""
+    """Sets the length of an epoch of thesis: 8 times as many steps for MNIST, and half for CIFAR-10."""
 
     model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
     """The pretrained model of finetune: a Hugging Face name or a folder."""
@@ -118,7 +81,7 @@ class Bench:
     """Tokens in the one sequence of a step of finetune."""
 
     repeats: int = 3
-    """Timings of each case, after one warm-up."""
+    """Timings of each case."""
 
     out: Path | None = None
     """New JSON file for the results. Default: runs/bench-TIME-PROCESS.json."""
@@ -129,9 +92,8 @@ class Bench:
             checks.at_least_one("bench", flag(name), getattr(self, name))
         for context in self.contexts:
             checks.at_least_one("bench", "--contexts", context)
-        for name in ("workers", "scaling_workers"):
-            for number in getattr(self, name):
-                checked_workers("bench", number, flag(name))
+        for number in self.workers:
+            checked_workers("bench", number, "--workers")
 
 
 def main() -> None:
@@ -146,77 +108,27 @@ def main() -> None:
         out = bench.out or new_path("bench").with_suffix(".json")
         if out.exists():
             raise ValueError(f"--out {out} already exists; name a new file")
-        if "commands" in bench.sections:  # leave GPU memory for the child processes
+        if "interfaces" in bench.sections:  # leave GPU memory for the child processes
             os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] = "false"
-        make_cpu_devices(max(*bench.workers, *(number for number, _ in _EXCHANGED)))
+        make_cpu_devices(max((library.WORKERS, *(bench.workers if "host" in bench.sections else ()))))
         require_devices()
         found: dict[str, Any] = {"options": dataclasses.asdict(bench) | {"out": str(out)}}
         found["made_on"] = describe_environment(gj.place(1, devices=jax.devices()[:1]))
         write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
     with reported(ValueError, OSError, kept=out):
-        rates = limits.rates(bench.repeats)
-        found["rates"] = rates._asdict()
-        console.print(tables.rates(rates), soft_wrap=True)
-        for section, rows, grid in _measure(bench, rates):
+        for section, rows, grid in _measure(bench):
             found.setdefault(section, []).extend(row._asdict() for row in rows)
             write_atomically(out, strict_json.dumps(found, indent=1) + "\n")
             console.print(grid.rich(console.width), "")
+            if section == "interfaces":
+                console.print(ratios.summary(rows), "", sep="\n", soft_wrap=True)
     console.print(f"see {out}", soft_wrap=True)
 
 
-def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
+def _measure(bench: Bench) -> Iterator[tuple[Section, Sequence[Any], Grid]]:
     """Runs the selected sections, and yields each table with its section and rows."""
-    protocols = DEFAULT_PROTOCOLS if bench.protocols is None else bench.protocols
-    if "steps" in bench.sections:
-        for number, backend in itertools.product(bench.workers, bench.backends):
-            if _fits(number, backend):
-                rows = steps.measure(
-                    protocols, number, backend, bench.width, bench.updates, bench.repeats, rates
-                )
-                yield "steps", rows, tables.steps(rows)
-    if "overhead" in bench.sections:
-        names = bench.protocols or tuple(gj.protocols.SPECS)
-        for number, backend in itertools.product(bench.workers, bench.backends):
-            if _fits(number, backend):
-                workers = gj.place(number, backend, devices=jax.devices()[:number])
-                rows = loop.overhead(names, workers, bench.width, bench.updates, bench.repeats)
-                yield "overhead", rows, tables.overhead(rows)
-    if "scaling" in bench.sections:
-        timing = max(bench.width // 4, 1), bench.updates, bench.repeats
-        for name, backend in itertools.product(bench.protocols or _SCALED, bench.backends):
-            layout = "vmap" if backend == "vmap" else "auto"
-            placements = [gj.place(n, layout, devices=jax.devices()) for n in bench.scaling_workers]
-            if rows := [loop.scaling(name, workers, *timing) for workers in placements]:
-                yield "scaling", rows, tables.scaling(rows)
-    if "compile" in bench.sections:
-        for backend in bench.backends:
-            if _fits(compiling.NUM_WORKERS, backend):
-                rows = compiling.measure(compiling.NUM_WORKERS, backend, bench.width)
-                yield "compile", rows, tables.compile_times(rows)
-    if "exchanges" in bench.sections:
-        size = traffic.num_bytes(steps.params(bench.width)) // 4
-        for backend in bench.backends:
-            rows = [
-                row
-                for number, leaves in _EXCHANGED
-                if _fits(number, backend)
-                for row in exchanges.measure(number, backend, leaves, size, bench.repeats)
-            ]
-            if rows:  # a machine may have a single device
-                yield "exchanges", rows, tables.exchanges(rows)
-    if "coding" in bench.sections:
-        for model, shapes in arrays.narrowed(bench.width).items():
-            rows = coding.measure(model, shapes, bench.repeats)
-            yield "coding", rows, tables.coding(rows)
-    if "deep" in bench.sections and bench.deep_cases:
-        number = min(max(bench.workers), len(jax.devices()))
-        for model, shapes in arrays.narrowed(bench.width).items():
-            rows = [deep.measure(model, shapes, one, number, bench.repeats) for one in bench.deep_cases]
-            yield "deep", rows, tables.deep(rows, number)
-    if "commands" in bench.sections:
-        for name in commands.CASES:
-            rows = commands.measure(name, bench.repeats)
-            yield "commands", rows, tables.commands(rows)
+    if "interfaces" in bench.sections and (rows := ratios.medians(_interfaces(bench))):
+        yield "interfaces", rows, ratios.table(rows)
     if "thesis" in bench.sections:
         counts: dict[thesis.Name, int] = {
             "mnist": 8 * bench.updates,
@@ -225,7 +137,7 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
         rows = [thesis.measure(name, bench.width, n, bench.repeats) for name, n in counts.items()]
         yield "thesis", rows, tables.thesis(rows)
     if "host" in bench.sections:
-        cases = itertools.product(host.MODELS, [one for one in bench.workers if _fits(one, "pmap")])
+        cases = itertools.product(host.MODELS, [n for n in bench.workers if n <= len(jax.devices())])
         rows = [host.measure(name, number, bench.repeats) for name, number in cases]
         yield "host", rows, tables.host(rows)
     for section in ("finetune", "qlora"):
@@ -234,12 +146,37 @@ def _measure(bench: Bench, rates: Rates) -> Iterator[tuple[Section, Sequence[Any
             yield section, rows, tables.finetune(rows)
     if "tpu" in bench.sections:
         for number in tpu.TOPOLOGIES:
-            rows = tpu.measure(number, protocols)
+            rows = tpu.measure(
+                number, DEFAULT_PROTOCOLS if bench.protocols is None else bench.protocols
+            )
             yield "tpu", rows, tables.tpu(rows)
 
 
-def _fits(num_workers: int, backend: BackendName) -> bool:
-    return backend == "vmap" or num_workers <= len(jax.devices())
+def _interfaces(bench: Bench) -> Iterator[Timing]:
+    """Times the chosen interfaces, and reports each timing on standard error."""
+    began = time.monotonic()
+    for size in bench.sizes:
+        for one in _of_size(bench, size):
+            case = f"{size} {one.interface}: {one.case}"
+            print(f"{time.monotonic() - began:4.0f} s  {case}, ratio {one.ratio:.1f}", file=sys.stderr)
+            yield one
+
+
+def _of_size(bench: Bench, size: Size) -> Iterator[Timing]:
+    workers = gj.place(library.WORKERS, bench.backend)
+    if "functions" in bench.interfaces:
+        yield from library.functions(size, workers, bench.repeats)
+    if "optax" in bench.interfaces:
+        names = tuple(gj.protocols.SPECS) if bench.protocols is None else bench.protocols
+        yield from library.transformations(size, workers, bench.repeats, names)
+    for _ in range(bench.repeats):
+        if "peers" in bench.interfaces:
+            yield library.peers(size)
+        with tempfile.TemporaryDirectory() as folder:
+            if "commands" in bench.interfaces:
+                yield from trainer.of_commands(size, Path(folder))
+            if "runner" in bench.interfaces:  # after the commands, which fill its cache
+                yield from trainer.of_runner(size, Path(folder))
 
 
 if __name__ == "__main__":

@@ -1,33 +1,26 @@
-"""The benchmark's sections on the README's loop, and the flags of earlier releases."""
+"""The benchmark's sections."""
 
 import json
 import math
 
 import jax
 import pytest
-import tyro
 
+import gossip_jax as gj
 from experiments.bench import __main__ as bench
-from experiments.bench import arrays, finetuning, host, limits, processes
+from experiments.bench import finetuning, host, processes
+from experiments.bench.gpu import arrays
+from experiments.bench.interfaces import library, ratios, trainer
 from tests.support import tiny_llama
-
-TINY = ["--width", "8", "--updates", "2", "--repeats", "1", "--backends", "vmap"]
-
-
-def test_flag_values_of_the_first_release_are_accepted():
-    parsed = tyro.cli(bench.Bench, args=["--backends", "shard_map", "--sections", "compile"])
-    assert (parsed.backends, parsed.sections) == (("shard_map",), ("compile",))
 
 
 @pytest.fixture
 def measured(called, monkeypatch, tmp_path):
-    monkeypatch.setattr(limits, "rates", lambda repeats: limits.Rates(1.0, 1.0))
     monkeypatch.setattr(bench, "make_cpu_devices", lambda number: None)
-    monkeypatch.setattr(arrays, "narrowed", lambda width: {"small": arrays.transformer(32, 1)})
     cache = jax.config.jax_enable_compilation_cache  # pyright: ignore[reportAttributeAccessIssue]
 
     def measure(*flags):
-        code, out, err = called(bench.main, *TINY, *flags, "--out", tmp_path / "results.json")
+        code, out, err = called(bench.main, "--repeats", 1, *flags, "--out", tmp_path / "results.json")
         assert code == 0, err
         return json.loads((tmp_path / "results.json").read_text(encoding="utf-8")), out
 
@@ -35,29 +28,35 @@ def measured(called, monkeypatch, tmp_path):
     jax.config.update("jax_enable_compilation_cache", cache)
 
 
-@pytest.mark.slow
-def test_overhead_tells_silent_steps_from_communicating_ones(measured):
-    found, out = measured(
-        "--sections", "overhead", "--workers", 2, "--protocols", "diloco", "all_reduce"
+def test_every_protocol_has_a_counterpart():
+    assert {case.partition(",")[0] for case in library.protocols()} == {*gj.protocols.SPECS}
+
+
+def test_the_worst_ratio_of_medians_comes_first():
+    seconds = {"fast": [(1, 2), (90, 2), (1, 2)], "slow": [(6, 2), (8, 9), (7, 1)]}
+    rows = ratios.medians(
+        ratios.Timing("optax", case, "small", *pair)
+        for case, pairs in seconds.items()
+        for pair in pairs
     )
-    silent = {row["protocol"]: row["is_silent"] for row in found["overhead"]}
-    assert silent == {"diloco": True, "all_reduce": False}
-    assert "apply_gradients" in out
+    assert [(row.case, row.ratio) for row in rows] == [("slow", 3.5), ("fast", 0.5)]
+    assert ratios.table(rows, most=1).lines == (("optax: slow", "7.0 s", "2.0 s", "3.5"),)
 
 
 @pytest.mark.slow
-def test_scaling_reports_memory_that_grows_with_the_workers(measured):
-    found, _ = measured("--sections", "scaling", "--scaling-workers", 2, 16, "--protocols", "dpsgd")
-    few, many = found["scaling"]
-    assert (few["workers"], many["workers"]) == (2, 16)
-    assert many["memory_bytes"] > 4 * few["memory_bytes"]
+def test_interfaces_can_be_restricted(measured):
+    found, out = measured("--interfaces", "optax", "peers", "--sizes", "small", "--protocols", "dpsgd")
+    cases = {f"{row['interface']}: {row['case']}" for row in found["interfaces"]}
+    assert cases == {"optax: dpsgd, start", "optax: dpsgd, step", "peers: step"}
+    assert all(f"| {case} |" in out for case in cases)
 
 
 @pytest.mark.slow
-def test_coding_times_exchanges_that_recover_the_difference(measured):
-    found, _ = measured("--sections", "coding")
-    error = {row["bits"]: row["relative_error"] for row in found["coding"]}
-    assert 0 < error[8] < error[4] < 0.3
+def test_the_trainer_and_the_plain_script_make_the_same_calls(tmp_path):
+    for module in (trainer._OURS, trainer._PLAIN):
+        (tmp_path / "cache" / module).mkdir(parents=True)  # saves the warm-up
+    cases = [timing.case for timing in trainer.of_runner("small", tmp_path)]
+    assert cases == ["first call", "second call", "resume", "load_model"]
 
 
 @pytest.mark.slow
@@ -73,20 +72,6 @@ def test_host_times_the_trainer_beside_a_scan(measured, monkeypatch):
 def test_resnet50_has_its_published_size():
     shapes = arrays.resnet50()
     assert (len(shapes), len({*shapes}), sum(map(math.prod, shapes))) == (161, 28, 25_557_032)
-
-
-@pytest.mark.slow
-def test_deep_sets_each_update_beside_the_first(measured):
-    with jax.numpy_dtype_promotion("standard"):  # for the bias correction of AdamW
-        found, out = measured("--sections", "deep", "--workers", 2, "--deep-cases", "pmean", "dpsgd")
-    assert [row["name"] for row in found["deep"]] == ["pmean", "dpsgd"]
-    assert "x pmean" in out
-
-
-@pytest.mark.slow
-def test_compile_reports_the_baseline_and_elastic_gossip(measured):
-    found, _ = measured("--sections", "compile")
-    assert [row["program"] for row in found["compile"]] == ["floor", "elastic_gossip"]
 
 
 def test_a_failed_worker_is_reported_with_its_cause(tmp_path):

@@ -1,5 +1,6 @@
 """The benchmark of whole commands."""
 
+import os
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -9,19 +10,9 @@ import pytest
 from experiments.bench import commands, finetuning_speed, tables, thesis
 
 
-@pytest.mark.slow
-def test_the_benchmark_reports_the_overhead_of_a_command_over_training(monkeypatch):
-    monkeypatch.setitem(commands.CASES, "tiny", "--dataset quadratic --steps 20 --backend vmap")
-    first, second = commands.measure("tiny", 1)
-    assert (first.start, second.start) == ("first", "second")
-    for row in (first, second):
-        assert row.seconds > row.training_seconds > 0
-        assert row.over_training == pytest.approx(row.seconds / row.training_seconds)
-        assert row.peak_bytes > 1e8
-        assert row.took.startswith("took ")
-    monkeypatch.setitem(commands.CASES, "wrong", "--epochs 0")
-    with pytest.raises(OSError, match="--epochs must be a whole number of 1"):
-        commands.measure("wrong", 1)
+def test_a_command_that_fails_is_reported_with_its_cause():
+    with pytest.raises(OSError, match="the cause"):
+        commands.run(["sh", "-c", "echo the cause; false"], os.environ)
 
 
 @pytest.mark.slow

@@ -7,15 +7,14 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import jax
 import optax
 import tyro
 
 import gossip_jax as gj
-from experiments.bench import arrays
-from experiments.bench.gpu import hlo, programs, target
+from experiments.bench.gpu import arrays, hlo, programs, target
 from gossip_jax.runner.util.cli import reported
 from gossip_jax.runner.util.files import brief
 
@@ -103,7 +102,7 @@ def cases() -> Iterator[Case]:
         )
 
     for model, shapes in (("GPT-2", arrays.transformer()), ("ResNet-50", arrays.resnet50())):
-        for name in ("pairing", "4-bit", "sparse"):
+        for name in get_args(programs.Update):
             build = partial(programs.update, name=name, shapes=shapes)
             yield Case("update", f"{model}, {name}", build, GPT2_BOUNDS if model == "GPT-2" else {})
 

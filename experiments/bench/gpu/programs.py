@@ -4,7 +4,7 @@ import json
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -16,7 +16,7 @@ from jaxtyping import PyTree
 
 import gossip_jax as gj
 from experiments import tables
-from experiments.bench import arrays, deep
+from experiments.bench.gpu import arrays
 from gossip_jax._base import keys
 from gossip_jax._training import training
 from gossip_jax.finetune import llama, nf4
@@ -69,6 +69,8 @@ MODELS = {
 }
 """The config.json of each model."""
 
+Update = Literal["pairing", "4-bit", "sparse"]
+
 
 class Built(NamedTuple):
     """Compiled programs, their memory on a GPU, and the bytes of one worker's trained parameters."""
@@ -105,12 +107,16 @@ def step(devices: Sequence[Any], optimizer: optax.GradientTransformation, layers
     return Built.of_one(lowered.compile(), traffic.num_bytes(params))
 
 
-def update(devices: Sequence[Any], name: deep.Name, shapes: arrays.Shapes) -> Built:
+def update(devices: Sequence[Any], name: Update, shapes: arrays.Shapes) -> Built:
     """AdamW and a protocol for arrays of these shapes, with donation and without a gradient."""
-    optimizer, placement = (
-        deep.optimizer_of(name, len(devices)),
-        gj.place(len(devices), devices=devices),
-    )
+    pairs, placement = gj.pairing(len(devices), 1.0, period=2), gj.place(len(devices), devices=devices)
+    sparse = gj.compression.top_k(1 / 32, tile=64, values=gj.compression.quantise_std(2))
+    protocol, schedule = {
+        "pairing": (gj.elastic_gossip(0.5), pairs),
+        "4-bit": (gj.elastic_gossip(0.5, wire_bits=4), pairs),
+        "sparse": (gj.sparse_loco(sparse, 2), None),
+    }[name]
+    optimizer = gj.decentralise(optax.adamw(1e-3), protocol, schedule)
     params = [jax.ShapeDtypeStruct(shape, jnp.float32) for shape in shapes]
     arguments = _stacked(placement, (params, jax.eval_shape(optimizer.init, params), params))
     mapped = placement.map(

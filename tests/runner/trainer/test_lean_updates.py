@@ -1,54 +1,69 @@
 """A training step makes no needless parameter copies, leaks no memory, and can be profiled."""
 
+import functools
 import gc
 import gzip
 import json
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import jax
+import numpy as np
 import pytest
+from jax.stages import Compiled
 
 import gossip_jax as gj
-from experiments.bench import steps
 from gossip_jax._training.workers import Backend
 from gossip_jax.protocols import SPECS
 from gossip_jax.runner.config import Config, resolve
+from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks import data
 from gossip_jax.runner.tasks.images import datasets
 from gossip_jax.runner.trainer import loop
 from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.profiling import profile
 from gossip_jax.runner.trainer.setup import initial_progress
+from tests.support import by_hand
 from tests.support.hlo import turns
 from tests.support.trainer import set_up
 
 WIDTH, WORKERS = 416, 4  # a unique width, which gives a state above 4 MiB
+BATCH, STEPS = 32, 2
 
 
 @pytest.fixture(scope="module")
 def dataset() -> data.Dataset:
-    return steps.synthetic(WORKERS * 2 * steps.BATCH)
+    def examples(number: int) -> data.Examples:
+        return data.Examples(np.zeros((number, 28, 28, 1), np.uint8), np.zeros(number, np.int32))
+
+    train, scale = (
+        examples(WORKERS * STEPS * BATCH + 1),
+        {"mean": (by_hand.MEAN,), "std": (by_hand.STD,)},
+    )
+    return data.Images(train, examples(1), num_validation=1, num_classes=10, white=255, **scale)
 
 
-_BY_HAND: dict[str, int] = {}
+def state_by_hand(backend: Backend):
+    placement = gj.place(WORKERS, backend, devices=jax.devices()[:WORKERS])
+    init = placement.map(lambda key: by_hand.init(key, 784, WIDTH, 10), in_axes=(None,))
+    return placement, init(gj.keys.run_key(0))
 
 
-def copied_by_hand(backend: Backend, dataset: data.Dataset) -> int:
+@functools.cache
+def copied_by_hand(backend: Backend) -> int:
     """The number of parameter copies in a hand-written step on a backend, with default compilation."""
-    if backend not in _BY_HAND:
-        _BY_HAND[backend] = copies(steps.floor_program(dataset, WORKERS, backend, WIDTH, options={}))
-    return _BY_HAND[backend]
+    (placement, state), size = state_by_hand(backend), (WORKERS, STEPS * BATCH)
+    shards = placement.scatter((np.zeros((*size, 28, 28, 1), np.uint8), np.zeros(size, np.int32)))
+    epoch = by_hand.on_all_workers(by_hand.epoch(BATCH, STEPS), backend, WORKERS)
+    return copies([epoch.lower(state, shards, gj.keys.run_key(0)).compile()])
 
 
-def copies(program: steps.Program) -> int:
+def copies(programs: Iterable[Compiled]) -> int:
     """The maximum number of parameter-shaped copies in a step, silent or not."""
     shape = re.compile(rf"[fu]32\[({WORKERS},|1,)?(784|{WIDTH}),{WIDTH}\]")
     of_parameters = [
-        [i for i in turn if shape.match(i.shape)]
-        for one in program.compiled
-        for turn in turns(one.as_text())
+        [i for i in turn if shape.match(i.shape)] for one in programs for turn in turns(one.as_text())
     ]
     assert any(of_parameters), "the checker must see the parameters"
     return max(sum(i.opcode.startswith("copy") for i in turn) for turn in of_parameters)
@@ -63,22 +78,20 @@ LEAN = ["all_reduce", "elastic_gossip", "dpsgd", "push_sum"]
 @pytest.mark.parametrize("backend", ["pmap", "vmap"])
 @pytest.mark.slow
 def test_a_step_copies_parameters_no_more_often_than_a_hand_written_one(backend, protocol, dataset):
-    config = steps.configured(protocol, WORKERS, backend, WIDTH)
+    settings = {"workers": WORKERS, "backend": backend, "width": WIDTH, "batch_size": WORKERS * BATCH}
+    setup = set_up(Config(**settings, validation_examples=1, **at_frequency(protocol, 1 / 32)), dataset)
     # Under pmap both copy the two hidden matrices, but jax 0.12.2 avoids that in the hand-written step.
-    most = max(copied_by_hand(backend, dataset), 2 if backend == "pmap" else 0)
+    most = max(copied_by_hand(backend), 2 if backend == "pmap" else 0)
     if backend == "vmap" and SPECS[protocol].averages_gradients:
         most = 3  # XLA computes the new momentum of the three matrices twice, from a copy of the old
-    assert copies(steps.protocol_program(config, dataset)) <= most
+    assert copies(Loop([setup]).prepare([initial_progress(setup)])[2].programs.values()) <= most
 
 
 @pytest.mark.slow
-def test_the_checker_detects_a_copy(dataset):
+def test_the_checker_detects_a_copy():
     """Returning a value along with its updated version forces one."""
-    program = steps.floor_program(dataset, WORKERS, "vmap", WIDTH)
-    before = copies(program)
     keep = jax.jit(lambda state: (state, jax.tree.map(jax.numpy.copy, state)))
-    program.compiled = [keep.lower(program._state).compile()]
-    assert copies(program) > before
+    assert copies([keep.lower(state_by_hand("vmap")[1]).compile()]) > copied_by_hand("vmap")
 
 
 @pytest.mark.slow

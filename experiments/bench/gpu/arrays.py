@@ -23,8 +23,3 @@ def resnet50(width: int = 64) -> Shapes:
             shapes += convolution(1, channels, inner) + convolution(3, inner, inner)
             shapes += convolution(1, inner, channels := 4 * inner)
     return [*shapes, (channels, 1000), (1000,)]
-
-
-def narrowed(width: int) -> dict[str, Shapes]:
-    """Both models for a `--width`. At 1024, each has about 2 million parameters."""
-    return {"transformer": transformer(max(width // 8, 32)), "ResNet-50": resnet50(max(width // 64, 1))}

@@ -1,8 +1,4 @@
-"""The floor, or baseline: the thesis's MNIST step written by hand in plain JAX.
-
-It uses no protocol, flax or optax, since their overhead is measured against it. It does use the model's
-matrix products, so that their speed-up does not hide that overhead.
-"""
+"""The thesis's MNIST step written by hand in plain JAX, with the model's matrix products."""
 
 import itertools
 from collections.abc import Callable

@@ -1,0 +1,1 @@
+"""Each interface that users call, beside the plainest code that does the same work."""
