@@ -80,9 +80,9 @@ class DataConfig:
     """The metrics and defaults of `task`, stored so that reading a run executes none of its code."""
 
     plain_task: tyro.conf.Suppress[bool] = field(default=True, metadata=COMPILED)
-    """False in the runs of a `task` that began before 0.9.0. All-reduce then ignores its counts, its
-    optimizer gets a schedule's value, no loss and no `optimizer_args`, and the trained point is scored,
-    also by a loss in training mode."""
+    """Only a migration turns it off. All-reduce then ignores the counts of a `task`, its optimizer gets
+    a schedule's value, no loss and no `optimizer_args`, and the trained point is scored, also by a loss
+    in training mode."""
 
     task_object: tyro.conf.Suppress[Task | None] = field(
         default=None, metadata=PLACE_COMPILED | NOT_STORED
@@ -207,7 +207,7 @@ class TrainingConfig:
     worker 0, as in the thesis (rank0). Default: mean."""
 
     shuffle_intervals: tyro.conf.Suppress[bool] = field(default=False, metadata=RESULT)
-    """Shuffle all examples between two evaluations together, as runs begun before 0.9.0 do."""
+    """Shuffle all examples between two evaluations together. Only a migration turns it on."""
 
     layer_metrics: bool = field(default=False, metadata=COMPILED)
     """At each validation, also record the norm of the workers' gradients, in total and for each layer,

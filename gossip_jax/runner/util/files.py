@@ -139,14 +139,13 @@ def write_atomically(path: Path, content: str | bytes) -> None:
         raise OSError(f"{path} cannot be written: {error.strerror}") from error
     with contextlib.suppress(OSError):
         for name in os.listdir(path.parent):
-            # Left by a kill. Without the random prefix, which early releases lack, it may be a user's.
-            if is_partial(name, path.name) and name != f"{path.name}.partial":
+            if is_partial(name, path.name):  # left by a kill
                 (path.parent / name).unlink()
 
 
 def is_partial(name: str, of: str) -> bool:
     """Returns whether `name` is that of an unfinished `write_atomically` of the file named `of`."""
-    return re.fullmatch(rf"(\.[0-9a-f]{{16}}\.)?{re.escape(of)}\.partial", name) is not None
+    return re.fullmatch(rf"\.[0-9a-f]{{16}}\.{re.escape(of)}\.partial", name) is not None
 
 
 def require_writable(directory: Path) -> None:

@@ -39,8 +39,7 @@ def write(path: Path, content: bytes) -> None:
         raise OSError(f"{path} cannot be written: it exists, and is not a regular file")
     found, marked = _read(path), _marked(path, content)
     if found not in (content, marked):
-        # If its mark has no checksum, only an equal content proves a file ours.
-        if not (is_ours(path) or found == content + _comment(path, _heading(path))):
+        if not is_ours(path):
             set_aside(path)
         write_atomically(path, marked)
     if path.suffix not in _COMMENTS and _read(_beside(path)) != _mark(path, content):
@@ -68,8 +67,7 @@ def is_ours(path: Path) -> bool:
 
 def is_marked(path: Path) -> bool:
     """Returns whether a file was generated under this name. It may have been edited since."""
-    found, heading = _read(path) or b"", _heading(path)
-    return heading + b", " in found or _comment(path, heading) in found
+    return _heading(path) in (_read(path) or b"")
 
 
 def set_aside(
@@ -106,7 +104,7 @@ def _marked(path: Path, content: bytes) -> bytes:
 
 
 def _comment(path: Path, text: bytes) -> bytes:
-    comment = _COMMENTS.get(path.suffix, b"%s") % text
+    comment = _COMMENTS[path.suffix] % text
     if path.suffix != ".png":
         return comment
     # A chunk has the length of its data, its type of four letters, the data, and a CRC.

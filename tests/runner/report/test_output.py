@@ -239,6 +239,7 @@ def test_the_pages_of_earlier_releases_are_updated_and_none_is_lost(tmp_path):
     output.write_markdown(Document({"same": Page("Old", []), "unmarked": Page("New", [])}), tmp_path)
     assert {path.name: path.read_text()[:5] for path in tmp_path.iterdir()} == {
         "same.md": "# Old",
+        "same.md.set-aside": "# Old",
         "unmarked.md": "# New",
         "unmarked.md.set-aside": "# Old",
         "gone.md.set-aside": "# Old",
