@@ -7,7 +7,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from types import TracebackType
 from typing import NamedTuple
 
 import numpy as np
@@ -61,9 +60,7 @@ class Cell:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._has_ended.set()
         self._thread.join()
         self._draw()
@@ -196,9 +193,7 @@ class EpochProgress:
             self._print(f"resumed at {self._unit} {int(self._position)} of {self._total}{within}")
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._has_ended.set()
         if self._cell is not None:
             self._cell.run = None
@@ -308,9 +303,7 @@ class RunsProgress:
             self._live.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self._live.stop()
 
     def show(self, runs: Sequence[tuple[str, Status | None]], summary: Callable[[], str]) -> None:

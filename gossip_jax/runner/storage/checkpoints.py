@@ -217,7 +217,7 @@ class Checkpoints:
         self._writing = self._thread.submit(write)
         self._writing.add_done_callback(lambda _: has_read.set())
 
-    def open(self, position: At, part: str = WHOLE) -> Checkpoint:
+    def open(self, position: At, part: str = WHOLE, with_arrays: bool = True) -> Checkpoint:
         """Verifies a checkpoint, or a part of it, and reads its notes.
 
         Raises:
@@ -225,14 +225,8 @@ class Checkpoints:
           OSError: a file cannot be read.
           ValueError: the checkpoint has a newer format, or is not one of a run.
         """
-        return self._open(_position(position), part, with_arrays=True)
-
-    def notes(self, position: Position, part: str) -> dict[str, Any]:
-        """Returns the notes alone, which is quick for a model of any size. Raises like `open`."""
-        return self._open(position, part, with_arrays=False).notes
-
-    def _open(self, position: Position, part: str, with_arrays: bool) -> Checkpoint:
         self.finish()
+        position = _position(position)
         path = self._locate(folder_name(position, part))
         try:
             number = checkpoint_files.verify(path, with_arrays)
@@ -254,6 +248,10 @@ class Checkpoints:
         with _reading(path):
             notes = upgrade_notes(dict(checkpoint_files.read_notes(path)), number, previous)
             return Checkpoint(path, position, number, self._blocks.with_earlier(notes))
+
+    def notes(self, position: Position, part: str) -> dict[str, Any]:
+        """Returns the notes alone, which is quick for a model of any size. Raises like `open`."""
+        return self.open(position, part, with_arrays=False).notes
 
     def confirm(self, position: Position) -> None:
         """Marks a checkpoint's parts: all processes have saved theirs."""

@@ -12,7 +12,6 @@ stacked states.
 
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -129,13 +128,13 @@ def collect_replicas(setup: Setup, checkpoints: Checkpoints, epoch: int | None) 
     group, saved, request = setup.group, None, None
     if group.is_first and epoch is not None and (saved := _intact(checkpoints, epoch)):
         trained = [worker for worker in setup.workers if str(worker) not in saved.notes.get("lost", {})]
-        request = epoch, saved.origin, [worker for worker in trained if not saved.holds(worker)]
+        request = epoch, origin(saved), [worker for worker in trained if not saved.holds(worker)]
     if (request := group.barrier("the replicas to collect", request)[0]) is None or not request[2]:
         return
     epoch, wanted, missing = request
     assert epoch is not None
     saved = saved or _intact(checkpoints, epoch)
-    held = {} if saved is None or saved.origin != wanted else saved.by_worker
+    held = {} if saved is None or origin(saved) != wanted else saved.by_worker
     own = [worker for worker in setup.local_workers if worker in held]
     digests = [[worker, digest(held[worker].arrays(PARAMS, MODEL_STATE))] for worker in own]
     every = group.barrier("the checksums of the saved replicas", digests)
@@ -162,16 +161,14 @@ def _intact(checkpoints: Checkpoints, epoch: int) -> "Saved | None":
 
 
 @dataclasses.dataclass(frozen=True)
-class Saved:
-    """The models that one directory holds of a checkpoint.
+class Saved(Checkpoint):
+    """A whole checkpoint, or one of its parts, with the models that its directory holds of it.
 
     Attributes:
-      first: one of the parts, or the whole checkpoint.
       by_worker: the part with each worker's model; empty if the checkpoint is whole.
       mean: the part with the mean replica.
     """
 
-    first: Checkpoint
     by_worker: dict[int, Checkpoint]
     mean: Checkpoint | None
 
@@ -180,43 +177,24 @@ class Saved:
         """Verifies all parts, and keeps those of the latest origin. Raises like `Checkpoints.open`."""
         names = checkpoints.parts(position)
         if WHOLE in names or not names:
-            return cls(checkpoints.open(position), {}, None)
+            return cls(**vars(checkpoints.open(position)), by_worker={}, mean=None)
         opened = {name: checkpoints.open(position, name) for name in names}
         first = max(opened.values(), key=lambda part: len(part.notes["provenance"]))
         parts = {name: part for name, part in opened.items() if origin(part) == origin(first)}
         mean = parts.pop(MEAN, None)
-        return cls(first, {worker_in(name): part for name, part in parts.items()}, mean)
-
-    @property
-    def position(self) -> Position:
-        """The position."""
-        return self.first.position
-
-    @property
-    def path(self) -> Path:
-        """The folder of `first`."""
-        return self.first.path
-
-    @property
-    def notes(self) -> dict[str, Any]:
-        """The notes of the checkpoint."""
-        return self.first.notes
-
-    @property
-    def origin(self) -> str:
-        """See the function of that name."""
-        return origin(self.first)
+        by_worker = {worker_in(name): part for name, part in parts.items()}
+        return cls(**vars(first), by_worker=by_worker, mean=mean)
 
     def holds(self, worker: int) -> bool:
         """Returns whether a worker's model is here."""
-        return self.first.is_whole or worker in self.by_worker
+        return self.is_whole or worker in self.by_worker
 
     def models(self, workers: Sequence[int], total: int) -> leaves.Arrays:
         """Returns the stacked models of some of the `total` workers, or raises ValueError."""
-        if not self.first.is_whole:
+        if not self.is_whole:
             rows = [self.by_worker[worker].arrays(PARAMS, MODEL_STATE) for worker in workers]
             return {name: np.stack([row.pop(name) for row in rows]) for name in list(rows[0])}
-        stacked = self.first.arrays(PARAMS, MODEL_STATE)
+        stacked = self.arrays(PARAMS, MODEL_STATE)
         if not stacked or any(leaf.shape[:1] != (total,) for leaf in stacked.values()):
             raise ValueError(f"the checkpoint {self.path} does not hold {total} replicas")
         return {name: stacked.pop(name)[list(workers)] for name in list(stacked)}

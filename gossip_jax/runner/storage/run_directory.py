@@ -141,7 +141,7 @@ class RunDirectory:
 
     def is_own(self) -> bool:
         """Returns whether this user has trained the run. Raises like `read_config`."""
-        signature = _signature(self.read_config())
+        signature = sign(self.read_config())
         stored = strict_json.read(self.path / "config.json").get(_SIGNATURE)
         return signature is not None and signature == stored
 
@@ -384,22 +384,13 @@ def _parse_metrics(line: bytes) -> EpochMetrics | None:
 
 def sign(config: Config) -> str | None:
     """Returns this user's signature of a run's task; None if the home cannot hold a key."""
-    with contextlib.suppress(OSError, RuntimeError):
-        path = _key_file()
-        if not path.exists():
+    named = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
+    with contextlib.suppress(OSError, RuntimeError):  # the latter if there is no home
+        path = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip_jax/key")
+        with contextlib.suppress(OSError):  # it usually exists
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
                 file.write(secrets.token_bytes(32))
-    return _signature(config)
-
-
-def _signature(config: Config) -> str | None:
-    named = json.dumps([config.data.task, config.data.task_args, str(config.data.task_dir)])
-    with contextlib.suppress(OSError, RuntimeError):  # the latter if there is no home
-        if key := _key_file().read_bytes():
+        if key := path.read_bytes():
             return hmac.new(key, named.encode(), "sha256").hexdigest()
     return None
-
-
-def _key_file() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "gossip_jax", "key")

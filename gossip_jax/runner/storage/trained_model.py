@@ -29,6 +29,8 @@ from gossip_jax.runner.util.files import brief
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import flag
 
+_BLOCK = 2**18  # values of all workers, which are averaged at once
+
 
 class TrainedModel:
     """One replica at one checkpoint of a run. Arguments and errors are those of `runner.load_model`.
@@ -374,7 +376,7 @@ def _is_being_saved(saved: Saved, previous: Position, checkpoints: Checkpoints) 
         for one in (previous, saved.position)
     )
     lost = {*map(int, saved.notes.get("lost", {}))}
-    return not saved.first.is_whole and saved.mean is None and bool(before - now - lost)
+    return not saved.is_whole and saved.mean is None and bool(before - now - lost)
 
 
 def _task_source(config: Resolved, task: Task | str | None, task_dir: Path | None) -> Source | None:
@@ -408,6 +410,15 @@ def _as_trained(leaf: Any) -> Any:
 
 
 def _mean(stacked: np.ndarray, weights: np.ndarray | None) -> np.ndarray:
-    """Returns the mean over workers, rounded as in the run's own evaluation."""
+    """Returns the mean over workers, rounded as in the run's own evaluation.
+
+    It is taken in blocks of one size, so that leaves of all shapes share a compiled program.
+    """
+    rows, size = stacked.reshape(len(stacked), -1), _BLOCK // len(stacked)
+    block, mean = np.zeros((len(rows), size), rows.dtype), np.empty(rows.shape[1], rows.dtype)
     with jax.enable_x64(stacked.dtype.itemsize >= 8):
-        return np.array(mean_replica(stacked, weights))
+        for start in range(0, len(mean), size):
+            count = min(size, len(mean) - start)
+            block[:, :count] = rows[:, start : start + count]
+            mean[start : start + count] = np.asarray(mean_replica(block, weights))[:count]
+    return mean.reshape(stacked.shape[1:])

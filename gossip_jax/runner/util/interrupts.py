@@ -7,7 +7,7 @@ import socket
 import sys
 import threading
 import time
-from types import FrameType, TracebackType
+from types import FrameType
 
 from rich.console import Console
 
@@ -127,9 +127,7 @@ class Interrupts:
         self._is_active = True
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._is_active:
             return
         self._is_active = False  # the handler must not interrupt its own removal
