@@ -1,6 +1,8 @@
 """The command `gossip-jax`. Each subcommand is a module with `Options` and a `main(arguments)`."""
 
 import argparse
+import atexit
+import gc
 import importlib
 import importlib.util
 import itertools
@@ -30,7 +32,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     command = _parser().parse_args(arguments[:1] or ["--help"]).command
     start_up()
     flags = arguments[1:]
+    gc.disable()  # collections would take much of the imports' time, and find nothing
     module = importlib.import_module(f"{__name__}.{command}")
+    gc.freeze()
+    gc.enable()
+    atexit.register(gc.freeze)  # which skips the collection at exit
     own = {*itertools.takewhile("--".__ne__, flags)}  # `launch` passes the others on
     try:
         if own & {"-h", "--help"}:

@@ -1,9 +1,12 @@
 """`Config`: the settings of a run, as the user gave them."""
 
+# The groups are frozen, so instances can share their defaults.
+# ruff: noqa: RUF009
+
 import dataclasses
 import difflib
+import functools
 from collections.abc import Iterable
-from dataclasses import field
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -40,21 +43,15 @@ class Config:
       5
     """
 
-    data: DataConfig = field(default_factory=DataConfig)
-    architecture: Annotated[ModelConfig, tyro.conf.arg(name="model")] = field(
-        default_factory=ModelConfig
-    )
-    training: TrainingConfig = field(default_factory=TrainingConfig)
-    optimization: OptimizerConfig = field(default_factory=OptimizerConfig)
-    communication: CommunicationConfig = field(default_factory=CommunicationConfig)
-    options: Annotated[ProtocolOptions, tyro.conf.arg(name="protocol")] = field(
-        default_factory=ProtocolOptions
-    )
-    asynchrony: Annotated[AsynchronousConfig, tyro.conf.arg(name="asynchronous")] = field(
-        default_factory=AsynchronousConfig
-    )
-    faults: FaultConfig = field(default_factory=FaultConfig)
-    output: OutputConfig = field(default_factory=OutputConfig)
+    data: DataConfig = DataConfig()
+    architecture: Annotated[ModelConfig, tyro.conf.arg(name="model")] = ModelConfig()
+    training: TrainingConfig = TrainingConfig()
+    optimization: OptimizerConfig = OptimizerConfig()
+    communication: CommunicationConfig = CommunicationConfig()
+    options: Annotated[ProtocolOptions, tyro.conf.arg(name="protocol")] = ProtocolOptions()
+    asynchrony: Annotated[AsynchronousConfig, tyro.conf.arg(name="asynchronous")] = AsynchronousConfig()
+    faults: FaultConfig = FaultConfig()
+    output: OutputConfig = OutputConfig()
 
     def __init__(self, **settings: Any):
         changes: dict[str, dict[str, Any]] = {group: {} for group in GROUPS}
@@ -64,8 +61,8 @@ class Config:
                 hint = f"; did you mean {close[0]!r}?" if close else ""
                 raise TypeError(f"Config has no setting {name!r}{hint}")
             changes[_GROUP_OF[name]][name] = values.as_declared(name, FIELDS[name].type, settings[name])
-        for group, kind in GROUPS.items():
-            given = settings.get(group) or kind()
+        for group in GROUPS:
+            given = settings.get(group) or getattr(Config, group)
             changed = dataclasses.replace(given, **changes[group]) if changes[group] else given
             object.__setattr__(self, group, changed)
         named = (name for name in settings.keys() & FIELDS.keys() if settings[name] is not None)
@@ -132,7 +129,7 @@ class Config:
         return {name: as_json(self[name]) for name in names_of("result")}
 
 
-GROUPS: dict[str, Any] = {one.name: one.default_factory for one in dataclasses.fields(Config)}
+GROUPS: dict[str, Any] = {one.name: type(one.default) for one in dataclasses.fields(Config)}
 _GROUP_OF = {one.name: group for group, kind in GROUPS.items() for one in dataclasses.fields(kind)}
 
 FIELDS = {one.name: one for kind in GROUPS.values() for one in dataclasses.fields(kind)}
@@ -142,9 +139,10 @@ DEFAULTS: dict[str, Any] = {name: one.default for name, one in FIELDS.items()}
 """The declared default of each setting. None often stands for that of the protocol or task."""
 
 
-def names_of(role: str) -> list[str]:
+@functools.cache
+def names_of(role: str) -> tuple[str, ...]:
     """Returns the settings of a role: "result", "program", "protocol" or "place"."""
-    return [name for name, one in FIELDS.items() if role in one.metadata["of"]]
+    return tuple(name for name, one in FIELDS.items() if role in one.metadata["of"])
 
 
 def names_that_may_change() -> list[str]:
@@ -154,8 +152,8 @@ def names_that_may_change() -> list[str]:
 
 def as_json(value: Any) -> Any:
     """Returns the value of a setting as JSON stores it."""
-    if isinstance(value, custom.TaskInfo | ProtocolInfo):
+    if isinstance(value, (custom.TaskInfo, ProtocolInfo)):
         return value.to_json()
     if isinstance(value, tuple):
         return list(value)
-    return str(value) if isinstance(value, Path | own.Given) else value
+    return str(value) if isinstance(value, (Path, own.Given)) else value

@@ -141,15 +141,19 @@ def clipped(optimizer: optax.GradientTransformation, clip: float) -> optax.Gradi
 @functools.cache  # a table checks the same one for each of its rows
 def check(name: str, arguments: tuple[str, ...]) -> None:
     """Raises ValueError if the optimizer cannot be built with these arguments."""
-    if not arguments and name == "sgd":
+    if not _parsed(name, arguments):
         return
-    _parsed(name, arguments)
+
+    def update(params: PyTree, learning_rate: jax.Array) -> PyTree:
+        made = make(name, arguments, learning_rate, 0.9)
+        return made.update(params, made.init(params), params)
+
     # Shapes only: an array would make JAX create its devices before their number is set.
     params, rate = {"weight": jax.ShapeDtypeStruct((2, 2), float)}, jax.ShapeDtypeStruct((), float)
     try:
         # optax mixes float and int32, which strict promotion refuses.
         with jax.numpy_dtype_promotion("standard"), warnings.catch_warnings(action="ignore"):
-            jax.eval_shape(functools.partial(_update, name, arguments), params, rate)
+            jax.eval_shape(update, params, rate)
     except Exception as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0]
         raise ValueError(
@@ -181,11 +185,6 @@ def schedule(
     return rate
 
 
-def _update(name: str, arguments: Sequence[str], params: Any, learning_rate: Any) -> Any:
-    made = make(name, arguments, learning_rate, 0.9)
-    return made.update(params, made.init(params), params)
-
-
 def _function(name: str) -> Callable[..., optax.GradientTransformation]:
     return {"sgd": _sgd, "muon": optax.contrib.muon}.get(name) or getattr(optax, name)
 
@@ -209,11 +208,8 @@ def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
         )
     settings = {"learning_rate": flag("learning_rate")}
     settings |= {"momentum": flag("momentum")} if name == "sgd" else {}
-    allowed = [
-        argument
-        for argument in inspect.signature(_function(name)).parameters
-        if argument not in settings
-    ]
+    declared = inspect.signature(_function(name)).parameters
+    allowed = [argument for argument in declared if argument not in settings]
     given: dict[str, Any] = {}
     for argument in arguments:
         key, equals, text = argument.partition("=")
@@ -225,8 +221,7 @@ def _parsed(name: str, arguments: Sequence[str]) -> dict[str, Any]:
                 f"{', '.join(allowed)}; got {argument}"
             )
         given[key] = keywords.parse_value(text)
-        default = inspect.signature(_function(name)).parameters[key].default
-        if type(default) is bool and isinstance(given[key], str):  # any text would count as true
+        if type(declared[key].default) is bool and isinstance(given[key], str):  # any text is true
             raise ValueError(
                 f"train: {flag('optimizer_args')}: {key} must be true or false; got {text}"
             )

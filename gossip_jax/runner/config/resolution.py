@@ -30,25 +30,18 @@ def resolve(given: Config, may_use_jax: bool = True) -> Resolved:
       ValueError: a setting is out of range or incompatible with another, or a user's code fails.
     """
     validation.check_ranges(given)
-    config = _completed(given, {})
+    config = Resolved.unchecked(given)
     for name, describe in (("task", _describe_task), ("protocol", Resolved.describe_protocol)):
         is_own = config["task"] is not None if name == "task" else own.is_own(config[name])
         if is_own and config[f"{name}_info"] is None:
             ask, what = functools.partial(describe, config), f"the import of {flag(name, config[name])}"
             info = ask() if may_use_jax else children.ask(ask, what, on_cpu=True)
-            config = _completed(config, {f"{name}_info": info})
-    config = _completed(config, _defaults(config))
-    config = _completed(config, _implied(config))
+            config = Resolved.unchecked(config, **{f"{name}_info": info})
+    config = Resolved.unchecked(config, **_defaults(config))
+    config = Resolved.unchecked(config, **_implied(config))
     validation.check_ranges(config)  # a task's own defaults
     validation.check_compatible(config)
     return config
-
-
-def _completed(config: Config, settings: dict[str, Any]) -> Resolved:
-    """Adds settings that do not count as named."""
-    found = Resolved(**config.groups, **settings)
-    vars(found)["_named"] = config.named
-    return found
 
 
 def _describe_task(config: Resolved) -> TaskInfo:

@@ -11,7 +11,6 @@ from gossip_jax.protocols import SPECS
 from gossip_jax.protocols._compressed import COMPRESSION
 from gossip_jax.runner.config import own
 from gossip_jax.runner.config.config import DEFAULTS, Config, names_of
-from gossip_jax.runner.config.groups import ProtocolOptions
 from gossip_jax.runner.config.optimizers import LAYERWISE
 from gossip_jax.runner.config.own_protocol import OwnSpec, ProtocolInfo, Source
 from gossip_jax.runner.config.schedules import OF_PEERS, OwnSchedule, communication_schedule
@@ -68,6 +67,13 @@ class Resolved(Config):
     A user's code is described by `task_info` and `protocol_info`, so it is imported only for training.
     `replace` returns a plain `Config`, which the trainer does not take before it is resolved again.
     """
+
+    @classmethod
+    def unchecked(cls, config: Config, **settings: Any) -> "Resolved":
+        """Sets values as they are, for `resolve`. They do not count as named."""
+        found = cls(**config.groups, **settings)
+        vars(found)["_named"] = config.named
+        return found
 
     @property
     def task(self) -> TaskSpec:
@@ -227,9 +233,13 @@ class Resolved(Config):
         seed = ("seed",) if info and "key" in (info.arguments or ()) else ()  # `init` gets no key
         return Resolved(**self.select({*names_of("program"), *self.spec.compiled, *length, *seed}))
 
+    def with_seed(self, seed: int) -> "Resolved":
+        """Returns the settings of another seed, on which no default depends. It must be in range."""
+        return self.unchecked(self, seed=seed)
+
     def of_workers(self, count: int) -> "Resolved":
         """Returns the settings of the program for `count` of the workers, which keep their batches."""
-        return Resolved(**self.groups, workers=count, batch_size=self.training.local_batch * count)
+        return self.unchecked(self, workers=count, batch_size=self.training.local_batch * count)
 
     @property
     def unused(self) -> set[str]:
@@ -240,7 +250,7 @@ class Resolved(Config):
             used.add("period")
         if self.depends_on_p:
             used.add("p")
-        names = {"p", *(option.name for option in dataclasses.fields(ProtocolOptions))} - used
+        names = {"p", *vars(self.options)} - used
         of_tasks = {
             name for other in registry.TASKS.values() for name in (*other.options, *other.reads)
         }

@@ -42,16 +42,17 @@ def describe_environment(placement: Placement, kinds: dict[int, str] | None = No
     }
 
 
+@functools.cache
 def processor() -> str:
     """Returns the model name of the CPU, or an empty string if it is unknown."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return platform.processor()
-    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.processor()
+    with contextlib.suppress(OSError), open("/proc/cpuinfo", encoding="utf-8") as lines:
+        for line in lines:
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor()
 
 
+@functools.cache  # an upgrade does not change the code of this process
 def versions() -> dict[str, str]:
     """Returns the versions of Python, this library and those of its dependencies that are installed."""
     found = {"python": platform.python_version(), "gossip_jax": gossip_jax.__version__}

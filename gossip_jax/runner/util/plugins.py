@@ -1,5 +1,6 @@
 """JAX's accelerator plugins: which are installed, and whether JAX uses them."""
 
+import functools
 import importlib.metadata
 import importlib.util
 import pkgutil
@@ -7,6 +8,7 @@ import pkgutil
 import jax
 
 
+@functools.cache  # it reads a file of every installed package
 def installed() -> list[str]:
     """Returns the names of the installed plugins, found as JAX finds them, without loading any."""
     names = {entry.value for entry in importlib.metadata.entry_points(group="jax_plugins")}

@@ -52,7 +52,7 @@ def test_old_quasi_global_runs_are_outdated_only_if_their_rate_changed(rate):
 
 def test_versions_leave_out_missing_packages(monkeypatch):
     monkeypatch.setattr(provenance, "_PACKAGES", ("jax", "no-such-package"))
-    assert list(provenance.versions()) == ["python", "gossip_jax", "jax"]
+    assert list(provenance.versions.__wrapped__()) == ["python", "gossip_jax", "jax"]
 
 
 def git(root, *arguments):
