@@ -186,8 +186,8 @@ class Journal:
         self._flat = [metrics.flat() for metrics in self.metrics]
         self.provenance, self.faults = notes["provenance"], notes["faults"]
         self.confirmed = position
-        self.setup.control.restore(notes.get("decisions", []))
-        if notes.get("other_bytes") is not None:
+        self.setup.control.restore(notes["decisions"])
+        if notes["other_bytes"] is not None:
             self.setup.bill.total = float(notes["other_bytes"])
         progress = self.progress(position, notes)
         self._add_provenance(progress, accepted)
@@ -201,7 +201,7 @@ class Journal:
         for worker in range(setup.config.training.workers):
             if worker not in setup.workers:
                 isolated[worker] = int(notes["lost"].get(str(worker), next_step))
-        sizes = notes["bytes_sent"], notes.get("bytes_unneeded")  # None becomes NaN: unknown
+        sizes = notes["bytes_sent"], notes["bytes_unneeded"]  # None becomes NaN: unknown
         sent = Traffic(
             np.nan if notes["exchanges"] is None else notes["exchanges"],
             *(np.array(one, np.float64) for one in sizes),
@@ -227,6 +227,7 @@ class Journal:
             records.require_equal(path, portable(found), portable(expected | left))
             arguments.require_same(self.setup.config, found, path)
             _ = self.progress(Position(), notes), notes["metrics"], notes["provenance"][-1]
+            _ = notes["decisions"], notes["other_bytes"]
         except (KeyError, TypeError, AttributeError, msgspec.ValidationError) as error:
             raise ValueError(f"the metadata of the checkpoint {path} lacks {error}") from error
         return notes

@@ -58,6 +58,8 @@ def upgrade_notes(
     notes: dict[str, Any], number: int, previous: Callable[[], Position]
 ) -> dict[str, Any]:
     """Adds the notes that a format lacks. `previous` finds the checkpoint before this one."""
+    if number <= 5:
+        notes = {"decisions": [], "other_bytes": None, "bytes_unneeded": None} | notes
     if number > 4:
         return notes
     lacking = {"faults": [], "isolated": {}, "lost": {}, "exchange": None, "shares": None}
