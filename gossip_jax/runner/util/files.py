@@ -10,6 +10,7 @@ import secrets
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -279,7 +280,8 @@ def sync(path: Path, is_deep: bool = True) -> None:
     Raises:
       OSError: the disk is full or broken.
     """
-    for one in [path, *path.rglob("*")] if is_deep else [path]:
+
+    def flush(one: Path) -> None:
         opened = os.open(one, os.O_RDONLY)
         try:
             os.fsync(opened)
@@ -288,6 +290,12 @@ def sync(path: Path, is_deep: bool = True) -> None:
                 raise
         finally:
             os.close(opened)
+
+    if is_deep and path.is_dir():
+        with ThreadPoolExecutor() as pool:  # a file system commits simultaneous flushes together
+            list(pool.map(flush, [path, *path.rglob("*")]))
+    else:
+        flush(path)
 
 
 def reason(error: OSError) -> str:
