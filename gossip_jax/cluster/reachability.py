@@ -5,6 +5,7 @@ JAX, gloo and NCCL wait for minutes on a blocked port, and then abort without na
 
 import contextlib
 import socket
+import time
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 from pathlib import Path
@@ -16,6 +17,8 @@ from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util.address import Address, listen
 
 _CONNECT_TIMEOUT = 10.0  # seconds, in which TCP tries four times
+_GRPC_BACKOFF = 1.0  # seconds after which gRPC tries again if its connection is refused
+_POLL_INTERVAL = 0.01  # seconds
 _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
@@ -51,6 +54,13 @@ class Reachability:
                 f"also need {ports} on every machine"
             )
             self._require_connections({0: (address, remedy)})
+
+    def await_service(self, address: Address) -> None:
+        """Holds the others back until the first process runs the service, which saves gRPC's backoff."""
+        self._group.all_gather(None, "the start of JAX")  # the check's listener is closed by then
+        deadline = time.monotonic() + _GRPC_BACKOFF
+        while self._rank and _try_to_connect(address, _GRPC_BACKOFF) and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL)
 
     def require_peers(self, is_gloo: bool) -> None:
         """Checks that the processes reach each other's free ports. Raises as `require_service` does.

@@ -123,6 +123,7 @@ def _join_network(
     is_nccl_at_host = transport.configure_nccl(host)
     reachability = Reachability(start, options, group)
     reachability.require_service(service)
+    reachability.await_service(service)
     with transport.without_proxy():
         _initialize_jax(assignment, options, service)
     platform = jax.default_backend()

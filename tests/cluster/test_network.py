@@ -175,6 +175,16 @@ def test_a_port_in_use_is_an_error_only_if_the_user_chose_it(is_given, raised):
             own.require_service(Address("localhost", port))
 
 
+def test_only_the_first_process_starts_jax_before_its_service_listens(monkeypatch):
+    """Otherwise gRPC is refused, and waits for a second."""
+    answers = ["Connection refused", "Connection refused", None]
+    monkeypatch.setattr(reachability, "_GRPC_BACKOFF", PATIENCE)
+    monkeypatch.setattr(reachability, "_try_to_connect", lambda *_: answers.pop(0))
+    for process, left in enumerate([3, 0]):
+        checks(process, ["127.0.0.1"] * 2).await_service(Address("localhost", 7001))
+        assert len(answers) == left
+
+
 def test_an_address_is_given_by_itself_or_by_its_interface():
     assert own_address("lo") == own_address("127.0.0.1") == plain("::ffff:127.0.0.1") == "127.0.0.1"
 
