@@ -1,12 +1,9 @@
 """The process group of several processes, whose barriers the coordinator runs."""
 
-import base64
 import contextlib
 import functools
 import hashlib
-import json
 import time
-import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -27,7 +24,6 @@ _MESSAGE_BYTES = 2**23  # bounds the memory of a transfer on the devices
 _EPOCH_TIMEOUT_FACTOR = 10  # times the longest epoch so far
 _BARRIER_TIMEOUT_FACTOR = 3  # times --peer-timeout
 _MAX_LOCK_TIMEOUT = 120.0  # seconds; a network file system may keep a dead machine's lock for 90
-_CHUNK = 1 << 15  # characters of a broadcast in one message
 
 
 class DistributedGroup(ProcessGroup):
@@ -36,14 +32,13 @@ class DistributedGroup(ProcessGroup):
     def __init__(
         self, start: Start, options: ProcessOptions, client: HeartbeatClient, snapshots: SnapshotStore
     ):
-        assert options.process_id is not None
-        self._process, self._start = options.process_id, start
-        self._options, self._client = options, client
+        self._start, self._options, self._client = start, options, client
         self._progress_timeout = Timeout(options.progress_timeout, "--progress-timeout")
         self._longest_by_program: dict[Hashable, float] = {}  # seconds of an epoch
         self._longest = 0.0  # that of the current program
         self._rank_by_jax_index: dict[int, int] = {}
-        self.size, self.rank = len(start.processes), start.processes.index(self._process)
+        self.num_processes, self.size = options.num_processes or 1, len(start.processes)
+        self.rank = start.processes.index(options.process_id or 0)
         self.hosts = dict(zip(start.processes, start.hosts, strict=True))
         self.has_restarted, self.has_trained = start.generation > 1, start.has_trained
         self.processes, self.snapshots = start.processes, snapshots
@@ -72,22 +67,11 @@ class DistributedGroup(ProcessGroup):
         return self._client.post(name, value, self._epoch_timeout(), self._epoch_timeout())
 
     @override
-    def broadcast(self, text: str, name: str, source: int = 0) -> str:
-        packed = ""
-        if self.rank == source:
-            packed = base64.b64encode(zlib.compress(text.encode(errors="surrogatepass"))).decode()
-        chunks: list[str] = []
-        while not chunks or len(chunks[-1]) == _CHUNK:
-            chunks.append(self.all_gather(packed[len(chunks) * _CHUNK :][:_CHUNK], name)[source])
-        return zlib.decompress(base64.b64decode("".join(chunks))).decode(errors="surrogatepass")
-
-    @override
     def send(
         self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
     ) -> tuple[dict[str, np.ndarray] | None, int]:
-        name, given = f"a transfer to process {self._start.processes[target]}", arrays or {}
-        self.barrier(name)
-        layout = json.loads(self.broadcast(json.dumps(packing.layout(given)), name, source))
+        name, given = f"a transfer to process {self.processes[target]}", arrays or {}
+        layout = self.gather(packing.layout(given), packing.Layout, name)[source]
         size = packing.size(layout)
         devices = self.sort_devices([jax.local_devices(index)[0] for index in range(self.size)])
         received = _send_bytes(given if self.rank == source else {}, size, devices, source, target)
@@ -107,24 +91,12 @@ class DistributedGroup(ProcessGroup):
             who for who, one in zip(self._start.names, digests, strict=True) if one != digests[0]
         ]:
             raise DisagreementError(
-                f"{', '.join(others)} drew different rounds than process {self._start.processes[0]} "
-                f"for {name}"
+                f"{', '.join(others)} drew different rounds than process {self.processes[0]} for {name}"
             )
         began = time.monotonic()
         yield
         self._longest = self._longest_by_program[program] = max(self._longest, time.monotonic() - began)
         self._client.post(f"the end of {name}", None, self._epoch_timeout(), self._progress_timeout)()
-
-    @override
-    def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
-        total = self._options.num_processes or 1
-        counts = self.division or [num_workers // total] * total
-        processes = self._start.processes if processes is None else processes
-        return [sum(counts[:process]) + i for process in processes for i in range(counts[process])]
-
-    @override
-    def local_workers(self, num_workers: int) -> list[int]:
-        return self.workers(num_workers, [self._process])
 
     @override
     def sort_devices(self, devices: Sequence[Any]) -> list[Any]:

@@ -56,7 +56,7 @@ class Reachability:
             self._require_connections({0: (address, remedy)})
 
     def await_service(self, address: Address) -> None:
-        """Holds the others back until the first process runs the service, which saves gRPC's backoff."""
+        """Holds the others back until the first process runs the service, to save gRPC's backoff."""
         self._group.all_gather(None, "the start of JAX")  # the check's listener is closed by then
         deadline = time.monotonic() + _GRPC_BACKOFF
         while self._rank and _try_to_connect(address, _GRPC_BACKOFF) and time.monotonic() < deadline:

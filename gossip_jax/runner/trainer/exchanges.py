@@ -1,4 +1,4 @@
-"""Carries out the transitions of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
+"""Runs the exchanges of `exchange_state` (see `gj.overlap`), and the means of `statistics`."""
 
 from concurrent.futures import Future, ThreadPoolExecutor
 
@@ -10,8 +10,8 @@ from jaxtyping import PyTree
 from optax import Params
 from typing_extensions import override
 
-from gossip_jax.runner.trainer import capacity, exchange_state, layout, plan
-from gossip_jax.runner.trainer.exchange_state import Action, Transition
+from gossip_jax.runner.trainer import capacity, layout, plan
+from gossip_jax.runner.trainer.exchange_state import InFlight, Scheduled
 from gossip_jax.runner.trainer.group import Polls
 from gossip_jax.runner.trainer.plan import Plan
 from gossip_jax.runner.trainer.setup import Setup
@@ -50,20 +50,20 @@ class Exchanges:
         self._exchange = self._program.exchanges[signature]
         self.memory = self._memory(held)
 
-    def do(self, action: Action, params: Params, step: int, shares: Shares | None) -> Params:
-        """Returns the stacked parameters after an action that follows a step. They are donated."""
-        match action:
-            case Action.START:
-                snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
-                run = xla.as_here(lambda: self._run(snapshot, step, shares, is_at_once=False))
-                thread = ThreadPoolExecutor(1)
-                self._flight = thread.submit(run)
-                thread.shutdown(wait=False)
-            case Action.APPLY:
-                params = self._add(params, self._arrived())
-            case Action.RUN:
-                params = self._run(params, step, shares, is_at_once=True)
-        return self._program.placement.scatter(params)
+    def start(self, params: Params, step: int, shares: Shares | None) -> None:
+        """Exchanges a snapshot of the stacked parameters after a step, in the background."""
+        snapshot = jax.block_until_ready(self._copy_into(self._correction, params))
+        thread = ThreadPoolExecutor(1)
+        self._flight = thread.submit(xla.as_here(self._run), snapshot, step, shares, is_at_once=False)
+        thread.shutdown(wait=False)
+
+    def apply(self, params: Params) -> Params:
+        """Waits for that exchange, and adds its correction. The parameters are donated."""
+        return self._program.placement.scatter(self._add(params, self._arrived()))
+
+    def run(self, params: Params, step: int, shares: Shares | None) -> Params:
+        """Exchanges the parameters at once. They are donated."""
+        return self._program.placement.scatter(self._run(params, step, shares, is_at_once=True))
 
     def close(self) -> Apart:
         """Waits for the exchange in flight, and returns the protocol's part of the state."""
@@ -131,19 +131,31 @@ class Exchanging(Wrapper):
 
     def take(self, carry: Carry, block: Block, limit: int) -> Carry:
         """See `Steps`."""
-        planned, delay = self._plan, self._delay
-        communicates = planned.communicates_at(carry.step)
-        carry = self._carry_out(carry, exchange_state.before_step(carry.exchange, communicates, delay))
-        change = exchange_state.next_change(carry.exchange, planned.next_round(carry.step))
+        program, planned, exchange = self._program, self._plan, carry.exchange
+        if isinstance(exchange, Scheduled):  # its round may be silent by now, if workers were lost
+            exchange = (
+                InFlight(carry.step + self._delay) if planned.communicates_at(carry.step) else None
+            )
+            if exchange:
+                self._exchanges.start(program.of_all(carry.state.params), carry.step, carry.shares)
+        change = planned.next_round(carry.step)
+        change = min(change, exchange.due) if exchange else change
         silent = block._replace(communicates=np.zeros_like(block.communicates))
-        carry = self._inner.take(carry, silent, min(limit, change))
+        carry = self._inner.take(carry._replace(exchange=exchange), silent, min(limit, change))
         if carry.step < change:
             return carry
-        jax.block_until_ready(carry.state)
+        params = program.of_all(jax.block_until_ready(carry.state).params)
         communicates = planned.communicates_at(change)
         with self._polls.waiting():
-            transition = exchange_state.after_step(carry.exchange, change, communicates, delay)
-            return self._carry_out(carry, transition)
+            # With several exchanges in flight, replicas diverge.
+            if exchange and (communicates or change == exchange.due):
+                params, exchange = self._exchanges.apply(params), None
+            if communicates and self._delay:
+                exchange = Scheduled(change)
+            elif communicates:
+                params = self._exchanges.run(params, change, carry.shares)
+        state = carry.state._replace(params=program.for_steps(params))
+        return carry._replace(state=state, exchange=exchange)
 
     @override
     def close(self, carry: Carry) -> Carry:
@@ -151,13 +163,6 @@ class Exchanging(Wrapper):
         opt_state = carry.state.opt_state[0], self._program.for_steps(self._exchanges.close())
         state = carry.state._replace(opt_state=opt_state)
         return carry._replace(state=state, exchanged=(*self._exchanges.ran,))
-
-    def _carry_out(self, carry: Carry, transition: Transition) -> Carry:
-        params = carry.state.params
-        for action in transition.actions:
-            params = self._exchanges.do(action, self._program.of_all(params), carry.step, carry.shares)
-            params = self._program.for_steps(params)
-        return carry._replace(state=carry.state._replace(params=params), exchange=transition.state)
 
 
 class Sharing(Wrapper):
@@ -188,21 +193,22 @@ def ended(setup: Setup, progress: Progress) -> Progress:
     if progress.exchange is None:
         return progress
     (planned,), step = plan.of_next_epoch([setup], [progress]), setup.steps_done(progress)
-    exchange, actions = exchange_state.at_end(progress.exchange, planned.communicates_at(step))
     apart, scatter = progress.state.opt_state[1], setup.program.placement.scatter
     params, protocol_state = scatter(setup.program.jit(_copy)((progress.state.params, apart.state)))
     exchanges = Exchanges(setup, planned, params, apart._replace(state=protocol_state), progress.shares)
     setup.group.barrier("the last exchange")
     began = awake.seconds()
-    for action in actions:
-        params = exchanges.do(action, params, step, progress.shares)
+    if isinstance(progress.exchange, InFlight):
+        params = exchanges.apply(params)
+    elif planned.communicates_at(step):
+        params = exchanges.run(params, step, progress.shares)
     progress = progress._replace(
         mean=None, scores=None, seconds=progress.seconds + awake.seconds() - began
     )
     return progress._replace(
         state=progress.state._replace(params=params),
         traffic=progress.traffic + plan.sent(setup, planned, exchanges.ran),
-        exchange=exchange,
+        exchange=None,
         before_end=progress,
     )
 

@@ -5,16 +5,24 @@ second, at a step that all have computed alike, each posts a vote and reads the 
 before. Those have had that second to travel.
 """
 
+import base64
 import contextlib
 import enum
+import json
 import math
+import zlib
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
+import msgspec
 import numpy as np
 
 from gossip_jax.runner.util import awake
 from gossip_jax.runner.util.snapshots import SnapshotStore
+
+_CHARACTERS = 1 << 17  # of all processes in one message
+
+Value = TypeVar("Value")
 
 
 class DisagreementError(ValueError):
@@ -28,6 +36,7 @@ class ProcessGroup:
     completes messages such as "process 2 did not reach ...".
 
     Attributes:
+      num_processes: their number, with those that are lost or have not joined yet.
       size: the number of present processes.
       processes: their IDs, in ascending order.
       rank: the position of this one among them, in the order of their IDs.
@@ -43,6 +52,7 @@ class ProcessGroup:
         lost.
     """
 
+    num_processes: int = 1
     size: int = 1
     processes: Sequence[int] = (0,)
     rank: int = 0
@@ -78,9 +88,23 @@ class ProcessGroup:
         """Like `all_gather`, within an epoch and without waiting. The result waits for the values."""
         return lambda: [value]
 
+    def gather(self, value: Value, kind: type[Value], name: str) -> list[Value]:
+        """Like `barrier`, for typed values of any size."""
+        if self.size == 1:
+            return [value]
+        rest = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
+        texts, senders = [""] * self.size, self.size
+        while senders:
+            size = _CHARACTERS // senders
+            chunks, rest = self.barrier(name, rest[:size]), rest[size:]
+            texts = [text + chunk for text, chunk in zip(texts, chunks, strict=True)]
+            senders = sum(len(chunk) == size for chunk in chunks)
+        values = (json.loads(zlib.decompress(base64.b64decode(text))) for text in texts)
+        return [msgspec.convert(one, kind) for one in values]
+
     def broadcast(self, text: str, name: str, source: int = 0) -> str:
         """Returns the text of the process of rank `source`."""
-        return text
+        return self.gather(text if self.rank == source else "", str, name)[source]
 
     def send(
         self, arrays: Mapping[str, np.ndarray] | None, source: int, target: int
@@ -108,11 +132,13 @@ class ProcessGroup:
 
     def workers(self, num_workers: int, processes: Sequence[int] | None = None) -> list[int]:
         """Returns the workers of some processes; by default, of all that have not been lost."""
-        return list(range(num_workers))
+        counts = self.division or [num_workers // self.num_processes] * self.num_processes
+        processes = self.processes if processes is None else processes
+        return [sum(counts[:process]) + i for process in processes for i in range(counts[process])]
 
     def local_workers(self, num_workers: int) -> list[int]:
         """Returns the workers of this process."""
-        return list(range(num_workers))
+        return self.workers(num_workers, [self.processes[self.rank]])
 
     def worker_counts(self, num_present: int) -> list[int]:
         """Returns how many of the present workers each process has, by rank."""

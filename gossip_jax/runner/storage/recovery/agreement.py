@@ -1,21 +1,15 @@
 """How processes compare what they hold before training, and which of them exit if it does not fit."""
 
-import base64
-import itertools
-import json
-import zlib
 from collections.abc import Collection, Mapping
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import jax
 import jax.numpy as jnp
-import msgspec
 import numpy as np
 import xxhash
 from jax.typing import ArrayLike
 
 from gossip_jax.runner.storage import leaves
-from gossip_jax.runner.storage.recovery import agreement
 from gossip_jax.runner.trainer.group import ProcessGroup
 from gossip_jax.runner.util import packing
 from gossip_jax.runner.util.interrupts import Stopped
@@ -27,29 +21,10 @@ _EXTREME = 1e30  # masks hold such values, which would hide all others
 Leaf = ArrayLike | jax.ShapeDtypeStruct
 
 
-_CHARACTERS = 1 << 17  # of all processes in one message
-
-Value = TypeVar("Value")
-
-
 class RefusedError(Stopped, ValueError):
     """All processes have found that they cannot train together."""
 
     exit_code = 2
-
-
-def gather(group: ProcessGroup, value: Value, kind: type[Value], name: str) -> list[Value]:
-    """Like `group.barrier`, for typed values of any size."""
-    if group.size == 1:
-        return [value]
-    packed = base64.b64encode(zlib.compress(json.dumps(value).encode())).decode()
-    size, texts = _CHARACTERS // group.size, [""] * group.size
-    for start in itertools.count(0, size):
-        chunks = group.barrier(name, packed[start : start + size])
-        texts = [text + chunk for text, chunk in zip(texts, chunks, strict=True)]
-        if max(map(len, chunks)) < size:
-            break
-    return [msgspec.convert(json.loads(zlib.decompress(base64.b64decode(one))), kind) for one in texts]
 
 
 def refuse(group: ProcessGroup, message: str, culprits: Collection[int]) -> NoReturn:
@@ -82,7 +57,7 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
         for name, leaf in leaves.by_name(tree).items()
     }
     summaries = {name: _summary(leaf) for name, leaf in own.items()}
-    every = agreement.gather(group, summaries, dict[str, tuple[str, int]], "the model's checksums")
+    every = group.gather(summaries, dict[str, tuple[str, int]], "the model's checksums")
     first = next(rank for rank, one in enumerate(group.processes) if one not in group.newcomers)
     reference, remedy = f"process {group.processes[first]}", "give all the same task and weights"
     for process, found in zip(group.processes, every, strict=True):
@@ -90,16 +65,16 @@ def require_same_arrays(group: ProcessGroup, trees: Mapping[str, object]) -> Non
             expected, kind = (one.get(name, ("missing",))[0] for one in (every[first], found))
             if kind != expected:
                 text = f"{name} is {kind} in process {process}, and {expected} in {reference}"
-                agreement.refuse(group, f"{text}: {remedy}", [process])
+                refuse(group, f"{text}: {remedy}", [process])
     if not (unequal := [name for name in every[first] if len({one[name] for one in every}) > 1]):
         return
     sketches = [_sketch(_on_host(own[name])) for name in unequal]
-    gathered = agreement.gather(group, sketches, list[tuple[float, list[float]]], "the model's values")
+    gathered = group.gather(sketches, list[tuple[float, list[float]]], "the model's values")
     for process, found in zip(group.processes, gathered, strict=True):
         for name, (allowed, ours), (_, theirs) in zip(unequal, gathered[first], found, strict=True):
             if np.sqrt(np.mean(np.subtract(ours, theirs) ** 2)) > allowed:
                 text = f"{name} has other values in process {process} than in {reference}"
-                agreement.refuse(group, f"{text}: {remedy}", [process])
+                refuse(group, f"{text}: {remedy}", [process])
 
 
 def _on_host(leaf: Leaf) -> np.ndarray:

@@ -4,7 +4,6 @@ A worker's state is read by its own process if that has it, and is sent to it ot
 state nobody has copies that of another. All processes must call these functions, which change no file.
 """
 
-import json
 from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -109,7 +108,7 @@ class _Survey:
         if group.snapshots:
             own += history.in_memory(group.snapshots, self._process, total)
         offer = _Offer(own, name, [*map(Mark.parse, setup.config.output.abandon)])
-        offers = agreement.gather(group, offer, _Offer, "the saved states")
+        offers = group.gather(offer, _Offer, "the saved states")
         self.parts = [part for offer in offers for part in offer.parts]
         self._runs = {one: offer.run for one, offer in zip(group.processes, offers, strict=True)}
         self._abandoned = {mark for offer in offers for mark in offer.abandoned}
@@ -163,13 +162,13 @@ class _Survey:
 
     def notes(self, chosen: State) -> dict[str, Any]:
         """Returns the same notes in all processes; those of a checkpoint are checked."""
-        group, journal, part, notes = self._group, self._journal, chosen.parts[0], None
+        group, journal, part, notes = self._group, self._journal, chosen.parts[0], {}
         if part.process == self._process and part.name is None:
             notes = snapshots.read_notes(journal)
         elif part.process == self._process and part.name is not None:
             notes = journal.checkpoints.notes(chosen.position, part.name)
         source = group.processes.index(part.process)
-        notes = json.loads(group.broadcast(json.dumps(notes), "the run's history", source))
+        notes = group.gather(notes, dict[str, Any], "the run's history")[source]
         path = journal.checkpoints.path / folder_name(chosen.position)
         return notes if part.name is None else journal.checked(notes, path)
 
@@ -206,9 +205,7 @@ class _Survey:
         own = changes.since(notes["provenance"], setup.identity, setup.local_workers)
         if group.has_restarted or any(part.name is None for part in chosen.parts):
             own = own._replace(unknown=())  # the run has not stopped, and is not to end for a doubt
-        every = agreement.gather(
-            group, (own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes"
-        )
+        every = group.gather((own, setup.config["accept_changes"]), tuple[Changes, bool], "the changes")
         found = Changes.of_all(one for one, _ in every)
         if culprits := [
             group.processes[rank]
