@@ -12,6 +12,8 @@ from gossip_jax.runner.util.spelling import flag
 
 AUTO = "auto"
 _MAX_PROCESSES = 1000  # the coordinator uses `select`, which takes file descriptors below 1024
+_MEMBERS = "num_processes", "process_id", "min_processes", "without"
+_NETWORK = "advertise_address", "jax_port"
 
 # The variables for a process's rank and the number of processes. Open MPI comes first, because its
 # processes also inherit the variables of a SLURM job.
@@ -83,29 +85,22 @@ class ProcessOptions:
         for name in ("peer_timeout", "progress_timeout", "join_timeout"):
             if not 1 <= (seconds := getattr(self, name)) <= 1e6:
                 raise ValueError(f"{flag(name)} must be 1 to 1e6 seconds; got {seconds}")
-        self._check_network()
-        if self.coordinator not in (None, AUTO):
-            options = self._with_rank_from_environment()
-            options._check_numbers()
-            return options
-        for name in ("num_processes", "process_id", "min_processes", "without"):
-            if getattr(self, name) in (None, ()):
-                continue
-            if self.coordinator is None:
-                raise ValueError(f"{flag(name)} needs --coordinator HOST:PORT")
-            raise ValueError(f"{flag(name)} must be left out with --coordinator {AUTO}")
-        return self
-
-    def _check_network(self) -> None:
-        for name in ("advertise_address", "jax_port"):
-            if getattr(self, name) is not None and self.coordinator is None:
-                raise ValueError(f"{flag(name)} needs --coordinator HOST:PORT")
+        given = [name for name in (*_NETWORK, *_MEMBERS) if getattr(self, name) not in (None, ())]
+        if given and self.coordinator is None:
+            raise ValueError(f"{flag(given[0])} needs --coordinator HOST:PORT")
+        if self.coordinator == AUTO and (detected := [name for name in given if name in _MEMBERS]):
+            raise ValueError(f"{flag(detected[0])} must be left out with --coordinator {AUTO}")
         if self.advertise_address is not None:
             host = own_address(self.advertise_address)
             if not self.trust_network:
                 require_private("this process (--advertise-address)", [host])
         if self.jax_port is not None and not 0 < self.jax_port < 2**16:
             raise ValueError(f"--jax-port must be 1 to 65535; got {self.jax_port}")
+        if self.coordinator in (None, AUTO):
+            return self
+        options = self._with_rank_from_environment()
+        options._check_numbers()
+        return options
 
     def _with_rank_from_environment(self) -> "ProcessOptions":
         if self.num_processes is None and self.process_id is None:
