@@ -1,7 +1,6 @@
 """The file that every entrant trains from. It needs only NumPy, so PyTorch's entrants can read it.
 
-All start from the same weights and see the same examples. Our trainer shuffles those of an interval
-between evaluations, so two programs of one algorithm differ as two seeds would.
+All start from the same weights and see the same examples in the same order.
 """
 
 import dataclasses

@@ -26,6 +26,8 @@ from gossip_jax.runner.report.results import Results
 from gossip_jax.runner.util.grids import Grid, fraction
 
 _NAME = "whole_commands"
+_SLOW_HOST = """
+The slow host's whole command runs for a quarter of the time, also while it starts and compiles."""
 
 
 class Time(NamedTuple):
@@ -37,15 +39,15 @@ class Time(NamedTuple):
 
 
 def time_of(race: Race, entrant: str, rate: str) -> Time | None:
-    """Returns the measured time or else a lower bound; None if the link or entrant was not tried."""
+    """Returns the measured time, or else a lower bound if that exceeds all times on the link."""
     heats, trial = race.heats.get(rate, {}).get(entrant, {}).values(), race.chosen(entrant, rate)
     if seconds := tuple(heat.seconds for heat in heats):
         is_bound = any(heat.accuracy is None or race.has_missed(heat) for heat in heats)
         return Time(float(np.median(seconds)), is_bound, seconds)
-    has_raced = any(entrant in heats for heats in race.heats.values())
-    return (
-        Time(trial.sending_seconds(rate), True) if trial and has_raced and rate in race.heats else None
-    )
+    if not (trial and rate in race.heats and any(entrant in of for of in race.heats.values())):
+        return None
+    slowest = max((one.seconds for of in race.heats[rate].values() for one in of.values()), default=0)
+    return Time(least, True) if (least := trial.sending_seconds(rate)) > slowest else None
 
 
 def add(document: Document, results: Results) -> None:
@@ -85,16 +87,17 @@ def times(race: Race) -> Grid:
             return f"{text} ({min(every):,.0f} to {max(every):,.0f})"
         return f"{text} ({'one run' if every else 'not run'})"
 
+    rates = _rates(race)
     lines = [
         (entrant.label, *cells)
         for name, entrant in ENTRANTS.items()
-        if any(cells := [cell(time_of(race, name, rate)) for rate in LINKS])
+        if any(cells := [cell(time_of(race, name, rate)) for rate in rates])
     ]
     return Grid(
         f"Seconds to a saved model with {100 * race.course.accuracy:g}% test accuracy",
-        ("entrant", *(link.label for link in LINKS.values())),
+        ("entrant", *(LINKS[rate].label for rate in rates)),
         tuple(lines),
-        "Median and range of the seeds. "
+        "Median and range of the seeds, which the runs below list. An empty cell was not measured. "
         "A lower bound (>) is the time of a run that was cut off or missed the target "
         "or, for one that was not started, the time that its counted bytes need at the link's rate. "
         f"{origins.caveat(_origins(race))}".strip(),
@@ -132,7 +135,7 @@ def speeds(heats: Mapping[str, Mapping[str, Mapping[int, Heat]]]) -> Grid:
 def plot(race: Race) -> Chart:
     """Plots the seconds against the link, with a line for each entrant."""
     series, names = [], [name for name in ENTRANTS if any(name in of for of in race.heats.values())]
-    rates = [rate for rate, link in LINKS.items() if link.slowdown == 1]
+    rates = [rate for rate in _rates(race) if LINKS[rate].slowdown == 1]
     for number, name in enumerate(names):
         color, marker = COLORS[number % len(COLORS)], MARKERS[number % len(MARKERS)]
         points = [
@@ -155,6 +158,11 @@ def plot(race: Race) -> Chart:
     return chart(links, seconds, [Panel("", series)], "bands: fastest to slowest seed")
 
 
+def _rates(race: Race) -> list[str]:
+    """Returns the links on which an entrant has a time or a bound."""
+    return [rate for rate in LINKS if any(time_of(race, name, rate) for name in ENTRANTS)]
+
+
 def _task(race: Race) -> str:
     return f"{race.course.dataset}, Dirichlet {DIRICHLET_ALPHA}, MLP of width {race.course.width:,}"
 
@@ -169,20 +177,20 @@ def _origins(race: Race) -> origins.Runs:
 
 
 def _method(race: Race) -> str:
+    slow = _SLOW_HOST if "slow-host" in _rates(race) else ""
     return f"""`python -m experiments.race`
 
 The task: {_task(race)}, without dropout; SGD with Nesterov momentum 0.9, and 32 examples a
-worker. All entrants start from the same weights and see the same examples, in different orders. If a
+worker. All entrants start from the same weights and see the same examples in the same order. If a
 saved model misses the target, the run is repeated with a tenth more steps, and only the last counts.
 
 The four hosts are network namespaces, each with its own folder and an empty compilation cache. They
-share the cores of one machine, which is listed below. Delays are those of a round trip.
-The slow host's whole command runs for a quarter of the time, also while it starts and compiles.
+share the cores of one machine, which is listed below. Delays are those of a round trip.{slow}
 
 Our entrants are `gossip-jax train`, up to the exported model on host 0. They validate about ten
 times, after whole periods, and write checkpoints. DiLoCo sends bfloat16, and SparseLoCo selects in
 chunks of 4,096. Elastic Gossip pairs all workers, and has `--overlap 8 --no-collect-models`. None uses
-`--balance`, which would neglect the slow host's classes.
+`--balance`, which would neglect a slow host's classes.
 
 PyTorch's entrants are a short script over gloo that validates ten times and saves one model. torchft
 overlaps its exchange with four steps. Both send float32: torchft's quantisation needs Triton and a GPU.

@@ -58,6 +58,25 @@ def test_only_a_run_that_reached_the_target_has_a_time(accuracy, is_bound):
     assert report.time_of(race, "torchft", "10mbit") is None
 
 
+def test_the_page_shows_only_what_has_raced_with_any_number_of_seeds():
+    def seeds(*seconds):
+        return {seed: Heat(100, one, [1], 0.9, {}, 1.0) for seed, one in enumerate(seconds)}
+
+    trials = {"diloco": [arrived(100, 1e8)], "all_reduce": [arrived(100, 2e9)]}
+    ran = {
+        "1gbit": {"diloco": seeds(7, 9, 20), "torchft": seeds(8, 10), "ddp": seeds(30)},
+        "100mbit": {"diloco": seeds(40)},
+    }
+    times = report.times(race := Race(COURSE, trials, ran))
+    assert times.header == ("entrant", "1 Gbit/s", "100 Mbit/s, 20 ms")
+    assert times.lines == (
+        ("DiLoCo", "9 (7 to 20)", "40 (one run)"),
+        ("PyTorch DDP", "30 (one run)", "> 160 (not run)"),
+        ("torchft DiLoCo", "9 (8 to 10)", ""),  # a bound of 8 s would look like a victory
+    )
+    assert [len(series.x) for series in report.plot(race).panels[0].series] == [2, 2, 1, 1]
+
+
 @pytest.mark.parametrize(
     ("flag", "value"), [("--entrants", "x"), ("--rate", "2mbit"), ("--accuracy", 94), ("--longest", 0)]
 )
