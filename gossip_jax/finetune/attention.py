@@ -35,7 +35,6 @@ def attend(
     scale: float,
     window: int | None = None,
     positions: Array | None = None,
-    block: int | None = None,
 ) -> Array:
     """Lets each token attend to itself and to those before it.
 
@@ -47,15 +46,13 @@ def attend(
       window: the largest number of tokens that one attends to, itself included. None for all.
       positions: int [B, T], each token's index in its packed example, which its attention does not
         leave. None if each sequence is one example.
-      block: replaces `BLOCK`.
 
     Returns:
       An array like `query`.
     """
     length = query.shape[1]
     window = None if window is None or window >= length else window
-    block = block or _block_for(length)
-    if length <= block:
+    if length <= (block := _block_for(length)):
         return dense(query, key, value, scale, window, positions)
     if positions is None and _can_use_cudnn(query, key, scale, window):
         return _cudnn(query, key, value, scale, window)
@@ -140,20 +137,6 @@ Triple = tuple[Array, Array, Array]
 Saved = tuple[tuple[Array, ...], Array | None]
 
 
-@functools.partial(jax.custom_vjp, nondiff_argnums=(5, 6))
-def _flash(
-    query: Array,
-    key: Array,
-    value: Array,
-    reach: Array,
-    is_needed: Array | None,
-    scale: float,
-    pairs: Pairs,
-) -> Array:
-    """Attention on blocks. The backward pass recomputes the scores instead of storing them."""
-    return _forward(query, key, value, reach, is_needed, scale, pairs)[0]
-
-
 def _forward(
     query: Array,
     key: Array,
@@ -163,6 +146,7 @@ def _forward(
     scale: float,
     pairs: Pairs,
 ) -> tuple[Array, Saved]:
+    """Attention on blocks. The backward pass recomputes the scores instead of storing them."""
     # The masks are equal in all layers. Unless they depend on the queries, differentiation moves them
     # out of the scan over layers, and stores those of all pairs.
     query, indices = lax.optimization_barrier((query, jnp.array(pairs)))
@@ -175,11 +159,7 @@ def _forward(
         weights, decay = jnp.exp(scores - new_peak), jnp.exp(peak - new_peak)
         total = decay * total + weights.sum(axis=-1, keepdims=True)
         weighted = decay * weighted + _product("qk,kf->qf", weights.astype(value.dtype), value[j])
-        return (
-            _put(carry[0], i, new_peak),
-            _put(carry[1], i, total),
-            _put(carry[2], i, weighted),
-        )
+        return (_put(carry[0], i, new_peak), _put(carry[1], i, total), _put(carry[2], i, weighted))
 
     zeros = jnp.zeros_like(query, jnp.float32)
     start = zeros[..., :1] + _MASKED, zeros[..., :1], zeros
@@ -221,6 +201,7 @@ def _backward(
     )
 
 
+_flash = jax.custom_vjp(lambda *arguments: _forward(*arguments)[0], nondiff_argnums=(5, 6))
 _flash.defvjp(_forward, _backward)
 
 

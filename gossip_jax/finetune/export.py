@@ -1,16 +1,17 @@
 """Writes a fine-tuned model in the formats that transformers and PEFT load."""
 
-import functools
 import json
 import math
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub
 import jax
 import jax.numpy as jnp
 import numpy as np
+import safetensors.numpy
 
 from gossip_jax.finetune import generation, hub, template, weights
 from gossip_jax.finetune.examples import Encoder
@@ -22,6 +23,9 @@ from gossip_jax.runner.util.spelling import flag
 # The default is float32, because a short run changes many weights by less than bfloat16 can represent.
 DTYPES = ("float32", "bfloat16", "float16", "auto")
 """The types that weights can be written in. "auto" is that of the pretrained model."""
+
+SHARD_BYTES = 2 * 10**9
+"""The limit of a weight file, which only a single larger tensor exceeds."""
 
 _LEAST_KEPT = 0.9  # of the trained change; a type that rounds more of it away gets a warning
 _SAME_WEIGHTS = 0.03  # a relative distance: NF4 moves weights by 0.09, and double quantisation by 0.01
@@ -35,7 +39,7 @@ def write_adapter(
     tensors = {
         tensor_name(name): _narrowed(name, value, stored) for name, value in _named(adapters).items()
     }
-    weights.save(folder / ADAPTER_WEIGHTS, tensors)
+    _save(folder / ADAPTER_WEIGHTS, tensors)
     config = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -52,114 +56,47 @@ def write_adapter(
     _copy(base, hub.TOKENIZER_FILES, folder)
 
 
-def write_merged(
+def write_model(
     base: Pretrained,
-    lora: Lora,
-    adapters: Any,
+    lora: Lora | None,
+    params: Any,
     folder: Path,
     dtype: str = "float32",
     quantise: bool = False,
     into: weights.Checkpoint | None = None,
 ) -> None:
-    """Writes a whole model with the adapters added to `into.load(quantise)`; by default the base's."""
-    named = _named(adapters)
-    pretrained = functools.partial((into or base.checkpoint).read, quantise=quantise)
+    """Writes a whole model, holding one shard in memory at a time.
 
-    def merged(name: str) -> np.ndarray:
-        weight = pretrained(name).astype(np.float32, copy=False)
-        module = name.removesuffix(".weight")
-        if f"{module}.lora_A" in named:
-            weight += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
-        return weight
-
-    _write_model(base, _shapes(base.checkpoint), merged, pretrained, folder, dtype)
-
-
-def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
-    """Returns the unquantised weights that `--merge-into` names, or raises ValueError."""
-    original = base if model == "original" else Pretrained(model)
-    if original.is_quantised:
-        raise ValueError(
-            f"--merge-into {model}: {original.name} is stored in 4 bits. Give the name or the folder "
-            f"of the model that it was quantised from"
-        )
-    ours, theirs = base.checkpoint, original.checkpoint
-    if _shapes(ours) != _shapes(theirs):
-        raise ValueError(
-            f"--merge-into {model}: its weights have other shapes than those of {base.name}"
-        )
-    trained_on = ours.read(name := "model.layers.0.mlp.down_proj.weight").astype(np.float32)
-    distance = min(np.linalg.norm(theirs.read(name, bits) - trained_on) for bits in (False, True))
-    if distance > _SAME_WEIGHTS * np.linalg.norm(trained_on):
-        progress.warning(
-            f"{base.name} does not seem to be quantised from {model}: their weights differ"
-        )
-    return theirs
-
-
-def write_full(base: Pretrained, params: Any, folder: Path, dtype: str = "float32") -> None:
-    """Writes a whole model after full fine-tuning."""
-    named = _named(params)
-    shapes = {name: value.shape for name, value in named.items()}
-    _write_model(base, shapes, named.__getitem__, base.checkpoint.read, folder, dtype)
-
-
-def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, folder: Path) -> None:
-    """Makes an export tokenise, render and stop as in training, and name no folder of this machine."""
-    for name, entries in encoder.tokenizer.changes.items():
-        if entries:
-            _write_json(folder / name, hub.read_json(folder / name) | entries)
-    if own_template:
-        shutil.rmtree(folder / template.NAMED_FOLDER, ignore_errors=True)
-        (folder / template.FILE).write_text(own_template, encoding="utf-8")
-    if (folder / template.FILE).exists():  # some readers prefer these older places
-        (folder / "chat_template.json").unlink(missing_ok=True)
-        path = folder / "tokenizer_config.json"
-        if path.exists() and "chat_template" in (config := hub.read_json(path)):
-            _write_json(path, config | {"chat_template": encoder.template.sources["default"]})
-    _copy(base, (hub.GENERATION_CONFIG,), folder)
-    path = folder / hub.GENERATION_CONFIG
-    sampling = hub.read_json(path) if path.exists() else {}
-    stored = sampling.get("eos_token_id")
-    stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
-    if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)])]:
-        _write_json(path, sampling | {"eos_token_id": ends})
-    for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
-        found = hub.read_json(path) if (path := folder / name).exists() else {}
-        if (kept := _without_paths(found)) != found:
-            _write_json(path, kept)
-
-
-def _without_paths(config: Mapping[str, Any]) -> dict[str, Any]:
-    """Drops the entries in which transformers notes from where it has loaded a model."""
-    return {
-        key: _without_paths(value) if isinstance(value, dict) else value
-        for key, value in config.items()
-        if not (key.endswith(("name_or_path", "_file", "cache_dir")) and isinstance(value, str))
-    }
-
-
-def _write_model(
-    base: Pretrained,
-    shapes: Mapping[str, tuple[int, ...]],
-    tensor: Callable[[str], np.ndarray],
-    pretrained: Callable[[str], np.ndarray],
-    folder: Path,
-    dtype: str,
-) -> None:
-    stored = _stored_type(base, dtype)
+    With `lora`, the `params` are adapters, and are added to `into.load(quantise)`; by default the
+    base's. Without it, they are all weights.
+    """
+    named, stored, pretrained = _named(params), _stored_type(base, dtype), into or base.checkpoint
     kept, trained = list[float](), list[float]()  # inner products with each projection's change
 
-    def rounded(name: str) -> np.ndarray:
-        result = _narrowed(name, exact := tensor(name), stored)
+    def tensor(name: str) -> np.ndarray:
+        exact = named[name] if lora is None else pretrained.read(name, quantise)
+        exact, module = exact.astype(np.float32, copy=False), name.removesuffix(".weight")
+        if lora and f"{module}.lora_A" in named:
+            exact += lora.scale * named[f"{module}.lora_B"] @ named[f"{module}.lora_A"]
+        result = _narrowed(name, exact, stored)
         if stored != np.float32 and name.endswith("_proj.weight"):
-            change = exact - (before := pretrained(name).astype(np.float32))
+            change = exact - (before := pretrained.read(name, quantise).astype(np.float32))
             kept.append(float(np.vdot(result.astype(np.float32) - before, change)))
             trained.append(float(np.vdot(change, change)))
         return result
 
-    sizes = {name: stored.itemsize * math.prod(shape) for name, shape in shapes.items()}
-    weights.save_sharded(folder, sizes, rounded)
+    shapes = _shapes(named if lora is None else base.checkpoint.tensors)
+    shards = huggingface_hub.split_state_dict_into_shards_factory(
+        shapes,
+        get_storage_size=lambda shape: stored.itemsize * math.prod(shape),
+        filename_pattern="model{suffix}.safetensors",
+        max_shard_size=SHARD_BYTES,
+    )
+    for file, names in shards.filename_to_tensors.items():
+        _save(folder / file, {name: tensor(name) for name in names})
+    if shards.is_sharded:
+        index = {"metadata": shards.metadata, "weight_map": shards.tensor_to_filename}
+        _write_json(folder / weights.INDEX, index)
     if sum(kept) < _LEAST_KEPT * sum(trained):
         progress.warning(
             f"rounding to {stored.name} kept only {sum(kept) / sum(trained):.0%} of what training "
@@ -175,8 +112,73 @@ def _write_model(
     _copy(base, (*hub.TOKENIZER_FILES, hub.GENERATION_CONFIG, *hub.LICENCE_FILES), folder)
 
 
-def _shapes(checkpoint: weights.Checkpoint) -> dict[str, tuple[int, ...]]:
-    return {name: tensor.shape for name, tensor in checkpoint.tensors.items()}
+def original_of(base: Pretrained, model: str) -> weights.Checkpoint:
+    """Returns the unquantised weights that `--merge-into` names, or raises ValueError."""
+    original = base if model == "original" else Pretrained(model)
+    if original.is_quantised:
+        raise ValueError(
+            f"--merge-into {model}: {original.name} is stored in 4 bits. Give the name or the folder "
+            f"of the model that it was quantised from"
+        )
+    ours, theirs = base.checkpoint, original.checkpoint
+    if _shapes(ours.tensors) != _shapes(theirs.tensors):
+        raise ValueError(
+            f"--merge-into {model}: its weights have other shapes than those of {base.name}"
+        )
+    trained_on = ours.read(name := "model.layers.0.mlp.down_proj.weight").astype(np.float32)
+    distance = min(np.linalg.norm(theirs.read(name, bits) - trained_on) for bits in (False, True))
+    if distance > _SAME_WEIGHTS * np.linalg.norm(trained_on):
+        progress.warning(
+            f"{base.name} does not seem to be quantised from {model}: their weights differ"
+        )
+    return theirs
+
+
+def write_as_trained(base: Pretrained, encoder: Encoder, own_template: str, folder: Path) -> None:
+    """Makes an export tokenise, render and stop as in training, and name no folder of this machine."""
+    for name, entries in encoder.tokenizer.changes.items():
+        if entries:
+            _write_json(folder / name, hub.read_json(folder / name) | entries)
+    if own_template:
+        shutil.rmtree(folder / template.NAMED_FOLDER, ignore_errors=True)
+        (folder / template.FILE).write_text(own_template, encoding="utf-8")
+    if (folder / template.FILE).exists():  # some readers prefer these older places
+        (folder / "chat_template.json").unlink(missing_ok=True)
+        path = folder / "tokenizer_config.json"
+        if "chat_template" in (config := hub.read_json(path, is_optional=True)):
+            _write_json(path, config | {"chat_template": encoder.template.sources["default"]})
+    _copy(base, (hub.GENERATION_CONFIG,), folder)
+    sampling = hub.read_json(path := folder / hub.GENERATION_CONFIG, is_optional=True)
+    stored = sampling.get("eos_token_id")
+    stored = [stored] if isinstance(stored, int) else stored or base.architecture.eos_token_ids
+    if ends := [*dict.fromkeys([*stored, *encoder.tokenizer.end, *generation.end_tokens(encoder)])]:
+        _write_json(path, sampling | {"eos_token_id": ends})
+    for name in (hub.CONFIG, hub.GENERATION_CONFIG, "tokenizer_config.json"):
+        found = hub.read_json(path := folder / name, is_optional=True)
+        if (kept := _without_paths(found)) != found:
+            _write_json(path, kept)
+
+
+def _without_paths(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Drops the entries in which transformers notes from where it has loaded a model."""
+    return {
+        key: _without_paths(value) if isinstance(value, dict) else value
+        for key, value in config.items()
+        if not (key.endswith(("name_or_path", "_file", "cache_dir")) and isinstance(value, str))
+    }
+
+
+def _save(path: Path, tensors: Mapping[str, np.ndarray]) -> None:
+    """Writes one safetensors file that transformers accepts; raises OSError."""
+    contiguous = {name: np.ascontiguousarray(tensor) for name, tensor in tensors.items()}
+    try:
+        safetensors.numpy.save_file(contiguous, path, metadata={"format": "pt"})
+    except safetensors.SafetensorError as error:
+        raise OSError(f"{path} cannot be written: {error}") from error
+
+
+def _shapes(tensors: Mapping[str, weights.Tensor | np.ndarray]) -> dict[str, tuple[int, ...]]:
+    return {name: tensor.shape for name, tensor in tensors.items()}
 
 
 def _stored_type(base: Pretrained, dtype: str) -> np.dtype:

@@ -19,6 +19,7 @@ _ASKED: Message = {"role": "user", "content": "a"}
 _ANSWERED: Message = {"role": "assistant", "content": "b"}
 _TRIALS = [_ASKED, _ANSWERED] * 2, [_ASKED, _ANSWERED | {"content": "", "tool_calls": [_CALL]}]
 _ALIKE = 0.02  # the distance of two rows that cannot be told apart, relative to a typical row's norm
+_TEMPERATURE = 0.7
 _ROWS = 4096  # converted to float32 at once
 
 
@@ -43,15 +44,9 @@ def indistinct(checkpoint: weights.Checkpoint, candidates: list[int]) -> list[in
     return [token for token, count in zip(candidates, twins, strict=True) if count > 1]
 
 
-@functools.partial(jax.jit, static_argnames=("model", "length", "temperature", "top_k"))
+@functools.partial(jax.jit, static_argnames=("model", "length", "top_k"))
 def generate(
-    model: llama.Llama,
-    variables: Any,
-    prompt: Array,
-    key: Array,
-    length: int,
-    temperature: float = 0.7,
-    top_k: int = 40,
+    model: llama.Llama, variables: Any, prompt: Array, key: Array, length: int, top_k: int = 40
 ) -> Array:
     """Continues a prompt by top-k sampling, with a key-value cache.
 
@@ -61,7 +56,6 @@ def generate(
       prompt: int32 [P], with P ≥ 1.
       key: a random key.
       length: the number of tokens to generate.
-      temperature: divides the logits.
       top_k: the number of most likely tokens to choose from; 1 is greedy decoding.
 
     Returns:
@@ -79,9 +73,8 @@ def generate(
         hidden, cache = output
         logits = llama.logits(hidden[0, 0], embedding)
         best, candidates = lax.top_k(logits, min(top_k, len(logits)))
-        token = candidates[
-            jax.random.categorical(jax.random.fold_in(key, position), best / temperature)
-        ]
+        drawn = jax.random.categorical(jax.random.fold_in(key, position), best / _TEMPERATURE)
+        token = candidates[drawn]
         return (token, cache), token
 
     return lax.scan(step, (prompt[last], cache), last + jnp.arange(length))[1]

@@ -59,11 +59,13 @@ def fetch(model: str, revision: str | None, patterns: Sequence[str]) -> Path:
     return downloads.fetch("model", model, revision, patterns, shows_progress=CONFIG not in patterns)
 
 
-def read_json(path: Path) -> dict[str, Any]:
-    """Reads a JSON object of a model folder; raises ValueError if it is missing or damaged."""
+def read_json(path: Path, is_optional: bool = False) -> dict[str, Any]:
+    """Reads a JSON object of a model folder; ValueError if it is damaged, or needed and missing."""
     try:
         content = json.loads(path.read_bytes())
     except FileNotFoundError as error:
+        if is_optional:
+            return {}
         raise ValueError(f"the model in {path.parent} has no {path.name}") from error
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path} is damaged: {error}") from error

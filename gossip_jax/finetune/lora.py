@@ -93,9 +93,7 @@ class Lora:
 
 def configured(config: FinetuneConfig, architecture: Architecture) -> Lora | None:
     """The adapters that the settings ask for; None for full fine-tuning. Raises ValueError."""
-    adapter = Adapter(config.adapter) if config.adapter else None
-    if adapter is not None:
-        config = _with_settings_of(adapter, config)
+    config = pinned(config)
     if not config.lora_rank:
         return None
     if config.lora_rank > architecture.hidden_size:
@@ -105,15 +103,43 @@ def configured(config: FinetuneConfig, architecture: Architecture) -> Lora | Non
         )
     alpha = 2.0 * config.lora_rank if config.lora_alpha is None else config.lora_alpha
     lora = Lora(config.lora_rank, alpha, _targets(config))
-    if adapter is None:
+    if not config.adapter:
         return lora
     shapes = jax.eval_shape(lambda: lora.init(architecture, jax.random.key(0)))
-    return dataclasses.replace(lora, start=adapter.load(shapes))
+    return dataclasses.replace(lora, start=Adapter(config.adapter).load(shapes))
 
 
 def pinned(config: FinetuneConfig) -> FinetuneConfig:
-    """The settings for a run to store: with the path, rank, alpha and targets of its `adapter`."""
-    return _with_settings_of(Adapter(config.adapter), config) if config.adapter else config
+    """The settings for a run to store: with the path, rank, alpha and targets of its `adapter`.
+
+    Raises:
+      ValueError: a setting is neither the default nor the adapter's.
+    """
+    if not config.adapter:
+        return config
+    adapter = Adapter(config.adapter)
+    default, targets = FinetuneConfig(), ",".join(adapter.targets)
+    for setting, own, is_compatible in (
+        (flag("lora_rank"), adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
+        (flag("lora_alpha"), adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
+        (flag("lora_targets"), targets, {*_targets(config)} in ({*LORA_TARGETS}, {*adapter.targets})),
+    ):
+        if not is_compatible:
+            raise ValueError(
+                f"{flag('adapter', config.adapter)} has {setting} {own}: leave that flag out"
+            )
+    if config.adapter_checksum not in ("", checksum := f"sha256:{files.checksum(adapter.file)}"):
+        raise ValueError(
+            f"the weights of {flag('adapter', config.adapter)} are not those that the run started from"
+        )
+    return dataclasses.replace(
+        config,
+        adapter=hub.absolute(config.adapter),
+        adapter_checksum=checksum,
+        lora_rank=adapter.rank,
+        lora_alpha=adapter.alpha,
+        lora_targets=targets,
+    )
 
 
 class Adapter:
@@ -123,6 +149,7 @@ class Adapter:
       rank: the inner dimension of B A.
       alpha: such that B A is scaled by alpha / rank, also for rank-stabilised LoRA.
       targets: the linear layers that it adapts.
+      file: its weights.
 
     Raises:
       ValueError: the adapter is not found, damaged or unsupported.
@@ -130,8 +157,8 @@ class Adapter:
 
     def __init__(self, name: str):
         folder = hub.fetch(name, None, [hub.ADAPTER_CONFIG, ADAPTER_WEIGHTS])
-        path, self._file = folder / hub.ADAPTER_CONFIG, folder / ADAPTER_WEIGHTS
-        for needed in (path, self._file):
+        path, self.file = folder / hub.ADAPTER_CONFIG, folder / ADAPTER_WEIGHTS
+        for needed in (path, self.file):
             if not needed.is_file():
                 raise ValueError(f"{flag('adapter', name)} has no {needed.name}")
         config = hub.read_json(path)
@@ -146,67 +173,33 @@ class Adapter:
                 f"into its model with PEFT, and fine-tune that"
             )
         rank, alpha = config.get("r", 8), config.get("lora_alpha", 8)
-        if (
-            type(rank) is not int
-            or type(alpha) not in (int, float)
-            or not (rank > 0 < alpha < math.inf)
-        ):
+        are_numbers = type(rank) is int and type(alpha) in (int, float)
+        if not (are_numbers and rank > 0 < alpha < math.inf):
             raise ValueError(f"{path}: r and lora_alpha must be positive; got {rank!r} and {alpha!r}")
         self.rank: int = rank
         self.alpha: float = alpha * math.sqrt(rank) if config.get("use_rslora") else float(alpha)
-        self._tensors = weights.header(self._file)
+        self._tensors = weights.header(self.file)
         # From the tensors, since target_modules may be a regular expression.
         parts = {part for tensor in self._tensors for part in tensor.split(".")}
         self.targets = tuple(target for target in LORA_TARGETS if target in parts)
         if not self.targets:
-            raise ValueError(f"{self._file} adapts none of {', '.join(LORA_TARGETS)}")
-
-    @property
-    def checksum(self) -> str:
-        """Identifies its weights."""
-        return f"sha256:{files.checksum(self._file)}"
+            raise ValueError(f"{self.file} adapts none of {', '.join(LORA_TARGETS)}")
 
     def load(self, shapes: PyTree) -> PyTree:
         """The "lora" collection that has these shapes, float32; raises ValueError if they differ."""
-        problem = f"{self._file} does not fit the model"
+        problem = f"{self.file} does not fit the model"
         flat: Any = traverse_util.flatten_dict(shapes)
         loaded, unused = {}, set(self._tensors)
         for path, leaf in flat.items():
             names = [tensor_name(name) for name in weights.names_of(path, leaf.shape)]
             for name in names:
                 weights.require(self._tensors, name, leaf.shape[1:], problem)
-            layers = [weights.read(self._file, name) for name in names]
+            layers = [weights.read(self.file, name) for name in names]
             loaded[path] = np.stack([layer.astype(np.float32) for layer in layers])
             unused -= {*names}
         if unused:
             raise ValueError(f"{problem}: {min(unused)} is not part of LoRA on its linear layers")
         return traverse_util.unflatten_dict(loaded)
-
-
-def _with_settings_of(adapter: Adapter, config: FinetuneConfig) -> FinetuneConfig:
-    """Raises ValueError if a setting is neither the default nor the adapter's."""
-    default, targets = FinetuneConfig(), ",".join(adapter.targets)
-    for setting, own, is_compatible in (
-        (flag("lora_rank"), adapter.rank, config.lora_rank in (default.lora_rank, adapter.rank)),
-        (flag("lora_alpha"), adapter.alpha, config.lora_alpha in (None, adapter.alpha)),
-        (flag("lora_targets"), targets, {*_targets(config)} in ({*LORA_TARGETS}, {*adapter.targets})),
-    ):
-        if not is_compatible:
-            raise ValueError(
-                f"{flag('adapter', config.adapter)} has {setting} {own}: leave that flag out"
-            )
-    if config.adapter_checksum not in ("", checksum := adapter.checksum):
-        raise ValueError(
-            f"the weights of {flag('adapter', config.adapter)} are not those that the run started from"
-        )
-    return dataclasses.replace(
-        config,
-        adapter=hub.absolute(config.adapter),
-        adapter_checksum=checksum,
-        lora_rank=adapter.rank,
-        lora_alpha=adapter.alpha,
-        lora_targets=targets,
-    )
 
 
 def _targets(config: FinetuneConfig) -> tuple[str, ...]:

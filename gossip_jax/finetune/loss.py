@@ -20,21 +20,19 @@ Gradients = tuple[Array | None, Array | None]
 """Of the hidden states and of the output embedding; None for one that is not wanted."""
 
 
-def mean_loss(
-    model: llama.Llama, variables: PyTree, batch: Array | Packed, chunk: int = CHUNK
-) -> Array:
+def mean_loss(model: llama.Llama, variables: PyTree, batch: Array | Packed) -> Array:
     """The mean loss of the tokens that count, in nats; 0 if none does. In plain text all do.
 
     Args:
       model: the model.
       variables: its collections "params" and, optionally, "lora".
       batch: sequences [B, T + 1]; each of the last T tokens is predicted from those before it.
-      chunk: the largest number of positions whose logits are computed at once.
     """
     is_packed = isinstance(batch, Packed)
     tokens, segments = (batch.tokens, batch.segments[:, :-1]) if is_packed else (batch, None)
     hidden = jnp.asarray(model.apply(variables, tokens[:, :-1], segments=segments)[0])
     targets = jnp.where(batch.counts, tokens, _IGNORED)[:, 1:] if is_packed else tokens[:, 1:]
+    chunk = CHUNK
     if not loops.is_partitioned():  # a batch that is sharded over devices stays so
         hidden, targets = hidden.reshape(1, targets.size, -1), targets.reshape(1, -1)
         if is_packed:

@@ -42,8 +42,8 @@ class Pretrained:
                 "applies",
                 stacklevel=2,
             )
-        self._expected = revision if self.is_local else None
-        described = (self._expected or "").partition("-")[2]  # older runs lack this part
+        self._expected = revision if revision and self.is_local else ""
+        described = self._expected.partition("-")[2]  # older runs lack this part
         if described and described != self._description_checksum():
             raise ValueError(
                 f"the config or the tokenizer in {self.folder} is not that which the run started from"
@@ -54,7 +54,7 @@ class Pretrained:
         """The commit of a Hub model, or the checksums of a folder's weights and other files."""
         if not self.is_local:
             return self.folder.name
-        checksum = self._verified[1]
+        checksum = self.checkpoint.checksum
         return self._expected or f"{checksum}-{self._description_checksum()}"
 
     @functools.cached_property
@@ -63,10 +63,17 @@ class Pretrained:
         self.download(*hub.TOKENIZER_FILES)
         return Tokenizer(self.folder, self.architecture)
 
-    @property
+    @functools.cached_property
     def checkpoint(self) -> weights.Checkpoint:
         """The model's weight files, verified."""
-        return self._verified[0]
+        self.download(*hub.WEIGHT_FILES)
+        checkpoint = weights.Checkpoint(self.folder, self.architecture)
+        if (expected := self._expected.partition("-")[0]) not in ("", checkpoint.checksum):
+            raise ValueError(
+                f"the weights in {self.folder} are damaged or are not those that the run started "
+                f"from: their checksum is {checkpoint.checksum}, not {expected}"
+            )
+        return checkpoint
 
     @property
     def is_quantised(self) -> bool:
@@ -84,15 +91,3 @@ class Pretrained:
         found = (file for pattern in hub.TOKENIZER_FILES for file in self.folder.glob(pattern))
         checksums = {file.name: files.checksum(file) for file in found if file.is_file()}
         return hashlib.sha256(json.dumps([config, checksums], sort_keys=True).encode()).hexdigest()[:16]
-
-    @functools.cached_property
-    def _verified(self) -> tuple[weights.Checkpoint, str]:
-        self.download(*hub.WEIGHT_FILES)
-        checkpoint = weights.Checkpoint(self.folder, self.architecture)
-        checksum = checkpoint.checksum()
-        if self._expected and checksum != (expected := self._expected.partition("-")[0]):
-            raise ValueError(
-                f"the weights in {self.folder} are damaged or are not those that the run started "
-                f"from: their checksum is {checksum}, not {expected}"
-            )
-        return checkpoint, checksum

@@ -104,14 +104,9 @@ def require_nf4(config: object) -> None:
         )
 
 
-def shape_of(state: np.ndarray) -> tuple[int, ...]:
-    """The shape of a weight, from its tensor `STATE`. Raises ValueError if that is damaged."""
-    return _parse_state(state).shape
-
-
 def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     """Assembles a weight from its tensors, given by suffix. Raises ValueError if they do not fit."""
-    state = _parse_state(tensor(STATE))
+    state = parse_state(tensor(STATE))
     size, blocks = math.prod(state.shape), num_blocks(state.shape)
     if state.blocksize % BLOCK:
         raise ValueError(f"its blocksize {state.blocksize} is not a multiple of {BLOCK}")
@@ -142,7 +137,8 @@ def assemble(tensor: Callable[[str], np.ndarray]) -> Quantised:
     )
 
 
-def _parse_state(state: np.ndarray) -> _State:
+def parse_state(state: np.ndarray) -> _State:
+    """Decodes a weight's tensor `STATE`. Raises ValueError if that is damaged."""
     try:
         return msgspec.json.decode(state.tobytes(), type=_State)
     except msgspec.DecodeError as error:

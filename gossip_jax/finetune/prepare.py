@@ -47,17 +47,15 @@ def new_run(request: Request, machines: passes.Machines | None = None) -> Config
     request = _as_begun(request, begun)
     if not request.model or request.text.text_file is None:
         raise ValueError("give a model and a text: gossip-jax finetune MODEL --text-file FILE")
-    for name, path in (
-        ("text_file", request.text.text_file),
-        ("eval_file", request.finetuning.eval_file),
-    ):
+    text_file, eval_file = request.text.text_file, request.finetuning.eval_file
+    for name, path in (("text_file", text_file), ("eval_file", eval_file)):
         if path and not (Path(path).exists() or datasets.parsed_name(Path(path))):
             raise ValueError(f"{flag(name)} {path} does not exist")
     if None not in (request.training.steps, request.training.epochs):
         raise ValueError("give --steps or --epochs, not both")
     # The owners of the Hub's datasets may change them before the run is resumed.
-    request = request.changed("text", text_file=datasets.pinned(request.text.text_file))
-    if eval_file := request.finetuning.eval_file:
+    request = request.changed("text", text_file=datasets.pinned(text_file))
+    if eval_file:
         request = request.changed("finetuning", eval_file=str(datasets.pinned(Path(eval_file))))
     finetuning, own = _read(request)
     _fetch_weights(finetuning, request.text.dry_run, is_new=begun is None)  # before others wait for it
@@ -151,20 +149,23 @@ def _as_begun(request: Request, begun: Mapping[str, Any] | None) -> Request:
     if begun is None:
         return request
     _, before = settings.from_task_args(begun["task_args"])
-    text, own, training = request.text, request.finetuning, request.training
-    if datasets.is_pinned_as(begun.get("text_file"), text.text_file):
-        text = dataclasses.replace(text, text_file=begun["text_file"])
-    unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
-    unset += [name for name in ("context", "eval_sequences") if getattr(own, name) == "auto"]
-    unset += ["eval_file"] * datasets.is_pinned_as(before.eval_file, own.eval_file)
-    kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)}
+    own, training = request.finetuning, request.training
+    if datasets.is_pinned_as(begun.get("text_file"), request.text.text_file):
+        request = request.changed("text", text_file=begun["text_file"])
     if training.steps is None and training.epochs is None:
-        training = dataclasses.replace(training, steps=begun["steps"])
+        request = request.changed("training", steps=begun["steps"])
     if training.eval_every is None:
-        training = dataclasses.replace(training, eval_every=begun["eval_every"])
-    request = _with_warmup(request, begun["warmup"])
-    own = dataclasses.replace(own, **kept)
-    return dataclasses.replace(request, text=text, finetuning=own, training=training)
+        request = request.changed("training", eval_every=begun["eval_every"])
+    unset = [name for name in ("revision", "chat_date") if not getattr(own, name)]
+    kept = {name: getattr(before, name) for name in (*unset, *settings.KEPT)} | _settled(own, before)
+    return _with_warmup(request, begun["warmup"]).changed("finetuning", **kept)
+
+
+def _settled(given: FinetuneConfig, before: FinetuneConfig) -> dict[str, Any]:
+    """Returns what auto, and a Hub dataset without its commit, have meant at the start of a run."""
+    names = [name for name in ("context", "eval_sequences") if getattr(given, name) == "auto"]
+    names += ["eval_file"] * datasets.is_pinned_as(before.eval_file, given.eval_file)
+    return {name: getattr(before, name) for name in names}
 
 
 def _with_warmup(request: Request, default: int) -> Request:
@@ -210,13 +211,7 @@ def resumed_run(path: Path, stored: Config, request: Request) -> Config:
       request: `Request.of_run(stored)`, with the flags that were given.
     """
     _, own = settings.from_task_args(stored.data.task_args)
-    given = {**vars(_as_stored(request.finetuning))}
-    # The flags that started the run mean what they meant then.
-    given |= {
-        name: getattr(own, name) for name in ("context", "eval_sequences") if given[name] == "auto"
-    }
-    if datasets.is_pinned_as(own.eval_file, given["eval_file"]):
-        given["eval_file"] = own.eval_file
+    given = vars(flags := _as_stored(request.finetuning)) | _settled(flags, own)
     arguments = _with_moved_paths(stored.data.task_args, given | {"model": hub.absolute(request.model)})
     model, own = settings.from_task_args(arguments)
     if model != hub.absolute(request.model):
@@ -269,20 +264,17 @@ def describe(texts: Texts, dataset: Dataset, encoder: Encoder) -> str:
     tokens, context = texts.train.tokens, encoder.context
     reading, total = tokens.reading, tokens.num_sequences(context)
     held_out = [name for text in texts.held_out for name in text.tokens.reading.files]
-    unread = [*itertools.chain(*reading.other_splits.values(), reading.left_out)]
     sizes = f"{number_of(dataset.validation)} validation and {number_of(dataset.test)} test sequences"
     kept = f", {tokens.tally.kept:,} used" if tokens.is_packed else ""
     filled = f", {tokens.total / (total * (context + 1)):.0%} full" if tokens.is_packed else ""
-    empty, scored = (
-        reading.empty - reading.unwanted,
-        number_of(dataset.validation) + number_of(dataset.test),
-    )
+    empty = reading.empty - reading.unwanted
+    scored = number_of(dataset.validation) + number_of(dataset.test)
     available = sum(
         {text.tokens.sha256: text.tokens.num_sequences(context) for text in texts.held_out}.values()
     )
     lines = {
         "files": _listed(reading.files),
-        "left out": _listed([name for name in unread if name not in held_out]),
+        "left out": _listed([name for name in reading.unread() if name not in held_out]),
         "format": "; ".join(reading.formats[:_MAX_NAMES]),
         "date in the chat template": encoder.template.date if tokens.tally.chats else "",
         "records": f"{reading.records:,}" + f", {empty:,} empty" * bool(empty) + kept,

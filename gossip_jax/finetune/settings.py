@@ -41,19 +41,15 @@ KEPT = ("reader", "uninspected_weights")
 ComputeType = Literal["auto", "bfloat16", "float32"]
 LossOn = Literal["answers", "all"]
 
+_ALLOWED = {  # the least integer, if any is allowed, and the words
+    "lora_rank": (0, ()),
+    "context": (1, ("auto",)),
+    "eval_sequences": (1, ("auto", "all")),
+    "sample_tokens": (0, ()),
+    "dtype": (None, get_args(ComputeType)),
+    "loss_on": (None, get_args(LossOn)),
+}
 _SEQUENCES_PER_WORKER = 4
-
-_RUN_GROUPS = (
-    "text",
-    "training",
-    "optimization",
-    "communication",
-    "protocol",
-    "asynchronous",
-    "faults",
-    "output",
-)
-"""The groups of `Request` whose fields are settings of `Config`, but for `_OWN_FLAGS`."""
 
 _OWN_FLAGS = ("dry_run", "epochs")  # a run's own epochs are its intervals between evaluations
 
@@ -139,24 +135,11 @@ class FinetuneConfig:
 
     def check(self) -> None:
         """Raises ValueError if a setting is out of range."""
-        for name, least in (
-            ("lora_rank", 0),
-            ("context", 1),
-            ("eval_sequences", 1),
-            ("sample_tokens", 0),
-        ):
+        for name, (least, words) in _ALLOWED.items():
             value = getattr(self, name)
-            is_word = value in {"context": ["auto"], "eval_sequences": ["auto", "all"]}.get(name, [])
-            if not is_word and (type(value) is not int or value < least):
-                raise ValueError(f"--{name.replace('_', '-')} must be {least} or more; got {value}")
-        for setting, value, allowed in (
-            (flag("dtype"), self.dtype, ComputeType),
-            (flag("loss_on"), self.loss_on, LossOn),
-        ):
-            if value not in get_args(allowed):
-                raise ValueError(
-                    f"{setting} must be one of {', '.join(get_args(allowed))}; got {value}"
-                )
+            if value not in words and (least is None or type(value) is not int or value < least):
+                wanted = f"one of {', '.join(words)}" if least is None else f"{least} or more"
+                raise ValueError(f"{flag(name)} must be {wanted}; got {value}")
         if self.base_bits not in (None, 4):
             raise ValueError(f"{flag('base_bits')} must be 4; got {self.base_bits}")
         try:
@@ -305,6 +288,10 @@ class Request:
         given |= {name: value for name, value in defaults.items() if given[name] is None}
         # A setting that is named would replace the default with which a stored run has begun.
         return Config(**{name: value for name, value in given.items() if value != DEFAULTS[name]})
+
+
+_RUN_GROUPS = [name for name in vars(Request()) if name not in ("model", "finetuning")]
+"""The groups of `Request` whose fields are settings of `Config`, but for `_OWN_FLAGS`."""
 
 
 def _settings_of(group: object) -> dict[str, Any]:

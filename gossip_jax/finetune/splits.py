@@ -10,17 +10,16 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import jax
 import numpy as np
 
 from gossip_jax.finetune import passes
 from gossip_jax.finetune.examples import Encoder
-from gossip_jax.finetune.packing import Packed
-from gossip_jax.finetune.token_cache import HoldOut, Tokens, tokenise, versions
+from gossip_jax.finetune.token_cache import HoldOut, Tokens, tokenise, version
 from gossip_jax.runner.tasks.data import Dataset
 from gossip_jax.runner.tasks.records import hub
 from gossip_jax.runner.tasks.records.layout import ANY, TEST, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Source, errors_named
+from gossip_jax.runner.tasks.spec import Reader
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.spelling import flag
 
@@ -68,11 +67,8 @@ def read(
     if eval_file is None:
         may_have_splits = path.is_dir() or tokenise(source, encoder, most).reading.other_splits
         own = _held_out_splits(name, source, encoder) if may_have_splits else ()
-        held_out = tuple(
-            one
-            for one in own
-            if keeps_short or one.tokens.num_sequences(encoder.context) >= _least(one)
-        )
+        enough = [one for one in own if one.tokens.num_sequences(encoder.context) >= _least(one)]
+        held_out = own if keeps_short else tuple(enough)
         train = Text(name, tokenise(source, encoder, None if held_out else most))
     else:
         other = dataclasses.replace(source, path=hub.locate(eval_file), train_split=ANY)
@@ -114,7 +110,7 @@ def suitable_context(
     places += [hub.locate(eval_file)] if eval_file else []
     name = hashlib.sha256(repr([place.resolve() for place in places]).encode()).hexdigest()[:16]
     with errors_named():
-        key = [repr(source), [*map(versions, places)], encoder.tokenizer.checksum, encoder.identity]
+        key = [repr(source), [*map(version, places)], encoder.tokenizer.checksum, encoder.identity]
     return int(cache.arrays(f"context-{name}", key, measure)["context"][0])
 
 
@@ -129,9 +125,7 @@ def require_fit(texts: Texts, context: int, whose: str) -> None:
             )
 
 
-def split(
-    texts: Texts, context: int, eval_sequences: int, is_literal: bool = False, may_share: bool = False
-) -> Dataset:
+def split(texts: Texts, context: int, eval_sequences: int, reader: int = Reader.WHOLE) -> Dataset:
     """Returns the dataset. Its examples are int32 [context + 1] for plain text, and else `Packed`.
 
     Without held-out data, at most a tenth of the training data is held out, from all over it.
@@ -140,58 +134,47 @@ def split(
       texts: the data.
       context: the tokens that are predicted in a sequence.
       eval_sequences: the largest size of the validation set, and of the test set.
-      is_literal: hold out the end of plain text, or random packed sequences.
-      may_share: let the sets overlap; see `Reader.PARTIAL`.
+      reader: up to `PARTIAL`, the two sets may overlap. Up to `UNREPAIRED`, they are the end of plain
+        text, or random packed sequences.
 
     Raises:
       ValueError: a text is too short, or the held-out data is a copy of the training data.
     """
-    text, tokens = texts.train, texts.train.tokens
+    text, tokens, may_share = texts.train, texts.train.tokens, reader <= Reader.PARTIAL
     digests = " ".join(one.tokens.sha256 for one in (text, *texts.held_out))
     about = {"file": Path(text.name).name, "tokens": tokens.total, "sha256": digests}
-    if not (texts.held_out or is_literal):
-        return dataclasses.replace(_divided(text, context, eval_sequences, may_share), about=about)
+    held_out = texts.held_out
     if not may_share:
-        distinct = {one.tokens.sha256: one for one in texts.held_out}
-        if copy := distinct.get(tokens.sha256):
+        held_out = [*{one.tokens.sha256: one for one in held_out}.values()]
+        for copy in (one for one in held_out if one.tokens.sha256 == tokens.sha256):
             raise ValueError(
                 f"{copy.name} is a copy of the training data; leave it out to have a part of the data "
                 f"held out"
             )
-        texts = texts._replace(held_out=(*distinct.values(),))
-    if texts.held_out:
-        num_train = total = _count(text, context, 1, "one batch")
-    else:
-        total = _count(text, context, 3, "one batch and two held-out sequences")
-        num_train = total - 2 * min(eval_sequences, max(total // 20, 1))
 
-    def sequences(numbers: np.ndarray) -> object:
+    def shuffled(numbers: np.ndarray) -> object:
         if tokens.is_packed:
-            flat = numbers.ravel()
+            flat, total = numbers.ravel(), tokens.num_sequences(context)
             numbers = shuffle(flat, total, 0, np.zeros_like(flat)).reshape(numbers.shape)
         return tokens.sequences(numbers, context)
 
-    if len(texts.held_out) == 2:
-        validation, test = (_spread(one, context, 1, eval_sequences) for one in texts.held_out)
-    elif (
-        texts.held_out
-        and texts.held_out[0].tokens.num_sequences(context) == 1
-        and tokens.is_packed
-        and not may_share
-    ):
-        validation, test = _halved(texts.held_out[0], context)
+    if held_out:
+        sequences, num_train = shuffled, _count(text, context, 1, "one batch")
+        validation, test = _evaluation_sets(held_out, context, eval_sequences, may_share)
+    elif reader <= Reader.UNREPAIRED:
+        sequences, total = shuffled, _count(text, context, 3, "one batch and two held-out sequences")
+        num_train = total - 2 * min(eval_sequences, max(total // 20, 1))
+        validation, test = (shuffled(np.arange(num_train + n, total, 2)) for n in (0, 1))
     else:
-        if texts.held_out:
-            both = _spread(texts.held_out[0], context, 2, eval_sequences)
-        else:
-            both = sequences(np.arange(num_train, total))
-        validation, test = (jax.tree.map(lambda leaf, n=n: leaf[n::2], both) for n in (0, 1))
+        sequences, num_train, (validation, test) = _divided(text, context, eval_sequences, may_share)
     stream = TokenStream(sequences, num_train, tokens.is_packed)
     return Dataset(stream, test=test, validation=validation, about=about)
 
 
-def _divided(text: Text, context: int, most: int, may_share: bool) -> Dataset:
-    """Holds out a part of a text. With `may_share`, one sequence may serve for validation and test."""
+def _divided(
+    text: Text, context: int, most: int, may_share: bool
+) -> tuple[Callable[[np.ndarray], Any], int, list[Any]]:
+    """Returns the reader and the number of a text's training sequences, and the two held-out sets."""
     least = 1 if may_share else 2
     tokens, total = text.tokens, _count(text, context, 1 + least, "one batch and held-out sequences")
     if tokens.is_packed:
@@ -206,19 +189,23 @@ def _divided(text: Text, context: int, most: int, may_share: bool) -> Dataset:
     def sequences(numbers: np.ndarray) -> object:
         return tokens.sequences(numbers + np.searchsorted(trained_before, numbers, "right"), context)
 
-    validation, test = (tokens.sequences(one if one.size else held_out, context) for one in halves)
-    stream = TokenStream(sequences, total - len(held_out), tokens.is_packed)
-    return Dataset(stream, test=test, validation=validation)
+    sets = [tokens.sequences(one if one.size else held_out, context) for one in halves]
+    return sequences, total - len(held_out), sets
 
 
-def _halved(text: Text, context: int) -> tuple[Packed, Packed]:
-    """Divides the examples of a single packed sequence between validation and test."""
-    both = text.tokens.sequences(np.arange(1), context)
-    assert isinstance(both, Packed)
-    if both.segments.max() < 2:
-        raise ValueError(f"{text.name} has a single record, and validation and test need one each")
-    validation, test = (both._replace(counts=both.counts & (both.segments % 2 == n)) for n in (0, 1))
-    return validation, test
+def _evaluation_sets(texts: Sequence[Text], context: int, most: int, may_share: bool) -> list[Any]:
+    """Returns the validation and the test set, from all over a held-out text for each or for both."""
+    found, num_sets = [], 2 // len(texts)
+    for text in texts:
+        total = _count(text, context, _least(text), "two held-out sequences")
+        size = max(total, num_sets) if most == ALL else num_sets * min(most, max(total // num_sets, 1))
+        numbers = np.arange(size) * total // size
+        found += [text.tokens.sequences(numbers[n::num_sets], context) for n in range(num_sets)]
+        if total < num_sets and not may_share:  # both have the one sequence, and divide its examples
+            if (both := found[0]).segments.max() < 2:
+                raise ValueError(f"{text.name} has a single record; validation and test need two")
+            return [both._replace(counts=both.counts & (both.segments % 2 == n)) for n in (0, 1)]
+    return found
 
 
 def _apart(train: Source, held_out: Source) -> tuple[Source, Source]:
@@ -249,13 +236,6 @@ def _held_out_splits(name: str, source: Source, encoder: Encoder) -> tuple[Text,
 def _least(held_out: Text) -> int:
     """The sequences that held-out data needs. The examples of a packed one can be divided."""
     return 1 if held_out.tokens.is_packed else 2
-
-
-def _spread(text: Text, context: int, num_sets: int, most: int) -> object:
-    """Sequences from all over a text, for sets of equal size."""
-    total = _count(text, context, _least(text), "two held-out sequences")
-    size = max(total, num_sets) if most == ALL else num_sets * min(most, max(total // num_sets, 1))
-    return text.tokens.sequences(np.arange(size) * total // size, context)
 
 
 def _count(text: Text, context: int, least: int, needed: str) -> int:

@@ -82,19 +82,16 @@ class Finetuning:
     def __init__(self, base: Pretrained, config: FinetuneConfig):
         config.check()
         limit = base.architecture.max_position_embeddings
-        for setting, length in (
-            (flag("context"), config.context),
-            (flag("sample_tokens"), config.sample_tokens),
-        ):
-            if isinstance(length, int) and length > limit:
+        for name in ("context", "sample_tokens"):
+            if isinstance(length := getattr(config, name), int) and length > limit:
                 raise ValueError(
-                    f"{setting} {length} exceeds the model's max_position_embeddings, {limit}"
+                    f"{flag(name, length)} exceeds the model's max_position_embeddings, {limit}"
                 )
         self.base, self.config = base, with_template_text(config)
         self.lora = lora.configured(config, base.architecture)
         if self.lora is None and (config.base_bits or base.is_quantised):
             remedy = (
-                (f"leave out {flag('base_bits')}") if self._quantises else "give the unquantised model"
+                f"leave out {flag('base_bits')}" if self._quantises else "give the unquantised model"
             )
             raise ValueError(
                 f"{flag('lora_rank', 0)} cannot train weights in 4 bits: use LoRA, or {remedy}"
@@ -107,13 +104,11 @@ class Finetuning:
         """The tokenizer and the chat template."""
         config, tokenizer = self.config, self.base.tokenizer  # which downloads the template too
         chat = template.ChatTemplate(self.base.folder, config.chat_template_text, config.chat_date)
-        if config.reader <= Reader.UNREPAIRED:
+        if is_literal := config.reader <= Reader.UNREPAIRED:
             tokenizer = Tokenizer(self.base.folder, self.base.architecture, is_literal=True)
         longest = min(self.base.architecture.max_position_embeddings, _MEASURING_CONTEXT)
         context = longest if config.context == "auto" else config.context
-        return Encoder(
-            tokenizer, chat, context, config.loss_on == "all", config.reader <= Reader.UNREPAIRED
-        )
+        return Encoder(tokenizer, chat, context, config.loss_on == "all", is_literal)
 
     @property
     def _quantises(self) -> bool:
@@ -198,13 +193,7 @@ class Finetuning:
     def split(self, texts: splits.Texts) -> Dataset:
         """Returns the training stream, the validation set and the test set."""
         config, most = self.config, self._eval_sequences(bool(texts.held_out))
-        dataset = splits.split(
-            texts,
-            self.encoder.context,
-            most,
-            config.reader <= Reader.UNREPAIRED,
-            config.reader <= Reader.PARTIAL,
-        )
+        dataset = splits.split(texts, self.encoder.context, most, config.reader)
         self._held_out = jax.tree.map(lambda leaf: leaf[0], dataset.test)
         self.has_chats = texts.train.tokens.tally.chats > 0
         stream = dataclasses.replace(dataset.train, texts=passes.decode(self.config.worker_texts))
@@ -256,11 +245,8 @@ class Finetuning:
         model, variables = self._model("float32"), self._variables(params, frozen)
         tokens = np.array(prompt, np.int32)
         new = generation.generate(model, variables, tokens, key, self.config.sample_tokens).tolist()
-        ends = {
-            *tokenizer.end,
-            *self.base.architecture.eos_token_ids,
-            *generation.end_tokens(self.encoder),
-        }
+        ends = {*tokenizer.end, *self.base.architecture.eos_token_ids}
+        ends.update(generation.end_tokens(self.encoder))
         length = next((index for index, token in enumerate(new) if token in ends), len(new))
         return tokenizer.decode(prompt + new[:length])
 
@@ -276,12 +262,12 @@ class Finetuning:
         if self.lora is None:
             if merge_into:
                 raise ValueError("--merge-into needs an adapter, and this run trained all weights")
-            export.write_full(self.base, params, folder, dtype)
+            export.write_model(self.base, None, params, folder, dtype)
         elif merge_into:
             original = export.original_of(self.base, merge_into)
-            export.write_merged(self.base, self.lora, params, folder, dtype, into=original)
+            export.write_model(self.base, self.lora, params, folder, dtype, into=original)
         elif merge:
-            export.write_merged(self.base, self.lora, params, folder, dtype, self._quantises)
+            export.write_model(self.base, self.lora, params, folder, dtype, self._quantises)
             if self._quantises or self.base.is_quantised:
                 original = "original" if self._quantises else "UNQUANTISED_MODEL"
                 progress.warning(

@@ -15,6 +15,7 @@ import jinja2.runtime
 import jinja2.sandbox
 
 from gossip_jax.finetune import hub
+from gossip_jax.finetune.tokenizer import token_text
 from gossip_jax.runner.tasks.records.json_lines import MAX_RECORD_CHARACTERS
 from gossip_jax.runner.tasks.records.turns import Message
 from gossip_jax.runner.util.files import brief, reason
@@ -44,16 +45,13 @@ class ChatTemplate:
     """
 
     def __init__(self, folder: Path, given: str = "", date: str = ""):
-        config = _json(folder / "special_tokens_map.json") | _json(folder / "tokenizer_config.json")
+        config = hub.read_json(folder / "special_tokens_map.json", is_optional=True)
+        config |= hub.read_json(folder / "tokenizer_config.json", is_optional=True)
         self.sources = {"default": given} if given else _sources(folder, config)
         uses_date = any("strftime_now" in source for source in self.sources.values())
         self.date = (date or datetime.date.today().isoformat()) if uses_date else ""
-        tokens = {
-            key: one.get("content") if isinstance(one, dict) else one for key, one in config.items()
-        }
-        self._tokens = {
-            key: one for key, one in tokens.items() if key.endswith("_token") and isinstance(one, str)
-        }
+        named = {key: one for key, one in config.items() if key.endswith("_token")}
+        self._tokens = {key: text for key in named if (text := token_text(named[key])) is not None}
         self._sandbox = _Sandbox(self.date)
         self._compile = functools.cache(self._sandbox.from_string)
 
@@ -113,10 +111,6 @@ def read_file(path: Path) -> str:
     return text
 
 
-def _json(path: Path) -> dict[str, Any]:
-    return hub.read_json(path) if path.exists() else {}
-
-
 def _sources(folder: Path, config: Mapping[str, object]) -> dict[str, str]:
     """Template files take precedence over the configuration, as in transformers."""
     files = {"default": folder / FILE, "tool_use": folder / NAMED_FOLDER / "tool_use.jinja"}
@@ -125,8 +119,9 @@ def _sources(folder: Path, config: Mapping[str, object]) -> dict[str, str]:
         for name, path in files.items()
         if path.is_file()
     }
-    stored = config.get("chat_template") or _json(folder / "chat_template.json").get("chat_template")
-    return found or _named(stored)
+    if not config.get("chat_template"):
+        config = hub.read_json(folder / "chat_template.json", is_optional=True)
+    return found or _named(config.get("chat_template"))
 
 
 def _named(stored: object) -> dict[str, str]:

@@ -9,7 +9,6 @@ import mmap
 import os
 import tempfile
 from pathlib import Path
-from stat import S_ISREG
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
@@ -108,14 +107,14 @@ def tokenise(source: Source, encoder: Encoder, hold_out: HoldOut | None = None) 
         name = _key(
             [os.fsdecode(path.resolve()), repr(source), encoder.tokenizer.checksum, bool(hold_out)]
         )
-        version = _key([versions(path), source.without and versions(source.without)])
+        state = _key([version(path), source.without and version(source.without)])
     packed_by = None, _key([encoder.identity, hold_out])
     if directory is None or not (path.is_file() or path.is_dir()):
-        if (key := _key([name, version])) not in _uncached or _uncached[key].packed_by not in packed_by:
+        if (key := _key([name, state])) not in _uncached or _uncached[key].packed_by not in packed_by:
             with tempfile.TemporaryFile() as file:
                 _uncached[key] = _write(source, encoder, hold_out, file)
         return _uncached[key]
-    cached = directory / f"{name}-{version}.tokens"
+    cached = directory / f"{name}-{state}.tokens"
     with locked(directory / f"{name}.lock"):  # other processes wait while the first tokenises
         with contextlib.suppress(OSError, ValueError), cached.open("rb") as file:
             if (tokens := Tokens(file)).packed_by in packed_by:
@@ -187,16 +186,11 @@ def _digest(file: BinaryIO, size: int) -> bytes:
     return digest.digest()
 
 
-def versions(path: Path) -> list[tuple[object, ...]]:
+def version(path: Path) -> list[object]:
     """What changes when a file of the text is edited or replaced, or is read in another way."""
-    files = paths.files(path) if path.is_dir() else [path]
-    stats = {os.fsdecode(file.resolve()): file.stat() for file in files}
-    return [
-        (_FORMAT, name, one.st_size, one.st_mtime_ns, one.st_ctime_ns)
-        if S_ISREG(one.st_mode)
-        else (name, one.st_ino)
-        for name, one in stats.items()
-    ]
+    if not (path.is_file() or path.is_dir()):  # the times of a pipe change as it is written to
+        return [path.stat().st_ino]
+    return [_FORMAT, paths.fingerprint(paths.files(path) if path.is_dir() else [path])]
 
 
 def _key(content: object) -> str:

@@ -63,16 +63,14 @@ class Tokenizer:
                 f"tokenizer writes one"
             )
         stored = hub.read_json(path)
-        config = hub.read_json(folder / _CONFIG) if (folder / _CONFIG).exists() else {}
+        config = hub.read_json(folder / _CONFIG, is_optional=True)
         try:
             self.changes = {path.name: {} if is_literal else _as_configured(stored, config)}
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ValueError(f"{path} or its {_CONFIG} is damaged: {brief(error)}") from error
         stored |= self.changes[path.name]
         if _is_llama(config) and "Metaspace" not in str(stored.get("pre_tokenizer")):
-            self.changes[_CONFIG] = {
-                "tokenizer_class": "PreTrainedTokenizerFast"
-            }  # which changes nothing
+            self.changes[_CONFIG] = {"tokenizer_class": "PreTrainedTokenizerFast"}  # it edits nothing
         # Some files were saved with truncation or padding switched on.
         content = json.dumps(stored | {"truncation": None, "padding": None})
         try:
@@ -82,7 +80,10 @@ class Tokenizer:
         self._path, self._vocab_size = path, architecture.vocab_size
         marked, plain = self._tokenizer.encode(_LEAD).ids, self.encode(_LEAD)
         self.start: list[int] = marked[: marked.index(plain[0])] if plain else []
-        self.end = self._end_of_sequence(config) or list(architecture.eos_token_ids[:1])
+        # The tokenizer's own comes first, since the config of a chat model lists several.
+        eos = token_text(config.get("eos_token"))
+        end = None if eos is None else self._tokenizer.token_to_id(eos)
+        self.end: list[int] = list(architecture.eos_token_ids[:1]) if end is None else [end]
         self._added = self._tokenizer.get_added_tokens_decoder()
         self.markers = {*self._added, *self.end}
         self.dtype = np.dtype("<u2" if architecture.vocab_size <= 2**16 else "<u4")
@@ -153,12 +154,11 @@ class Tokenizer:
             )
         return tokens
 
-    def _end_of_sequence(self, config: dict[str, Any]) -> list[int]:
-        """The tokenizer's EOS token. The config of a chat model lists several."""
-        token = config.get("eos_token")
-        token = token.get("content") if isinstance(token, dict) else token
-        found = self._tokenizer.token_to_id(token) if isinstance(token, str) else None
-        return [] if found is None else [found]
+
+def token_text(entry: object) -> str | None:
+    """The text of a special token in a tokenizer's config, which gives it bare or with its flags."""
+    text = entry.get("content") if isinstance(entry, dict) else entry
+    return text if isinstance(text, str) else None
 
 
 def _is_llama(config: dict[str, Any]) -> bool:

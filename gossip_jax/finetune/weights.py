@@ -1,21 +1,19 @@
-"""Reads and writes Hugging Face safetensors checkpoints, in one file or sharded."""
+"""Reads Hugging Face safetensors checkpoints, in one file or sharded."""
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import itertools
-import json
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import huggingface_hub
 import jax.numpy as jnp
 import numpy as np
 import safetensors
-import safetensors.numpy
 from flax import traverse_util
 
 from gossip_jax.finetune import hub, llama, nf4
@@ -26,7 +24,6 @@ from gossip_jax.runner.util.messages import Reporter
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
-SHARD_BYTES = 2 * 10**9
 HEAD, EMBEDDING = "lm_head.weight", "model.embed_tokens.weight"
 
 _DTYPES = {"F32": np.dtype(np.float32), "F16": np.dtype(np.float16), "BF16": np.dtype(jnp.bfloat16)}
@@ -40,11 +37,6 @@ class Tensor(NamedTuple):
     file: Path
     shape: tuple[int, ...]
     dtype: str  # as safetensors names it
-
-    @property
-    def nbytes(self) -> int:
-        """Its size in memory."""
-        return math.prod(self.shape) * _DTYPES[self.dtype].itemsize
 
 
 class Checkpoint:
@@ -75,7 +67,8 @@ class Checkpoint:
         found = {name: tensor for name, tensor in self._stored.items() if name not in parts}
         for name in sorted(self._packed):
             with self._reading(name):
-                found[name] = Tensor(found[name].file, nf4.shape_of(self._raw(name + nf4.STATE)), "F32")
+                shape = nf4.parse_state(self._raw(name + nf4.STATE)).shape
+            found[name] = Tensor(found[name].file, shape, "F32")
         self.tensors = self._matching(found)
         if HEAD in found and HEAD not in self.tensors:
             self._architecture = dataclasses.replace(architecture, tie_word_embeddings=False)
@@ -108,7 +101,7 @@ class Checkpoint:
         return sum(
             nf4.num_blocks(one.shape) * (nf4.BLOCK // 2 + 4)
             if self._in_4_bits(name, quantise)
-            else one.nbytes
+            else math.prod(one.shape) * _DTYPES[one.dtype].itemsize
             for name, one in self.tensors.items()
         )
 
@@ -119,12 +112,10 @@ class Checkpoint:
         to NF4, one at a time, unless the model was saved in NF4.
         """
         loaded, report, counter = {}, Reporter(), itertools.count(1)
+        note = ", quantising to 4 bits" * quantise
 
         def count() -> None:
-            report(
-                f"loaded {next(counter):,} of {len(self.tensors):,} tensors"
-                + ", quantising to 4 bits" * quantise
-            )
+            report(f"loaded {next(counter):,} of {len(self.tensors):,} tensors{note}")
 
         def stacked(names: list[str]) -> np.ndarray:
             dtypes = {_DTYPES[self.tensors[name].dtype] for name in names}
@@ -155,15 +146,13 @@ class Checkpoint:
                 loaded[llama.UNQUANTISED, module[-1]] = stacked(wide)
         return traverse_util.unflatten_dict(loaded)
 
+    @functools.cached_property
     def checksum(self) -> str:
         """A digest of all bytes of the weight files. It is cached until one of them changes."""
         name = f"weights-{hashlib.sha256(bytes(self._folder.resolve())).hexdigest()[:16]}"
-        key = paths.fingerprint(self._files)
-        return str(
-            cache.arrays(name, key, lambda: {"sha256": np.array([self._checksum()])})["sha256"][0]
-        )
+        return str(cache.arrays(name, paths.fingerprint(self._files), self._checksum)["sha256"][0])
 
-    def _checksum(self) -> str:
+    def _checksum(self) -> cache.Arrays:
         """Files from the Hub's cache are verified on the way."""
         combined, report = hashlib.sha256(), Reporter()
         for file in self._files:
@@ -179,7 +168,7 @@ class Checkpoint:
             if is_cached and blob.name != digest:
                 raise _damaged(file, "its checksum differs from that on Hugging Face")
             combined.update(digest.encode())
-        return combined.hexdigest()[:16]
+        return {"sha256": np.array([combined.hexdigest()[:16]])}
 
     def _fill(self, array: np.ndarray, name: str) -> np.ndarray:
         """Reads a tensor into an array of its shape, and returns that."""
@@ -263,42 +252,6 @@ def unstack(tree: Any) -> dict[str, np.ndarray]:
         layers = list(leaf) if path[0] == "layers" else [leaf]
         tensors.update(zip(names_of(path, leaf.shape), layers, strict=True))
     return tensors
-
-
-def save(path: Path, tensors: Mapping[str, np.ndarray]) -> None:
-    """Writes one safetensors file that transformers accepts; raises OSError."""
-    contiguous = {name: np.ascontiguousarray(tensor) for name, tensor in tensors.items()}
-    try:
-        safetensors.numpy.save_file(contiguous, path, metadata={"format": "pt"})
-    except safetensors.SafetensorError as error:
-        raise OSError(f"{path} cannot be written: {error}") from error
-
-
-def save_sharded(
-    folder: Path,
-    sizes: Mapping[str, int],
-    tensor: Callable[[str], np.ndarray],
-    shard_bytes: int = SHARD_BYTES,
-) -> None:
-    """Writes a model's weights, holding one shard in memory at a time.
-
-    Args:
-      folder: where to write.
-      sizes: the bytes of each tensor, by name.
-      tensor: computes the tensor of a name.
-      shard_bytes: the limit of a file, which only a single larger tensor exceeds.
-    """
-    shards = huggingface_hub.split_state_dict_into_shards_factory(
-        dict(sizes),
-        get_storage_size=int,
-        filename_pattern="model{suffix}.safetensors",
-        max_shard_size=shard_bytes,
-    )
-    for file, names in shards.filename_to_tensors.items():
-        save(folder / file, {name: tensor(name) for name in names})
-    if shards.is_sharded:
-        index = {"metadata": shards.metadata, "weight_map": shards.tensor_to_filename}
-        (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
 
 
 def _flat_shapes(architecture: Architecture) -> dict[Any, Any]:

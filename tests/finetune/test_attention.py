@@ -36,7 +36,10 @@ def plain(query, key, value, window, positions):
     ],
 )
 @pytest.mark.slow
-def test_result_and_gradients_equal_those_of_the_whole_score_matrix(block, window, positions):
+def test_result_and_gradients_equal_those_of_the_whole_score_matrix(
+    block, window, positions, monkeypatch
+):
+    monkeypatch.setattr(attention, "_block_for", lambda length: block)
     rng = np.random.default_rng(0)
     *inputs, d_output = (rng.normal(size=(2, LENGTH, n, 8)).astype(np.float32) for n in (6, 2, 2, 6))
 
@@ -46,7 +49,7 @@ def test_result_and_gradients_equal_those_of_the_whole_score_matrix(block, windo
         )
         return output, *backward(d_output)
 
-    lean = functools.partial(attention.attend, scale=SCALE, block=block)
+    lean = functools.partial(attention.attend, scale=SCALE)
     for actual, expected in zip(*jax.jit(lambda: (results(lean), results(plain)))(), strict=True):
         np.testing.assert_allclose(actual, expected, atol=1e-5)
 
@@ -71,6 +74,7 @@ def ignores_the_window(query, key, value, scale, window):
 def test_a_gpu_kernel_is_used_only_if_its_trial_agrees(monkeypatch, kernel, is_used):
     monkeypatch.setattr(jax, "default_backend", lambda: "gpu")
     monkeypatch.setattr(attention, "_cudnn", kernel)
+    monkeypatch.setattr(attention, "BLOCK", 5)
     x = jnp.ones((1, LENGTH, 2, 8), jnp.bfloat16)
-    traced = jax.make_jaxpr(lambda x: attention.attend(x, x, x, SCALE, window=7, block=5))(x)
+    traced = jax.make_jaxpr(lambda x: attention.attend(x, x, x, SCALE, window=7))(x)
     assert ("scan" not in str(traced)) == is_used

@@ -75,7 +75,7 @@ def test_an_export_keeps_every_chat_template_and_a_whole_model_its_licence(tmp_p
         (model / name).write_text(name)
     for write, names in (
         (export.write_adapter, templates),
-        (export.write_merged, [*templates, "LICENSE.txt"]),
+        (export.write_model, [*templates, "LICENSE.txt"]),
     ):
         folder = written(write, Pretrained(str(model)), tmp_path / write.__name__)
         assert [(folder / name).read_text() for name in names] == names
@@ -84,7 +84,7 @@ def test_an_export_keeps_every_chat_template_and_a_whole_model_its_licence(tmp_p
 @pytest.mark.parametrize("is_copy", [True, False])
 def test_a_stored_head_under_a_tied_config_is_used_and_exported_unless_it_is_a_copy(tmp_path, is_copy):
     base = Pretrained(str(with_head(tmp_path / "model", lambda rows: rows if is_copy else rows[::-1])))
-    folder = written(export.write_merged, base, tmp_path / "merged")
+    folder = written(export.write_model, base, tmp_path / "merged")
     stored = safetensors.numpy.load_file(base.folder / "model.safetensors")["lm_head.weight"]
     for model in (base, Pretrained(str(folder))):
         params = model.checkpoint.load()
@@ -97,7 +97,7 @@ def test_a_stored_head_under_a_tied_config_is_used_and_exported_unless_it_is_a_c
 @pytest.mark.parametrize(("dtype", "expected"), [("auto", "bfloat16"), ("float16", "float16")])
 def test_a_merged_model_is_float32_or_that_rounded_once(base, tmp_path, dtype, expected):
     folders = [
-        written(export.write_merged, base, tmp_path / str(len(one)), *one) for one in ([], [dtype])
+        written(export.write_model, base, tmp_path / str(len(one)), *one) for one in ([], [dtype])
     ]
     wide, narrow = (safetensors.numpy.load_file(folder / "model.safetensors") for folder in folders)
     for name, tensor in wide.items():
@@ -109,7 +109,7 @@ def test_a_merged_model_is_float32_or_that_rounded_once(base, tmp_path, dtype, e
 @pytest.mark.parametrize(("factor", "warns"), [(1, False), (0.02, True)])
 def test_a_type_that_rounds_the_tuning_away_is_warned_of(factor, warns, base, tmp_path, capsys):
     adapters = jax.tree.map(lambda leaf: factor * leaf, random_adapters(LORA, base))
-    export.write_merged(base, LORA, adapters, tmp_path, "auto")
+    export.write_model(base, LORA, adapters, tmp_path, "auto")
     assert ("rounding to bfloat16 kept only" in capsys.readouterr().err) == warns
 
 
@@ -121,7 +121,7 @@ def test_a_tensor_is_read_in_pieces(base, monkeypatch):
 
 def test_a_weight_beyond_the_range_of_the_type_is_refused(base, tmp_path):
     with pytest.raises(ValueError, match=r"model\.norm\.weight .* range of float16"):
-        export.write_full(base, {"norm": {"weight": np.array([1e5])}}, tmp_path, "float16")
+        export.write_model(base, None, {"norm": {"weight": np.array([1e5])}}, tmp_path, "float16")
 
 
 def test_all_linear_means_every_projection(base):

@@ -1,4 +1,3 @@
-import functools
 import types
 
 import jax
@@ -101,7 +100,7 @@ def test_blockwise_attention_changes_neither_loss_nor_gradient(tmp_path, monkeyp
         return jax.jit(jax.value_and_grad(mean_loss))(params)
 
     expected = results()
-    monkeypatch.setattr(attention, "attend", functools.partial(attention.attend, block=4))
+    monkeypatch.setattr(attention, "BLOCK", 4)
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, atol=1e-5), results(), expected)
 
 

@@ -31,7 +31,8 @@ def chats(*shares):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recomputes", [True, False])
-def test_loss_and_gradient_equal_those_of_all_logits_for_each_worker(base, recomputes):
+def test_loss_and_gradient_equal_those_of_all_logits_for_each_worker(base, recomputes, monkeypatch):
+    monkeypatch.setattr(loss, "CHUNK", 10)
     params = jax.tree.map(lambda leaf: llama.cast(leaf, jnp.float32), base.checkpoint.load())
 
     def plain(params, batch):
@@ -45,7 +46,7 @@ def test_loss_and_gradient_equal_those_of_all_logits_for_each_worker(base, recom
 
     def lean(params, batch):  # 46 positions in 5 chunks: the last is padded
         model = llama.Llama(base.architecture, remat=recomputes)
-        return loss.mean_loss(model, {"params": params}, batch, chunk=10)
+        return loss.mean_loss(model, {"params": params}, batch)
 
     programs = [jax.jit(jax.vmap(jax.value_and_grad(one), (None, 0))) for one in (lean, plain)]
     for batches in (chats(0, 0.6, 0.2), chats(1, 0, 0.5), chats(0, 0, 0)):
@@ -62,11 +63,12 @@ def test_logits_are_computed_once_and_only_for_counted_tokens(base, monkeypatch)
         return logits(hidden, embedding)
 
     monkeypatch.setattr(llama, "logits", counting)
+    monkeypatch.setattr(loss, "CHUNK", 1)
     batch, weights = jax.tree.map(lambda leaf: leaf[0], chats(0.3)), base.checkpoint.load()
 
     def mean_loss(adapters):
         variables = {"params": weights, "lora": adapters}
-        return loss.mean_loss(llama.Llama(base.architecture), variables, batch, chunk=1)
+        return loss.mean_loss(llama.Llama(base.architecture), variables, batch)
 
     adapters = Lora(2, 4).init(base.architecture, jax.random.key(0))
     jax.block_until_ready(jax.jit(jax.grad(mean_loss))(adapters))

@@ -12,7 +12,7 @@ import pytest
 import safetensors.numpy
 from huggingface_hub import constants
 
-from gossip_jax.finetune import architecture, weights
+from gossip_jax.finetune import architecture, export, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner.util import cache
 from tests.support import tiny_llama
@@ -152,7 +152,7 @@ def test_weights_are_hashed_again_only_after_a_change(tmp_path, monkeypatch):
     file = tiny_llama.write(tmp_path / "model") / "model.safetensors"
     revision = Pretrained(str(file.parent)).revision
     with monkeypatch.context() as patch:
-        patch.delattr(weights.Checkpoint, "_checksum")
+        patch.setattr(weights.Checkpoint, "_checksum", None)
         assert Pretrained(str(file.parent)).revision == revision
     file.write_bytes(file.read_bytes()[:-2] + b"\0\0")
     os.utime(file, (0, 0))
@@ -160,11 +160,12 @@ def test_weights_are_hashed_again_only_after_a_change(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("dtype", [np.float16, np.float32])
-def test_sharded_weights_read_back_as_written(tmp_path, dtype):
-    (tiny_llama.write(tmp_path) / "model.safetensors").unlink()
+def test_sharded_weights_read_back_as_written(tmp_path, dtype, monkeypatch):
+    base = Pretrained(str(tiny_llama.write(tmp_path / "base")))
     tensors = tiny_llama.tensors(tiny_llama.LLAMA, dtype)
-    sizes = {name: value.nbytes for name, value in tensors.items()}
-    weights.save_sharded(tmp_path, sizes, tensors.__getitem__, shard_bytes=20_000)
+    safetensors.numpy.save_file(tensors, base.folder / "model.safetensors")
+    monkeypatch.setattr(export, "SHARD_BYTES", 20_000)
+    export.write_model(base, None, base.checkpoint.load(), tmp_path, "auto")
     assert len(set(json.loads((tmp_path / weights.INDEX).read_text())["weight_map"].values())) > 2
     np.testing.assert_equal(weights.unstack(Pretrained(str(tmp_path)).checkpoint.load()), tensors)
 

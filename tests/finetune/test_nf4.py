@@ -96,7 +96,7 @@ def test_a_base_that_is_stored_in_4_bits_is_merged_into_a_named_model(tiny_model
     adapters = random_adapters(task.lora, task.base)
     found = merged(task, adapters, tmp_path / "found", merge_into=str(tiny_model))
     right = merged(finetuning(tiny_model), adapters, tmp_path / "right", merge=True)
-    assert (found.checksum(), capsys.readouterr().err) == (right.checksum(), "")
+    assert (found.checksum, capsys.readouterr().err) == (right.checksum, "")
     merged(task, adapters, tmp_path / "twice", merge_into=str(tmp_path / "right"))
     assert "does not seem to be quantised from" in capsys.readouterr().err
     deeper = tiny_llama.write(tmp_path / "deeper", num_hidden_layers=5)

@@ -49,7 +49,7 @@ def test_logits_of_tiny_models_and_their_exports_equal_those_of_transformers(tmp
         adapters = random_adapters(settings, base)
         model = llama.Llama(base.architecture, lora_scale=settings.scale)
         adapted = logits_of(model, {"params": base.checkpoint.load(), "lora": adapters}, TOKENS)
-        for write in (export.write_adapter, export.write_merged):
+        for write in (export.write_adapter, export.write_model):
             folder = tmp_path / f"{name}-{write.__name__}"
             folder.mkdir()
             write(base, settings, adapters, folder)

@@ -88,6 +88,10 @@ class Reading:
     unwanted: int = 0
     ignored: dict[str, int] = dataclasses.field(default_factory=dict)  # records, by field with prose
 
+    def unread(self) -> list[str]:
+        """Returns the files of other splits, and those of none."""
+        return [*itertools.chain(*self.other_splits.values(), self.left_out)]
+
 
 class EmptySplitError(ValueError):
     """There is no record in the split that was asked for."""
@@ -140,11 +144,9 @@ def read(source: Source, reading: Reading) -> Iterator[Record]:
         progress.warning(f"skipped {len(binary)} binary file(s), such as {binary[0]}")
     reading.left_out += binary
     if reading.records == reading.empty:
-        unread = [*itertools.chain(*reading.other_splits.values(), reading.left_out)]
-        hint = (
-            f" to train on; a file such as {unread[0]} is read only if it is named itself"
-            if unread
-            else ""
+        hint = "".join(
+            f" to train on; a file such as {name} is read only if it is named itself"
+            for name in reading.unread()[:1]
         )
         raise EmptySplitError(f"{source.path} holds no text{hint}")
 
@@ -246,11 +248,8 @@ def _open(
                     reading.ignored[key] = reading.ignored.get(key, 0) + 1
         return formats.convert(format, place, row)
 
-    return (
-        format.name,
-        format.describe(sample),
-        itertools.starmap(convert, itertools.chain(sample, rows)),
-    )
+    records = itertools.starmap(convert, itertools.chain(sample, rows))
+    return format.name, format.describe(sample), records
 
 
 def _is_columnar(name: str, head: bytes) -> bool:
