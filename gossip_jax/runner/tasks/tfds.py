@@ -88,8 +88,8 @@ class Prepared:
         for file in self._files:  # the library would take a forbidden file for an absent one
             file.open("rb").close()
         with self._failures_explained():
-            self._builder = tensorflow_datasets.builder_from_directory(folder)
-            self.info: Any = self._builder.info
+            self._builder: Any = tensorflow_datasets.builder_from_directory(folder)
+            self.info = self._builder.info
 
     def examples(self, split: str) -> Iterator[dict[str, Any]]:
         """Yields the decoded examples of a split, in their stored order. Raises like the class."""
@@ -108,7 +108,7 @@ class Prepared:
                 yield from map(self.info.features.deserialize_example_np, _tf_records(Path(file)))
             return
         try:
-            source: Any = self._builder.as_data_source(split=split)
+            source = self._builder.as_data_source(split=split)
         except NotImplementedError as error:
             raise ValueError(f"it is prepared as {kind}, which needs TensorFlow") from error
         for start in range(0, len(source), _READ_AT_ONCE):

@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import json
 import math
+import os
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -169,8 +170,24 @@ def test_a_long_plain_file_is_never_streamed(tmp_path, monkeypatch):
     with (tmp_path / "a.txt").open("wb") as stream:
         stream.write(NUMBERED)
         stream.truncate(2**27)
-    monkeypatch.delattr(corpus, "read")
+    monkeypatch.setattr(corpus, "read", lambda *_: pytest.fail("it was streamed"))
     assert load(tmp_path / "a.txt").about["bytes"] == 2**27
+
+
+@pytest.mark.parametrize("encoding", [None, "raw"])
+def test_a_long_pipe_is_read_once_and_whole_up_to_its_limit(encoding, monkeypatch):
+    def piped():
+        output, input = os.pipe()
+        with open(output, "rb"):
+            with open(input, "wb") as stream:
+                stream.write(LETTERS[:4000])
+            return corpus.from_path(Path(f"/dev/fd/{output}"), encoding)
+
+    monkeypatch.setattr(corpus, "MAX_WHOLE_BYTES", 1_000)
+    assert whole(piped()) == LETTERS[:4000]
+    monkeypatch.setattr(corpus, "MAX_PIPED_BYTES", 2_000)
+    with pytest.raises(ValueError, match="the limit for a pipe"):
+        piped()
 
 
 def test_more_text_than_fits_in_memory_is_refused():

@@ -24,6 +24,7 @@ from gossip_jax._base.axis import is_on_cpu
 
 _LAYOUT = ("NHWC", "HWIO", "NHWC")
 
+Padding = Sequence[tuple[int, int]]
 Images = Float[Array, "n height width channels"]
 Tiles = Float[Array, "36 tiles channels"]
 
@@ -47,9 +48,7 @@ _MOST_ROWS = 512  # `_tiles` takes time quadratic in the height; beyond this it 
 _TILES_AT_ONCE = 128  # enough rows for fast products, and few enough to stay in the cache
 
 
-def convolve(
-    x: Array, kernel: Array, strides: Sequence[int], padding: Sequence[tuple[int, int]], **_: Any
-) -> Array:
+def convolve(x: Array, kernel: Array, strides: Sequence[int], padding: Padding, **_: Any) -> Array:
     """Replaces `jax.lax.conv_general_dilated` in `flax.linen.Conv`, without dilation and groups.
 
     JAX computes both gradients as convolutions with permuted dimension numbers. On CPU, transposing the
@@ -76,9 +75,7 @@ def convolve(
     return _convolve(x, kernel, strides, padding)
 
 
-def _by_patches(
-    x: Array, kernel: Array, strides: Sequence[int], padding: Sequence[tuple[int, int]]
-) -> Array:
+def _by_patches(x: Array, kernel: Array, strides: Sequence[int], padding: Padding) -> Array:
     """One matrix product. The gradients of a strided convolution would multiply inserted zeros."""
     x = jnp.pad(x, [(0, 0), *padding, (0, 0)])
     (n, height, width, channels), (down, across) = x.shape, strides
@@ -102,11 +99,7 @@ def _convolve(x: Array, kernel: Array, strides: Any, padding: Any) -> Array:
 
 
 def _without_swap(
-    x: Array,
-    kernel: Array,
-    strides: Sequence[int],
-    padding: Sequence[tuple[int, int]],
-    dilation: Sequence[int],
+    x: Array, kernel: Array, strides: Sequence[int], padding: Padding, dilation: Sequence[int]
 ) -> Array:
     """Pads images that are smaller than the kernel. XLA would swap the two, and run naive loops."""
     if math.prod(x.shape[1:3]) < math.prod(kernel.shape[:2]):

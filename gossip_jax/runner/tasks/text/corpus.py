@@ -1,6 +1,7 @@
 """The sources of the text tasks: Python's standard library, a user's text, and tiny_shakespeare."""
 
 import contextlib
+import functools
 import hashlib
 import platform
 import sysconfig
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from gossip_jax.runner.tasks import paths, tfds
 from gossip_jax.runner.tasks.records import containers, decoding, hub, json_lines, reader
@@ -16,6 +18,7 @@ from gossip_jax.runner.tasks.records.formats import Document
 from gossip_jax.runner.tasks.records.layout import TEST, TRAIN, VALIDATION
 from gossip_jax.runner.tasks.records.reader import EmptySplitError, Reading, errors_named
 from gossip_jax.runner.tasks.spec import Reader
+from gossip_jax.runner.util.files import checksum
 from gossip_jax.runner.util.messages import Reporter, progress
 from gossip_jax.runner.util.spelling import flag
 
@@ -47,9 +50,7 @@ def from_bytes(name: str, content: bytes) -> Corpus:
     """Returns a text that is in memory."""
 
     def pieces(offsets: np.ndarray, length: int) -> np.ndarray:
-        return np.lib.stride_tricks.sliding_window_view(np.frombuffer(content, np.uint8), length)[
-            offsets
-        ]
+        return sliding_window_view(np.frombuffer(content, np.uint8), length)[offsets]
 
     return Corpus(name, len(content), pieces, hashlib.sha256(content).hexdigest())
 
@@ -78,6 +79,7 @@ def from_path(
       OSError: it cannot be read.
     """
     path, reading = hub.locate(path), Reading()
+    read_split = functools.partial(read, path, encoding, field, version)
 
     def require_fit(size: int) -> None:
         if most is not None and size > most:
@@ -86,40 +88,39 @@ def from_path(
                 f"{flag('text_bytes', most)} trains on so many, from all over it"
             )
 
-    def of_split(split: str, name: str, reading: Reading | None = None) -> Corpus:
+    def measured(name: str, chunks: Iterator[bytes], split: str = TRAIN) -> Corpus:
         kept, size = list[bytes](), 0
-        chunks = read(path, encoding, field, version, split, reading)
         for chunk in _with_progress(chunks, "measuring the text"):
             require_fit(size := size + len(chunk))
+            if is_pipe and size > MAX_PIPED_BYTES:
+                raise ValueError(
+                    f"{path} gives more than {MAX_PIPED_BYTES >> 20} MiB, which is the limit for a "
+                    f"pipe; save the text to a file"
+                )
             kept.append(chunk)
-            if size > MAX_WHOLE_BYTES:
+            if size > MAX_WHOLE_BYTES and not is_pipe:
                 kept.clear()
-        if size <= MAX_WHOLE_BYTES:
+        if size <= MAX_WHOLE_BYTES or is_pipe:
             return from_bytes(name, b"".join(kept))
-        pieces = _streaming(lambda: read(path, encoding, field, version, split))
-        return Corpus(name, size, pieces, None)
+        return Corpus(name, size, _streaming(lambda: read_split(split)), None)
 
     with errors_named():
         size, is_pipe = path.stat().st_size, not (path.is_file() or path.is_dir())
-        if encoding == RAW:
-            require_fit(size)
-            return _raw(path, is_pipe)
+        if encoding == RAW and is_pipe:
+            with path.open("rb") as stream:
+                return measured(path.name, iter(lambda: stream.read(2**20), b""))
         may_seek = size > MAX_WHOLE_BYTES and field is None and encoding in (None, "utf-8", "utf8")
-        if may_seek and is_plain(path, version):
+        if encoding == RAW or (may_seek and is_plain(path, version)):
             require_fit(size)
-            return Corpus(path.name, size, _seeking(path), None)
-    if is_pipe:
-        text = from_bytes(path.name, _piped(path, read(path, encoding, field, version, TRAIN, reading)))
-    else:
-        text = of_split(TRAIN, path.name, reading)
+            digest = checksum(path) if encoding == RAW else None  # stored runs hold this hash
+            return Corpus(path.name, size, _seeking(path), digest)
+    text = measured(path.name, read_split(TRAIN, reading))
     held_out = list[Corpus]()
     for split in () if version <= Reader.PARTIAL or is_pipe else (VALIDATION, TEST):
         if reading.other_splits.pop(split, None):
             with contextlib.suppress(EmptySplitError):
-                held_out.append(of_split(split, f"the {split} split of {path.name}"))
-    if unread := [
-        name for names in (*reading.other_splits.values(), reading.left_out) for name in names
-    ]:
+                held_out.append(measured(f"the {split} split of {path.name}", read_split(split), split))
+    if unread := reading.unread():
         progress.info(f"left out {len(unread)} file(s) that are no training data, such as {unread[0]}")
     return text._replace(held_out=tuple(held_out))
 
@@ -159,26 +160,6 @@ def tiny_shakespeare(data_dir: Path | None) -> Corpus:
     with paths.errors_named(f"{name} in {where}"):
         splits = map(tfds.Prepared(name, folder).examples, (TRAIN, VALIDATION, TEST))
         return from_bytes(name, b"".join(bytes(one["text"]) for split in splits for one in split))
-
-
-def _raw(path: Path, is_pipe: bool) -> Corpus:
-    with path.open("rb") as stream:
-        if is_pipe:
-            return from_bytes(path.name, _piped(path, iter(lambda: stream.read(2**20), b"")))
-        digest = hashlib.file_digest(stream, "sha256").hexdigest()  # stored runs hold this hash
-        return Corpus(path.name, stream.tell(), _seeking(path), digest)
-
-
-def _piped(path: Path, chunks: Iterable[bytes]) -> bytes:
-    content = bytearray()
-    for chunk in chunks:
-        content += chunk
-        if len(content) > MAX_PIPED_BYTES:
-            raise ValueError(
-                f"{path} gives more than {MAX_PIPED_BYTES >> 20} MiB, which is the limit for a pipe; "
-                f"save the text to a file"
-            )
-    return bytes(content)
 
 
 def _seeking(path: Path) -> Callable[[np.ndarray, int], np.ndarray]:

@@ -167,14 +167,10 @@ def to_dataset(corpus: Corpus, num_bytes: int | None, context: int) -> Dataset:
     num_blocks = (corpus.size - 1) // block_bytes
     num_used = num_blocks if num_bytes is None else min(num_blocks, num_bytes // block_bytes)
     if num_used < 20:
-        limited = (
-            (f", of which {flag('text_bytes')} {num_bytes:,} may be used")
-            if num_used < num_blocks
-            else ""
-        )
+        limited = f", of which {flag('text_bytes')} {num_bytes or 0:,} may be used"
         raise ValueError(
-            f"{corpus.name} has {corpus.size:,} bytes{limited}: with {flag('context', context)}, at "
-            f"least {20 * block_bytes + 1:,} are needed"
+            f"{corpus.name} has {corpus.size:,} bytes{limited * (num_used < num_blocks)}: with "
+            f"{flag('context', context)}, at least {20 * block_bytes + 1:,} are needed"
         )
     if num_used * block_bytes > (most := most_bytes(context)):
         raise ValueError(
