@@ -14,8 +14,7 @@ from gossip_jax.runner.storage import logs, parts
 from gossip_jax.runner.storage.checkpoints import Checkpoints
 from gossip_jax.runner.storage.journal import Journal
 from gossip_jax.runner.storage.records import Record
-from gossip_jax.runner.storage.recovery import restore, snapshots
-from gossip_jax.runner.storage.recovery.nonfinite import NanRecovery
+from gossip_jax.runner.storage.recovery import nonfinite, restore, snapshots
 from gossip_jax.runner.storage.recovery.restore import plain_hint
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.storage.saver import Saver
@@ -249,8 +248,8 @@ class Run:
             assert self.directory is not None
             (journal,), (progress,) = self.journals, self.progress
             return source(journal, progress, self.directory.path, is_saved, hooks.on_phase)
-        setups, recover = [one.setup for one in self.journals], NanRecovery(self.journals)
-        return loop.epochs(setups, self.progress, recover, hooks)
+        recover = functools.partial(nonfinite.recover, self.journals)
+        return loop.epochs([one.setup for one in self.journals], self.progress, recover, hooks)
 
     def _finish(self, on_phase: OnPhase) -> list[Record]:
         """Ends the run here, and returns the record of each seed. A directory gets the result."""

@@ -54,67 +54,62 @@ class Fault(NamedTuple):
         )
 
 
-class NanRecovery:
-    """Applies --on-nan to runs that train together, as the `recover` argument of `loop.epochs`."""
+def recover(journals: Sequence[Journal], began: Position, after: list[Progress]) -> list[Progress]:
+    """Returns each run; if workers diverged since `began`, as it turns out without them.
 
-    def __init__(self, journals: Sequence[Journal]):
-        """Faults are recorded in the runs' `journals`."""
-        self._journals = journals
+    The runs train together, and their `journals` record the faults.
 
-    def __call__(self, began: Position, after: list[Progress]) -> list[Progress]:
-        """Returns each run; if workers diverged since `began`, as it turns out without them.
+    Raises:
+      Diverged: --on-nan is stop, or all workers of a run diverged.
+      OSError: a checkpoint cannot be written.
+    """
+    pairs = zip(journals, after, strict=True)
+    return [_restart(journal, _recover(journal, one, began)) for journal, one in pairs]
 
-        Raises:
-          Diverged: --on-nan is stop, or all workers of a run diverged.
-          OSError: a checkpoint cannot be written.
-        """
-        pairs = zip(self._journals, after, strict=True)
-        return [_restart(journal, self._recover(journal, one, began)) for journal, one in pairs]
 
-    def _recover(self, journal: Journal, after: Progress, began: Position) -> Progress:
-        setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
-        diverged = _nonfinite_workers(setup, after)
-        if diverged and setup.config.faults.on_nan != "continue":
-            layout.release(after.state)  # the replay needs its memory
-            return _Replay(journal, *self._before(journal, began, after.shares), step).run(diverged)
-        known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
-        for worker in sorted(set(diverged) - known):
-            # There is no replay to find the step, so the last one is recorded.
-            journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
-            log.info(f"worker {worker} is NaN or infinite since epoch {epoch}")
-        return after
+def _recover(journal: Journal, after: Progress, began: Position) -> Progress:
+    setup, epoch, step = journal.setup, began.epoch + 1, journal.setup.steps_done(after)
+    diverged = _nonfinite_workers(setup, after)
+    if diverged and setup.config.faults.on_nan != "continue":
+        layout.release(after.state)  # the replay needs its memory
+        return _Replay(journal, *_before(journal, began, after.shares), step).run(diverged)
+    known = {fault["worker"] for fault in journal.faults if fault["action"] == "continued"}
+    for worker in sorted(set(diverged) - known):
+        # There is no replay to find the step, so the last one is recorded.
+        journal.faults.append(Fault(worker, step, epoch, "continued")._asdict())
+        log.info(f"worker {worker} is NaN or infinite since epoch {epoch}")
+    return after
 
-    def _before(
-        self, journal: Journal, began: Position, shares: Shares | None
-    ) -> tuple[Progress, bool]:
-        """Returns the run as it was at its last pause, and whether that state still has to be saved.
 
-        It gets the `shares` that have been recorded since, so that a replay takes the same steps.
+def _before(journal: Journal, began: Position, shares: Shares | None) -> tuple[Progress, bool]:
+    """Returns the run as it was at its last pause, and whether that state still has to be saved.
 
-        Raises:
-          Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
-        """
-        setup, epoch = journal.setup, began.epoch + 1
-        if setup.group.snapshots:
-            state = states.to_devices(setup, snapshots.read(journal))
-            notes = snapshots.read_notes(journal)
-            return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
-        saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
-        missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
-        last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
-        if saved.position < last_change:
-            raise Diverged(
-                f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
-                f"needs its checkpoint of {last_change}, which is damaged or missing",
-                setup.config.training.seed,
-            )
-        if saved.position == began:
-            return saved, False
-        log.info(
-            f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
-            f"the worker and the step"
+    It gets the `shares` that have been recorded since, so that a replay takes the same steps.
+
+    Raises:
+      Diverged: the set of workers has changed since the last checkpoint, so a replay would differ.
+    """
+    setup, epoch = journal.setup, began.epoch + 1
+    if setup.group.snapshots:
+        state = states.to_devices(setup, snapshots.read(journal))
+        notes = snapshots.read_notes(journal)
+        return journal.progress(began, notes)._replace(state=state, shares=shares), bool(began)
+    saved = restore.before(journal, began._replace(offset=began.offset + 1))._replace(shares=shares)
+    missed = [one["epoch"] for one in journal.faults if one["update"] > setup.steps_done(saved)]
+    last_change = max([*map(parts.began_at, journal.provenance), *map(Position, missed)])
+    if saved.position < last_change:
+        raise Diverged(
+            f"a worker became NaN or infinite by epoch {epoch}; to find out which one, the run "
+            f"needs its checkpoint of {last_change}, which is damaged or missing",
+            setup.config.training.seed,
         )
-        return loop.train_to(setup, saved, setup.steps_done(began)), True
+    if saved.position == began:
+        return saved, False
+    log.info(
+        f"a worker became NaN or infinite: replaying epochs {saved.epoch + 1} to {epoch} to find "
+        f"the worker and the step"
+    )
+    return loop.train_to(setup, saved, setup.steps_done(began)), True
 
 
 def watched_epoch(
