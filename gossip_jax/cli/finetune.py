@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import secrets
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -11,9 +10,8 @@ import tyro
 
 from gossip_jax.cli import train
 from gossip_jax.cluster import discovery, rendezvous
-from gossip_jax.cluster.messages import Data
 from gossip_jax.cluster.options import AUTO, ProcessOptions
-from gossip_jax.finetune.passes import Reading, Text
+from gossip_jax.finetune.passes import Reading
 from gossip_jax.finetune.settings import Request
 from gossip_jax.runner.config import Config
 from gossip_jax.runner.run import frontend
@@ -35,21 +33,14 @@ class _Cluster:
     """The processes of a run, as `passes.Machines`."""
 
     def __init__(self, processes: ProcessOptions):
-        self.processes, self._sender = processes, secrets.token_hex(8)
+        self.processes = processes
 
     def workers(self, config: Config) -> Sequence[int]:
         self.processes = discovery.resolve(self.processes.checked())
         return train.workers_per_process(config, self.processes)
 
     def survey(self, own: Reading) -> tuple[Mapping[int, Reading], Mapping[str, Any] | None]:
-        report = Data(
-            self.processes.process_id or 0, *own.text, self._sender, own.context, own.context_is
-        )
-        reports, begun = rendezvous.survey(self.processes, report)
-        return {
-            process: Reading(Text(one.name, one.size), one.context, one.context_is)
-            for process, one in reports.items()
-        }, begun
+        return rendezvous.survey(self.processes, "data", own)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

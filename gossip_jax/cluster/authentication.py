@@ -18,7 +18,7 @@ from typing import Any
 
 from gossip_jax.cluster import messages
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.messages import Data, Devices, Hello, ProtocolError, Refused
+from gossip_jax.cluster.messages import Hello, ProtocolError, Refused, Report
 from gossip_jax.runner.util import cache
 from gossip_jax.runner.util.files import user_cache
 
@@ -86,7 +86,7 @@ class Authenticator:
         """The sockets to pass to `select`."""
         return [self._listener, *self._pending]
 
-    def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Devices | Data]]:
+    def poll(self, readable: list[Any]) -> list[tuple[Connection, Hello | Report]]:
         """Advances the handshakes, given the result of `select`, and returns those that completed."""
         now, completed = time.monotonic(), []
         if self._listener in readable:
@@ -122,9 +122,9 @@ class Authenticator:
 
     def _advance(
         self, connection: Connection, pending: _Pending, message: messages.Message
-    ) -> Hello | Devices | Data | None:
+    ) -> Hello | Report | None:
         match message:
-            case Hello() | Devices() | Data() if pending.is_authenticated:
+            case Hello() | Report() if pending.is_authenticated:
                 return message
             case messages.Response(nonce, proof) if not pending.is_authenticated:
                 if not _is_valid(proof, self._secret, "process", pending.nonce, nonce):

@@ -16,16 +16,7 @@ from typing import Any, NamedTuple
 from gossip_jax.cluster import messages
 from gossip_jax.cluster.authentication import Authenticator
 from gossip_jax.cluster.connection import Connection
-from gossip_jax.cluster.messages import (
-    HEARTBEAT_INTERVAL,
-    Abort,
-    Cause,
-    Data,
-    Devices,
-    Hello,
-    Refused,
-    Route,
-)
+from gossip_jax.cluster.messages import HEARTBEAT_INTERVAL, Abort, Cause, Hello, Refused, Report, Route
 from gossip_jax.runner.util import strict_json
 from gossip_jax.runner.util.address import UntrustedNetworkError, first_public
 from gossip_jax.runner.util.awake import Clock
@@ -33,7 +24,7 @@ from gossip_jax.runner.util.position import Position
 
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
 _EXIT_TIMEOUT = 10.0  # seconds for the supervisors to disconnect after an abort
-_REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its `Devices` or `Data`
+_REPORT_LIFETIME = 10.0  # seconds; a process that still waits repeats its report
 _MAX_FAILURES = 3  # without a completed epoch in between; then the process at fault is evicted
 
 
@@ -120,7 +111,7 @@ class _Coordinator:
         self._reference: Hello | None = None  # the first of those from the latest generation
         self._proposal: str | None = None
         self._gpu_pools: dict[int, str | None] = {}  # of lost processes too: their GPUs may be at fault
-        self._reports: dict[tuple[type, int], tuple[Devices | Data, float]] = {}  # with their expiry
+        self._reports: dict[tuple[str, int], tuple[Report, float]] = {}  # with their expiry
         self._failures_in_a_row = 0
         self._has_trained = False
         self._may_reconnect = False  # the last process that was lost may only have been cut off
@@ -167,7 +158,7 @@ class _Coordinator:
             except OSError:  # it has disconnected already
                 connection.close()
                 continue
-            if isinstance(message, Devices | Data):
+            if isinstance(message, Report):
                 self._send_inventory(connection, route, message)
             else:
                 self._admit(connection, route, message)
@@ -181,15 +172,13 @@ class _Coordinator:
 
     # Membership
 
-    def _send_inventory(
-        self, connection: Connection, route: Route | None, report: Devices | Data
-    ) -> None:
+    def _send_inventory(self, connection: Connection, route: Route | None, report: Report) -> None:
         if refusal := self._exposure(f"process {report.process}", [*(route or ())], is_trusting=True):
             connection.try_send(Refused(refusal))
         else:
             now, settings = self._clock.now, self._reference.settings if self._reference else None
             recent = [one for one, expiry in self._reports.values() if now < expiry]
-            self._reports[type(report), report.process] = report, now + _REPORT_LIFETIME
+            self._reports[report.topic, report.process] = report, now + _REPORT_LIFETIME
             connection.try_send(messages.Inventory(recent, settings))
         connection.close()
 

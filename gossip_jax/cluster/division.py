@@ -2,13 +2,20 @@
 
 import os
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from gossip_jax.cluster import hardware, rendezvous
-from gossip_jax.cluster.messages import Devices
 from gossip_jax.cluster.options import ProcessOptions
 
 SETTING = "workers_per_process"
 """The name of the division among the settings that all processes must agree on."""
+
+
+class Devices(NamedTuple):
+    """The devices that a process sees."""
+
+    number: int
+    gpu_pool: str | None  # equal in processes that must divide the same GPUs
 
 
 def of_workers(options: ProcessOptions, num_workers: int, devices_per_worker: int) -> tuple[int, ...]:
@@ -39,10 +46,15 @@ def by_devices(options: ProcessOptions, devices_per_worker: int) -> tuple[int, .
       ValueError: the coordinator or a process did not answer within --join-timeout.
       OSError: this process should start the coordinator, but the port is in use.
     """
-    known, settings = rendezvous.survey(options, own := _own_devices(options))
+    (platform, count), pool = hardware.probe(), None
+    if platform == "gpu":
+        pool = hardware.pool_to_divide()
+        if chosen := os.environ.get(hardware.LOCAL_DEVICES_VARIABLE):
+            count = len(chosen.split(","))
+    known, settings = rendezvous.survey(options, "devices", own := Devices(count, pool and pool.key))
     if settings and SETTING in settings:
         return tuple(settings[SETTING])
-    return fill({**known, own.process: own}, options.num_processes or 1, devices_per_worker)
+    return fill(known | {options.process_id or 0: own}, options.num_processes or 1, devices_per_worker)
 
 
 def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: int) -> tuple[int, ...]:
@@ -50,14 +62,5 @@ def fill(known: Mapping[int, Devices], num_processes: int, devices_per_worker: i
     pools, counts = [one.gpu_pool for one in known.values()], {}
     for process, one in known.items():
         sharing = pools.count(one.gpu_pool) if one.gpu_pool else 1
-        counts[process] = max(one.count // sharing // devices_per_worker, 1)
+        counts[process] = max(one.number // sharing // devices_per_worker, 1)
     return tuple(counts.get(process, min(counts.values())) for process in range(num_processes))
-
-
-def _own_devices(options: ProcessOptions) -> Devices:
-    (platform, count), pool = hardware.probe(), None
-    if platform == "gpu":
-        pool = hardware.pool_to_divide()
-        if chosen := os.environ.get(hardware.LOCAL_DEVICES_VARIABLE):
-            count = len(chosen.split(","))
-    return Devices(options.process_id or 0, count, pool.key if pool else None)

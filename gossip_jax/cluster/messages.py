@@ -5,7 +5,7 @@ Each is a line of at most 256 KiB. T is the trainer, S the supervisor, C the coo
 | when | messages |
 | --- | --- |
 | connecting | C: `Challenge`, S: `Response`, C: `Accepted`, S: `Hello`, C: `Start` or `Refused` |
-| a survey | in place of `Hello`, S: `Devices` or `Data`, C: `Inventory` |
+| a survey | in place of `Hello`, S: `Report`, C: `Inventory` |
 | always | `Heartbeat` between T, S and C; T: `Transferring`; C: `Notice` |
 | training | T: `Interruptible`; at each barrier, T: `AtBarrier`, C: `Released` |
 | restarting | T or S: `Crashed`, C: `Halt`, S: `Ready`, C: `Start` or `Refused` |
@@ -94,32 +94,22 @@ class Accepted(Message, frozen=True):
     proof: str
 
 
-# Before a run whose workers depend on the devices
+# Before a run whose settings depend on each process's devices or data
 
 
-class Devices(Message, frozen=True):
-    """Process to coordinator, in place of `Hello`: the devices that it sees."""
-
-    process: _Count
-    count: _Count
-    gpu_pool: str | None  # equal in processes that must divide the same GPUs
-
-
-class Data(Message, frozen=True):
-    """Process to coordinator, in place of `Hello`: the training data that it has read."""
+class Report(Message, frozen=True):
+    """Process to coordinator, in place of `Hello`: its answer to a survey."""
 
     process: _Count
-    name: str  # equal in processes that have the same data
-    size: _Count
+    topic: str
+    value: Any
     sender: str  # tells apart processes that were given the same ID
-    context: _Count = 0  # the length of the sequences that `size` counts
-    context_is: Literal["fixed", "least", "most"] = "fixed"  # how it binds the run's context
 
 
 class Inventory(Message, frozen=True):
-    """The answer to `Devices` or `Data`, after which the coordinator closes the connection."""
+    """The answer to a `Report`, after which the coordinator closes the connection."""
 
-    reports: list[Devices | Data]  # of the processes that have asked lately, as before this question
+    reports: list[Report]  # of the processes that have asked lately, as before this question
     settings: dict[str, Any] | None  # of the run, if it has a member already
 
 

@@ -2,18 +2,18 @@
 
 import contextlib
 import os
+import secrets
 import signal
 import socket
 import time
-from collections.abc import Mapping
-from typing import Generic, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
-from jaxtyping import PyTree
+import msgspec
 
 from gossip_jax.cluster.authentication import authenticate, shared_secret
 from gossip_jax.cluster.connection import Connection
 from gossip_jax.cluster.coordinator import serve
-from gossip_jax.cluster.messages import Data, Devices, Inventory, Refused
+from gossip_jax.cluster.messages import Inventory, Refused, Report
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.util.address import (
     Address,
@@ -28,10 +28,10 @@ from gossip_jax.runner.util.messages import announce
 from gossip_jax.runner.util.snapshots import SnapshotStore
 
 _SURVEY_INTERVAL = 0.5  # seconds
-
-Report = TypeVar("Report", Devices, Data)
 _RETRY_INTERVAL = 0.2  # seconds
 _NOTICE_DELAY = 1.5  # seconds of waiting before the user is told
+
+Value = TypeVar("Value")
 
 _served: dict[Address, Address] = {}
 """Where this process finds each coordinator that it has started, maybe to count devices.
@@ -94,8 +94,7 @@ class Rendezvous:
                 return connection
 
     def _connect_once(self, address: Address) -> Connection:
-        timeout = self._options.peer_timeout
-        connection = Connection(self._open(address), timeout)
+        connection = Connection(self._open(address), self._options.peer_timeout)
         try:
             if not self._options.trust_network and (route := connection.route):
                 require_private("this process", [route.local])
@@ -136,17 +135,13 @@ class Rendezvous:
             os._exit(0)
 
 
-class Survey(NamedTuple, Generic[Report]):
-    """What the other processes have said."""
-
-    reports: Mapping[int, Report]  # by process
-    settings: Mapping[str, PyTree] | None  # if a process has fixed them; then reports may be missing
-
-
-def survey(options: ProcessOptions, own: Report) -> Survey[Report]:
+def survey(
+    options: ProcessOptions, topic: str, own: Value
+) -> tuple[dict[int, Value], dict[str, Any] | None]:
     """Tells the others what the settings depend on, before all must agree on those.
 
-    It waits for the reports of enough processes to start, or for the settings of their run.
+    Returns:
+      The values of enough processes to start, by ID; or else the settings of a run that has begun.
 
     Raises:
       ValueError: the coordinator or a process did not answer within --join-timeout, or another
@@ -154,35 +149,34 @@ def survey(options: ProcessOptions, own: Report) -> Survey[Report]:
       OSError: this process should start the coordinator, but the port is in use.
     """
     rendezvous, last_arrival = Rendezvous(options, shared_secret()), time.monotonic()
-    known: dict[int, Report] = {}
-    has_reported = False
-    while True:
-        inventory = _ask(rendezvous, own)
-        if inventory.settings is not None:
-            return Survey(known, inventory.settings)
-        reports = {one.process: one for one in inventory.reports if isinstance(one, type(own))}
-        if has_reported and reports.get(own.process, own) != own:
-            raise ValueError(f"two processes have --process-id {own.process}")
+    report = Report(process := options.process_id or 0, topic, own, secrets.token_hex(8))
+    known, has_reported = dict[int, Value](), False
+    while (inventory := _ask(rendezvous, report)).settings is None:
+        reports = {one.process: one for one in inventory.reports if one.topic == topic}
+        if has_reported and reports.get(process, report).sender != report.sender:
+            raise ValueError(f"two processes have --process-id {process}")
         # The first answer may still hold the report of an earlier process with this ID.
-        has_reported, reports[own.process] = bool(inventory.reports), own
-        arrived, known = reports.keys() - known.keys(), known | reports
-        missing = ", ".join(str(process) for process in options.expected if process not in known)
+        has_reported, reports[process] = bool(inventory.reports), report
+        arrived = reports.keys() - known.keys()
+        known |= {one: msgspec.convert(found.value, type(own)) for one, found in reports.items()}
+        missing = ", ".join(str(one) for one in options.expected if one not in known)
         if arrived and missing:
             last_arrival = time.monotonic()
-            if own.process == min(known):
-                announce(f"waiting for the {type(own).__name__.lower()} of --process-id {missing}")
+            if process == min(known):
+                announce(f"waiting for the {topic} of --process-id {missing}")
         waited = time.monotonic() - last_arrival
         if not missing or (len(known) >= options.quorum and waited > options.peer_timeout):
-            return Survey(known, None)
+            return known, None
         if waited > options.join_timeout:
             raise ValueError(
                 f"--process-id {missing} (of {options.num_processes} processes) did not connect within "
                 f"--join-timeout {options.join_timeout:g} s"
             )
         time.sleep(_SURVEY_INTERVAL)
+    return known, inventory.settings
 
 
-def _ask(rendezvous: Rendezvous, own: Devices | Data) -> Inventory:
+def _ask(rendezvous: Rendezvous, own: Report) -> Inventory:
     with contextlib.closing(rendezvous.connect()) as connection:
         try:
             connection.send(own)

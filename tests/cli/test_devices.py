@@ -16,7 +16,7 @@ import gossip_jax as gj
 from gossip_jax import cli
 from gossip_jax.cli import finetune, train
 from gossip_jax.cluster import discovery, hardware, rendezvous, transport
-from gossip_jax.cluster.messages import Devices, Inventory
+from gossip_jax.cluster.messages import Inventory, Report
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.trainer import capacity, layout
@@ -52,7 +52,9 @@ def with_devices(monkeypatch, answer: str) -> None:
     monkeypatch.setattr(hardware, "probe", lambda: hardware.Hardware(platform, int(count)))
 
     def ask(_, own):
-        return Inventory([Devices(process, own.count, None) for process in range(4)], None)
+        return Inventory(
+            [Report(process, own.topic, own.value, own.sender) for process in range(4)], None
+        )
 
     monkeypatch.setattr(rendezvous, "_ask", ask)
 

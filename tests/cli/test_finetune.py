@@ -15,7 +15,7 @@ import scipy.special
 
 from gossip_jax.cli import export, finetune
 from gossip_jax.cluster import rendezvous
-from gossip_jax.cluster.messages import Data, Inventory
+from gossip_jax.cluster.messages import Inventory, Report
 from gossip_jax.finetune import generation, llama, loss, passes, token_cache, weights
 from gossip_jax.finetune.model import Pretrained
 from gossip_jax.runner import load_model
@@ -266,7 +266,8 @@ def test_an_epoch_covers_each_machines_text_also_for_one_that_rejoins_or_resumes
     other, factor, configured, monkeypatch, tmp_path
 ):
     def ask(_, own):
-        return Inventory([Data(0, other or own.name, int(factor * own.size), "first")], None)
+        text = other or own.value.text.name, int(factor * own.value.text.sequences)
+        return Inventory([Report(0, "data", (text, 0, "fixed"), "first")], None)
 
     monkeypatch.setattr(rendezvous, "_ask", ask)
     config, printed = configured(*ONE_PASS, *SECOND_OF_TWO)
@@ -408,7 +409,9 @@ def test_a_run_of_0_5_0_on_two_texts_keeps_its_length_and_prints_its_true_passes
 
 @pytest.mark.slow
 def test_two_machines_with_one_id_are_told_so(command, monkeypatch):
-    monkeypatch.setattr(rendezvous, "_ask", lambda *_: Inventory([Data(1, "other", 9, "twin")], None))
+    monkeypatch.setattr(
+        rendezvous, "_ask", lambda *_: Inventory([Report(1, "data", None, "twin")], None)
+    )
     code, _, error = command(*ONE_PASS, *SECOND_OF_TWO)
     assert (code, error) == (2, "error: two processes have --process-id 1\n")
 

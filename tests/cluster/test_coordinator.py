@@ -20,7 +20,6 @@ from gossip_jax.cluster.messages import (
     AtBarrier,
     Cause,
     Crashed,
-    Devices,
     Failed,
     Finished,
     Halt,
@@ -31,6 +30,7 @@ from gossip_jax.cluster.messages import (
     Ready,
     Refused,
     Released,
+    Report,
     Response,
     Route,
     Start,
@@ -396,7 +396,7 @@ def test_a_public_newcomer_learns_no_settings_and_ends_no_run(server, monkeypatc
     monkeypatch.setattr(Connection, "route", Route("10.0.0.1", PUBLIC))
     server.connect(1, trusts_network=True).expect(Refused)
     server.peers.append(asking := Peer(server.address))
-    asking.send(Devices(1, 1, None))
+    asking.send(Report(1, "devices", [1, None], "it"))
     asking.expect(Refused)
     first.reach(2)
     first.expect(Released)

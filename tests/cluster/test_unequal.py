@@ -7,7 +7,6 @@ import pytest
 
 from gossip_jax import runner
 from gossip_jax.cluster import division, hardware
-from gossip_jax.cluster.messages import Devices
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.runtime import supervise
 from gossip_jax.runner.trainer import layout
@@ -29,7 +28,7 @@ from tests.support.commands import PATIENCE
     ],
 )
 def test_each_device_gets_one_worker(counts, pools, devices_per_worker, expected):
-    known = {i: Devices(i, *pair) for i, pair in enumerate(zip(counts, pools, strict=True))}
+    known = {i: division.Devices(*pair) for i, pair in enumerate(zip(counts, pools, strict=True))}
     assert division.fill(known, len(expected), devices_per_worker) == expected
 
 
