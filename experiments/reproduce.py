@@ -71,7 +71,7 @@ def main() -> None:
             raise ValueError("reproduce: --tables needs a name; leave it out for all tables")
         names = options.tables or named_tables.names()
         workers = max(Source.read(named_tables.find(name)).max_workers for name in names)
-        outlook = command.train(options, workers, _plan, console, deadline)
+        outlook = command.train(options, workers, lambda: _plan(options), console, deadline)
         shown = [with_stored_versions(table, options.out) for table in _tables(options)]
         comparison.show(console, Results(options.out, shown))
         _write_report(options)

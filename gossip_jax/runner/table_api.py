@@ -147,7 +147,7 @@ def train_table(
     options.check()
     planned = list[Table]()
 
-    def make_plan(options: TableOptions) -> Plan:
+    def make_plan() -> Plan:
         planned[:] = (plan := _plan(source, options)).tables
         return plan._replace(callback=callback)
 

@@ -1,33 +1,78 @@
 """The runs that a process has yet to train. Each waits for its data and for its checks."""
 
 import contextlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+import threading
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.run import advice
 from gossip_jax.runner.storage.journal import Journal
-from gossip_jax.runner.storage.migrations.runs import is_outdated
-from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery import restore
 from gossip_jax.runner.sweep import claims, table_file
 from gossip_jax.runner.sweep.claims import Claims
 from gossip_jax.runner.sweep.outlook import RESUME_HINT, Entry, Failure, Note, Report, is_bad_input
 from gossip_jax.runner.sweep.planned_run import Key, PlannedRun
-from gossip_jax.runner.sweep.table import Table
+from gossip_jax.runner.sweep.table import Table, digest
 from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.tasks.images import published
 from gossip_jax.runner.trainer.program import Programs
 from gossip_jax.runner.trainer.setup import Setup, set_up
 from gossip_jax.runner.util.messages import log, redirected
-
-if TYPE_CHECKING:
-    from gossip_jax.runner.sweep.download import Download
 
 Datasets = dict[tuple[Any, ...], tuple[Dataset, Programs]]
 """Each dataset with the programs compiled for it, by `Resolved.source`."""
 
 _Errors = list[tuple[list[PlannedRun], Exception]]
+
+
+class Download:
+    """A download, which starts at once in a thread. Of several processes, one does it.
+
+    Args:
+      dataset: the name of a published dataset.
+      data_dir: see `published.download`.
+      results: the results folder, which gets the claim.
+      command: see `Claims`.
+
+    Attributes:
+      error: why it has failed.
+      control: says why it makes no progress, unless another process has the claim.
+    """
+
+    def __init__(self, dataset: str, data_dir: Path | None, results: Path, command: str):
+        self.error: Exception | None = None
+        self.control, self._claims = published.Control(), Claims(command)
+        folder = results / "checkpoints" / f".{dataset}-{digest(str(data_dir))}.claims"
+        # A daemon that nobody waits for, since a server may keep it in a system call.
+        self._thread = threading.Thread(target=self._run, args=(dataset, data_dir, folder), daemon=True)
+        self._thread.start()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the files are there, or there is an `error`."""
+        return not self._thread.is_alive()
+
+    def stop(self) -> None:
+        """Ends it without waiting."""
+        self.control.stop.set()
+        self._claims.close()
+
+    def _run(self, dataset: str, data_dir: Path | None, folder: Path) -> None:
+        claim = None
+        try:
+            while not (claim := self._claims.take(folder)):
+                if (cause := self._claims.failure(folder)) is not None:
+                    raise OSError(cause)
+                if self.control.stop.wait(claims.POLL_INTERVAL):
+                    raise OSError("the download was stopped")
+            published.download(dataset, data_dir, self.control)  # after another process, it verifies
+            claim.finish()
+        except Exception as error:
+            self.error = error
+            if claim is not None:
+                claim.release() if self.control.stop.is_set() else claim.fail(str(error))
 
 
 class Backlog:
@@ -85,11 +130,11 @@ class Backlog:
         new = {run.key for run in runs} - self.known
         if not (new or any(run.key in self.unchecked and not self.awaited(run) for run in runs)):
             return
-        finished = {run: record for run in runs if (record := run.record(results)) is not None}
+        finished = {run.key: run for run in runs if run.record(results) is not None}
         if is_first and (done := sum(run.has_record(results) for run in self.expected)):
             self._report(Note(f"{done} of {len(self.expected)} runs are there already", is_common=True))
         for run in runs:
-            if run in finished:
+            if run.key in finished:
                 self.drop([run])
                 with contextlib.suppress(OSError):  # left by a kill right after the record was written
                     run.checkpoints(results).delete()
@@ -105,26 +150,27 @@ class Backlog:
         if is_first and missing and all(run.config.source in self._unreadable for run in missing):
             raise self._unreadable[missing[0].config.source]
         self._give_up_unreadable()
-        checked = [run for run in missing if run.config.source in self.datasets]
+        readable = [run for run in missing if run.config.source in self.datasets]
+        checked = [run for run in readable if run.key in self.unchecked]
         warnings, errors = self._check(checked)
         for failed, error in errors if is_first else ():
             if isinstance(error, ValueError) and is_bad_input(error):
                 raise ValueError(f"{failed[0].label}: {error}")
             if is_bad_input(error):
                 raise error
-        self.warn([*_outdated_records(finished, results), *warnings])
+        self.warn(warnings)
         self.unchecked -= {run.key for run in checked}
         for failed, error in errors:
             self.give_up(failed, Failure.before_training(error, self.label(failed)))
         for table in self._tables:
-            if any(run.group == table.group for run in (*finished, *checked)):
+            if any(run.group == table.group for run in (*finished.values(), *checked)):
                 table_file.save_copy(table, results)
 
     def set_up(self, run: PlannedRun) -> Setup:
         """Sets up a run whose data has been read."""
         return set_up(run.config, *self.datasets[run.config.source])
 
-    def awaited(self, run: PlannedRun) -> "Download | None":
+    def awaited(self, run: PlannedRun) -> Download | None:
         """Returns the download that a run waits for, until that has been collected."""
         download = self._downloads.get((run.config.data.dataset, run.config.data.data_dir))
         return download if run.key in self.unchecked and download not in self._collected else None
@@ -143,8 +189,8 @@ class Backlog:
         for run in self.missing.values():
             if (download := self.awaited(run)) and download.has_ended:
                 error = download.error
-            elif download and (download.trouble or is_idle):
-                trouble = f" ({download.trouble})" * bool(download.trouble)
+            elif download and ((trouble := download.control.trouble) or is_idle):
+                trouble = f" ({trouble})" if trouble else ""
                 error = OSError(f"the time ended before the download did{trouble}; {RESUME_HINT}")
             else:
                 continue
@@ -245,8 +291,6 @@ class Backlog:
             if download or not (config.data.download and isinstance(error, ValueError)):
                 self._unreadable[config.source] = error
                 return
-            from gossip_jax.runner.sweep.download import Download  # its HTTP client is slow to import
-
             self._downloads[place] = Download(*place, self._results, self._claims.command)
 
     def _give_up_unreadable(self) -> None:
@@ -254,16 +298,3 @@ class Backlog:
             if runs := [run for run in self.missing.values() if run.config.source == source]:
                 label = f"the runs on {runs[0].config.task.name}"
                 self.give_up(runs, Failure.before_training(error, label))
-
-
-def _outdated_records(finished: Mapping[PlannedRun, Record], results: Path) -> Iterator[str]:
-    """Yields a warning for each protocol whose records are from an earlier revision of it."""
-    outdated: dict[tuple[str, str], set[str]] = {}
-    for run, record in finished.items():
-        if is_outdated(record.settings, record.provenance):
-            outdated.setdefault((run.config.communication.protocol, run.group), set()).add(run.name)
-    for (protocol, group), names in outdated.items():
-        yield (
-            f"{protocol} was changed after these runs: {', '.join(sorted(names))}. To run them again, "
-            f"move their folders out of {results / 'runs' / group}"
-        )

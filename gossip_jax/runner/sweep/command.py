@@ -1,18 +1,18 @@
 """Trains the plan of a command that runs tables: in this process, or in those of `--jobs`."""
 
-import dataclasses
+import contextlib
+import io
 import math
 import os
 import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from rich.console import Console
 
 from gossip_jax.runner.run.display import cell_of, has_bars
-from gossip_jax.runner.sweep import division
+from gossip_jax.runner.sweep.devices import Devices, Needs, footprint
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import (
     RESUME_HINT,
@@ -24,20 +24,20 @@ from gossip_jax.runner.sweep.outlook import (
     Outlook,
     Report,
 )
+from gossip_jax.runner.sweep.planned_run import distinct
 from gossip_jax.runner.sweep.pool import Job, Pool
 from gossip_jax.runner.sweep.sweep import Plan, Sweep
+from gossip_jax.runner.util import children
 from gossip_jax.runner.util.cli import make_console
-from gossip_jax.runner.util.interrupts import Interrupted, Interrupts
-from gossip_jax.runner.util.messages import log
+from gossip_jax.runner.util.interrupts import Interrupted, Interrupts, exit_code
+from gossip_jax.runner.util.messages import log, progress, redirected
 from gossip_jax.runner.util.spelling import either, flag
-
-Options = TypeVar("Options", bound=SweepOptions)
 
 
 def train(
-    options: Options,
+    options: SweepOptions,
     max_workers: int,
-    make_plan: Callable[[Options], Plan],
+    make_plan: Callable[[], Plan],
     console: Console,
     deadline: float = math.inf,
     is_call: bool = False,
@@ -62,9 +62,9 @@ def train(
 
     def start() -> Plan:
         options.prepare(max_workers)
-        return make_plan(options)
+        return make_plan()
 
-    if options.num_jobs != 1 and (divisions := division.choose(options, start)):
+    if options.num_jobs != 1 and (divisions := _divisions(options, start)):
         outlook = _train_in_jobs(options, max_workers, make_plan, divisions, console, deadline)
     else:
         plan = start()
@@ -100,15 +100,69 @@ def train_here(
             case Ended(is_finished=True) if outlook.has_missing_runs and cell is None:
                 console.print(outlook.summary(), soft_wrap=True)
 
-    Sweep(plan, options, console, report, deadline=deadline, should_stop=should_stop).run()
+    Sweep(plan, options, console, report, deadline, should_stop).run()
     outlook.look_for_records(asks_server=True)
     return outlook
 
 
+def _divisions(options: SweepOptions, start: Callable[[], Plan]) -> list[list[Job]]:
+    """Returns the ways to divide the devices, to be tried in turn; none for one job in this process.
+
+    With `auto`, several jobs that fail give way to one with all devices. A single job on several
+    accelerators gives way to one on each half, since one of the halves may be healthy.
+
+    Args:
+      options: the command's flags.
+      start: creates the devices and the plan. It is called in a forked process.
+
+    Raises:
+      ValueError, Failed: the input is bad.
+    """
+    is_auto = options.num_jobs == "auto"
+
+    def survey() -> tuple[Devices, Needs] | Failure:
+        try:
+            # The jobs print the same again.
+            with contextlib.redirect_stdout(io.StringIO()), redirected(progress, lambda text: None):
+                plan, devices = start(), Devices.of_jax()
+                return devices, _needs(options, plan, devices)
+        except Exception as error:
+            return Failure.before_training(error)
+
+    try:  # in a child, which frees the devices when it ends
+        found = children.ask(survey, "the preparation of the jobs")
+    except children.ChildEndedError as error:
+        found = Failure("", (), str(error), exit_code(error.code or 1))
+    if isinstance(found, Failure):
+        if not is_auto or found.is_final:
+            raise Failed([found])
+        log.warning(f"{flag('jobs', 'auto')} takes one job: {found.cause}")
+        return []
+    devices, needs = found
+    shares = devices.divide(options.num_jobs, needs)
+    jobs, whole = [*map(Job, shares)], [*map(Job, devices.divide(1, needs))]
+    log.info(f"jobs on the {devices}: {'; '.join(share.name for share in shares)}")
+    if len(jobs) > 1:
+        return [jobs, whole] if is_auto else [jobs]
+    if is_auto and devices.platform != "cpu" and devices.chips > 1 and needs.runs:
+        return [whole, [*map(Job, devices.divide(2, needs._replace(runs=2)))], whole]
+    return []
+
+
+def _needs(options: SweepOptions, plan: Plan, devices: Devices) -> Needs:
+    """Returns those of the missing runs. Their memory, which is slow to estimate, only if needed."""
+    runs = [run for run in distinct(plan.expected()) if not run.has_record(options.out)]
+    workers = max((run.config.training.workers for run in runs), default=1)
+    needs = Needs(len(runs), 1 if options.backend == "vmap" else workers)
+    if options.num_jobs == "auto" and devices.platform == "cpu" and devices.best_jobs(needs) > 1:
+        return needs._replace(memory=footprint(runs, options.seeds_at_once))
+    return needs
+
+
 def _train_in_jobs(
-    options: Options,
+    options: SweepOptions,
     max_workers: int,
-    make_plan: Callable[[Options], Plan],
+    make_plan: Callable[[], Plan],
     divisions: Sequence[Sequence[Job]],
     console: Console,
     deadline: float,
@@ -124,9 +178,7 @@ def _train_in_jobs(
         except ValueError as error:
             send(Failure.of(error))
             return
-        # auto is pmap too, for the rows that have a device for each worker.
-        fitted = dataclasses.replace(options, backend="auto") if options.backend == "pmap" else options
-        plan = make_plan(fitted)
+        plan = make_plan()
         has_failed = threading.Event()  # the process then ends, and the next one has fresh devices
 
         def report(event: Event) -> None:
@@ -134,17 +186,12 @@ def _train_in_jobs(
                 has_failed.set()
             send(event)
 
+        def should_stop() -> bool:
+            return has_failed.is_set() or bool(interrupts.received)
+
         with Interrupts(quiet, RESUME_HINT) as interrupts:
-            Sweep(
-                plan,
-                options,
-                quiet if draws_bars else own,
-                report,
-                deadline=deadline,
-                should_stop=lambda: has_failed.is_set() or bool(interrupts.received),
-                command=command,
-                skipped=job.skipped,
-            ).run()
+            shown = quiet if draws_bars else own
+            Sweep(plan, options, shown, report, deadline, should_stop, command, job.skipped).run()
 
     outlook = Outlook()
     pool = Pool(work, outlook, console, deadline)

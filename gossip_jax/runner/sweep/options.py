@@ -1,10 +1,11 @@
 """The flags of the commands that run tables, and the runs that follow from them."""
 
 import dataclasses
+import functools
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Literal, get_args
+from typing import Annotated, Literal
 
 import tyro
 
@@ -24,6 +25,8 @@ MAX_SEEDS = 1_000
 MAX_JOBS = 256
 MAX_RUNS = 20_000
 """The number of rows times the number of seeds."""
+
+_SPAN = re.compile(r" *(\d+)(?:-(\d+))? *")
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -93,15 +96,15 @@ class SweepOptions:
         if not isinstance(self.seeds, str):
             checks.at_least_one("table", flag("seeds"), self.seeds)
         text = self.seeds if isinstance(self.seeds, str) else f"0-{self.seeds - 1}"
-        parts = [
-            re.fullmatch(r" *(\d+)(?:-(\d+))? *", one) for one in text.removesuffix(",").split(",")
-        ]
+        parts = map(_SPAN.fullmatch, text.removesuffix(",").split(","))
         spans = [(int(one[1]), int(one[2] or one[1]) + 1) if one else (0, 0) for one in parts]
         if any(first >= end for first, end in spans):
             listed = either("or seeds such as 2,4 or 5-9", "or a list of whole numbers from 0")
             raise ValueError(f"table: {flag('seeds')} must be a number of runs, {listed}; got {text}")
         if (count := sum(end - first for first, end in spans)) > MAX_SEEDS:
             raise ValueError(f"table: {flag('seeds')} must be {MAX_SEEDS} or less; got {count}")
+        if (last := max(end for _, end in spans) - 1) >= 2**32:
+            raise ValueError(f"table: {flag('seeds')} must be below 2^32; got {last}")
         return tuple(sorted({seed for span in spans for seed in range(*span)}))
 
     def check(self) -> None:
@@ -117,11 +120,6 @@ class SweepOptions:
                 f"table: {flag('jobs')} must be auto, or from 1 to {MAX_JOBS}; got {self.num_jobs}"
             )
         check_steps_per_launch("table", self.steps_per_launch)
-        for name, allowed in (("on_nan", get_args(OnNan)), ("log", get_args(LogName))):
-            if (value := getattr(self, name)) not in (None, *allowed):
-                raise ValueError(
-                    f"table: {flag(name)} must be one of {', '.join(allowed)}; got {value}"
-                )
         logs.require_installed(self.log)
         if self.epochs is not None and self.steps is not None:
             raise ValueError(f"table: give {flag('epochs')} or {flag('steps')}, not both")
@@ -148,7 +146,7 @@ class SweepOptions:
             if row.grid:
                 trials = [self._run(table, row.at(choice), TUNING_SEED) for choice in row.choices]
                 records = [one for run in trials if (one := run.record(self.out)) is not None]
-                found += trials  # finished ones too, to warn if their protocol has changed since
+                found += trials
                 if len(records) == len(trials):
                     row = row.at(best_choice(table.metric, table.validation_scores(row, records)))
                 elif guess:
@@ -159,29 +157,38 @@ class SweepOptions:
         return found
 
     def _run(self, table: Table, row: Row, seed: int) -> PlannedRun:
+        if (run := self._planned.get((table, row))) is None:
+            run = self._planned[table, row] = self._plan(table, row)
+        return run._replace(config=run.config.with_seed(seed))
+
+    @functools.cached_property
+    def _planned(self) -> dict[tuple[Table, Row], PlannedRun]:
+        """A run of each row. Resolving is slow, and a sweep asks for its runs again and again."""
+        return {}
+
+    def _plan(self, table: Table, row: Row) -> PlannedRun:
         workers = row.config.training.workers
         if self.train_examples is not None and self.train_examples % workers:
             raise ValueError(
                 f"table: {flag('train_examples')} are divided among the {workers} workers of "
                 f"{row.label}, so they must be a multiple of that; got {self.train_examples}"
             )
-        config = self.config_of(row, seed)
+        config = self.config_of(row)
         name, *old_names = row.names(config)
         values = row.tuned_values(row.choice_of(config.settings()))
         choice = "".join(f" {setting} = {value}" for setting, value in values.items())
-        config = self.placed(config, **dict(row.kept))
-        return PlannedRun(
-            escaping.one_line(row.label), table.group, name, config, choice, (*old_names,)
-        )
+        config, label = self.placed(config, **dict(row.kept)), escaping.one_line(row.label)
+        return PlannedRun(label, table.group, name, config, choice, (*old_names,))
 
-    def config_of(self, row: Row, seed: int = 0) -> Resolved:
+    def config_of(self, row: Row) -> Resolved:
         """Returns the settings of a row's run at the wanted length. Raises like `Row.run`."""
-        return row.run(seed, self.epochs, self.train_examples, self.steps, self.on_nan)
+        return row.run(0, self.epochs, self.train_examples, self.steps, self.on_nan)
 
     def placed(self, config: Resolved, **kept: object) -> Resolved:
         """Returns the settings with those flags that change no result, and any `kept` defaults."""
+        # A job may have fewer devices than a row has workers. For other rows, auto is pmap too.
         changed = config.replace(
-            backend=self.backend,
+            backend="auto" if self.backend == "pmap" and self.num_jobs != 1 else self.backend,
             steps_per_launch=self.steps_per_launch,
             # Absolute, because a relative path would start at the table's file.
             data_dir=self.data_dir.absolute() if self.data_dir and config.task.uses_data_dir else None,

@@ -18,7 +18,8 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import wait
+from multiprocessing.context import ForkProcess
 from pathlib import Path
 from typing import Any
 
@@ -37,7 +38,6 @@ from gossip_jax.runner.sweep.outlook import (
     Report,
 )
 from gossip_jax.runner.util import children
-from gossip_jax.runner.util.children import flush_output
 from gossip_jax.runner.util.interrupts import SAVING, Interrupted, StopRequest, stop_signals
 from gossip_jax.runner.util.messages import log, progress, redirected
 
@@ -46,7 +46,6 @@ FAILURES_IN_A_ROW = 3
 
 POLL_INTERVAL = 0.1  # seconds
 _PROOFS = 2  # of its failed runs that others must finish; with one, it may have been chance
-_FORK = multiprocessing.get_context("fork")
 
 
 @dataclasses.dataclass(eq=False)
@@ -175,7 +174,7 @@ class Pool:
     def _follow(self, job: Job) -> None:
         """Takes a process's events. If it has ended, its job is done, starts again or rests."""
         process, number = self._running[job], self._jobs.index(job)
-        code = process.exit_code  # before the pipes are read, so that nothing is missed
+        code = process.exitcode  # before the pipes are read, so that nothing is missed
         for event in process.read():
             self._take(job, event)
         if code is None:
@@ -255,22 +254,21 @@ class Pool:
             if is_first:
                 self._say(SAVING)
                 for process in self._running.values():
-                    process.stop()
+                    process.terminate()  # it then saves its run
 
 
-class Process:
-    """A process, with a pipe for typed messages and one for all that it prints."""
+class Process(ForkProcess):
+    """A process that starts at once, with a pipe for typed messages and one for all that it prints."""
 
     def __init__(self, work: Callable[[Report], object]):
-        self._messages, messages = _FORK.Pipe(duplex=False)
-        self._output = children.Output()
-        output = self._output.writer
-        self._process = _FORK.Process(target=_serve, args=(work, messages, output, os.getpid()))
-        flush_output()
+        super().__init__()
+        self._work, self._parent, self._output = work, os.getpid(), children.Output()
+        self._messages, self._sender = multiprocessing.Pipe(duplex=False)
+        children.flush_output()
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals())  # until it has its own handlers
         try:
-            with messages, output:
-                self._process.start()
+            with self._sender, self._output.writer:
+                self.start()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
@@ -278,11 +276,6 @@ class Process:
     def pipes(self) -> list[Any]:
         """Those that are still open, to wait for."""
         return [pipe for pipe in (self._messages, self._output) if not pipe.closed]
-
-    @property
-    def exit_code(self) -> int | None:
-        """As `multiprocessing` gives it; None while it runs."""
-        return self._process.exitcode
 
     def read(self) -> Iterator[Event]:
         """Yields the lines that it has printed, unchanged, and its events."""
@@ -293,46 +286,39 @@ class Process:
             except (EOFError, OSError):
                 self._messages.close()
 
-    def stop(self) -> None:
-        """Tells it to save its run and end."""
-        self._process.terminate()
-
     def close(self) -> None:
         """Kills it, if it still runs."""
-        self._process.kill()
-        self._process.join()
+        self.kill()
+        self.join()
         self._messages.close()
         self._output.close()
 
+    def run(self) -> None:
+        """The life of the process. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
+        numbers = stop_signals()
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {*numbers} - {signal.SIGINT})
+        for descriptor in (1, 2):
+            os.dup2(self._output.writer.fileno(), descriptor)
+        sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)
+        lock = threading.Lock()  # the steps report from a thread of their own
 
-def _serve(
-    work: Callable[[Report], object], messages: Connection, output: Connection, parent: int
-) -> None:
-    """The life of a process. Ctrl-C stays blocked, since the parent answers it with SIGTERM."""
-    numbers = stop_signals()
-    for number in numbers:
-        signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {*numbers} - {signal.SIGINT})
-    for descriptor in (1, 2):
-        os.dup2(output.fileno(), descriptor)
-    sys.stdout = sys.stderr = os.fdopen(1, "w", buffering=1, encoding="utf-8", closefd=False)
-    lock = threading.Lock()  # the steps report from a thread of their own
+        def send(event: Event) -> None:
+            with lock, contextlib.suppress(ConnectionError):
+                self._sender.send(event)
 
-    def send(event: Event) -> None:
-        with lock, contextlib.suppress(ConnectionError):
-            messages.send(event)
+        def end_with_parent() -> None:
+            while os.getppid() == self._parent:
+                time.sleep(POLL_INTERVAL)
+            os.kill(os.getpid(), signal.SIGTERM)
 
-    def end_with_parent() -> None:
-        while os.getppid() == parent:
-            time.sleep(POLL_INTERVAL)
-        os.kill(os.getpid(), signal.SIGTERM)
+        def note(text: str) -> None:
+            send(Note(text, is_common=True))
 
-    def note(text: str) -> None:
-        send(Note(text, is_common=True))
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
-    try:
-        with redirected(log, note), redirected(progress, note):
-            work(send)
-    except Exception as error:
-        send(Failure.before_training(error))
+        threading.Thread(target=end_with_parent, daemon=True).start()
+        try:
+            with redirected(log, note), redirected(progress, note):
+                self._work(send)
+        except Exception as error:
+            send(Failure.before_training(error))

@@ -7,13 +7,12 @@ failed. It needs neither the main thread nor a process of its own, and reports t
 import contextlib
 import functools
 import gc
-import math
 import secrets
 import shutil
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rich.console import Console
 
@@ -26,7 +25,7 @@ from gossip_jax.runner.storage.records import Record
 from gossip_jax.runner.storage.recovery.nonfinite import Diverged
 from gossip_jax.runner.storage.run_directory import RunDirectory
 from gossip_jax.runner.sweep import claims
-from gossip_jax.runner.sweep.backlog import Backlog, Datasets
+from gossip_jax.runner.sweep.backlog import Backlog, Datasets, Download
 from gossip_jax.runner.sweep.claims import Claim, ClaimLost, Claims
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.outlook import Ended, Expected, Failure, Note, Report, Training
@@ -40,9 +39,6 @@ from gossip_jax.runner.util.files import exists_on_server, require_writable
 from gossip_jax.runner.util.messages import log, redirected
 from gossip_jax.runner.util.position import Position
 from gossip_jax.runner.util.spelling import either, flag
-
-if TYPE_CHECKING:
-    from gossip_jax.runner.sweep.download import Download
 
 
 class Plan(NamedTuple):
@@ -83,9 +79,8 @@ class Sweep:
         options: SweepOptions,
         console: Console,
         report: Report,
-        *,
-        deadline: float = math.inf,
-        should_stop: Callable[[], bool] = lambda: False,
+        deadline: float,
+        should_stop: Callable[[], bool],
         command: str | None = None,
         skipped: Collection[Path] = (),
     ):
@@ -152,7 +147,7 @@ class Sweep:
         """Trains the first seeds that no process holds, and returns whether there were any."""
         backlog, results = self._backlog, self._results
         runs = [backlog.missing[key] for key in queue if key in backlog.missing]
-        awaited = set["Download"]()  # by more urgent runs
+        awaited = set[Download]()  # by more urgent runs
 
         def must_stop() -> bool:
             return self._is_stopped() or any(one.has_ended and not one.error for one in awaited)
@@ -163,10 +158,7 @@ class Sweep:
                 awaited.add(download)
             if self._is_stopped() or backlog.has_news:
                 continue
-            ready = [
-                run for run in batch if run.key in backlog.missing and run.key not in backlog.unchecked
-            ]
-            if held := {run: claim for run in ready if (claim := self._claim(run))}:
+            if held := {run: claim for run in batch if (claim := self._claim(run))}:
                 try:
                     for together in _batches([*held], results, len(held)):
                         self._train_or_give_up({run: held[run] for run in together}, must_stop)
@@ -177,7 +169,9 @@ class Sweep:
         return False
 
     def _claim(self, run: PlannedRun) -> Claim | None:
-        """Claims a run. One that has finished or failed meanwhile leaves the backlog."""
+        """Claims a run if it may train. One that finished or failed meanwhile leaves the backlog."""
+        if run.key not in self._backlog.missing or run.key in self._backlog.unchecked:
+            return None
         folder = run.claims(self._results)
         try:
             claim = self._claims.take(folder)
@@ -238,9 +232,8 @@ class Sweep:
 
         checkpoints = [_ClaimedCheckpoints(run.checkpoints(results).path, held[run]) for run in runs]
         about = {"row": runs[0].label, "seed": runs[0].seed, "config": runs[0].config}
-        callback = self._plan.callback and functools.partial(
-            keywords.call, self._plan.callback, **about
-        )
+        given = self._plan.callback
+        callback = given and functools.partial(keywords.call, given, **about)
         folders = [run.logs(results) for run in runs if self._options.log]
         for folder in folders:
             folder.mkdir(parents=True, exist_ok=True)

@@ -140,11 +140,6 @@ class Row:
         """All combinations in the grid; without a grid, one empty choice."""
         return [*itertools.product(*(values for _, values in self.grid))]
 
-    @property
-    def tuned(self) -> set[str]:
-        """The settings that are tuned, or have an entry that is."""
-        return {name.partition(".")[0] for name, _ in self.grid}
-
     def choice_of(self, settings: Mapping[str, Any]) -> Choice:
         """Returns the choice with which a run was made."""
         values = (value_of(settings, name) for name, _ in self.grid)
@@ -166,7 +161,8 @@ class Row:
         if not (self.grid and self.configure):
             return self
         config = self.configure(tuple(zip(dict(self.grid), choice, strict=True)))
-        return dataclasses.replace(self, config=config, own_settings=(*self.own_settings, *self.tuned))
+        tuned = (name.partition(".")[0] for name, _ in self.grid)
+        return dataclasses.replace(self, config=config, own_settings=(*self.own_settings, *tuned))
 
     def name(self, config: Resolved) -> str:
         """Returns the folder name of a run's record, which all seeds share."""

@@ -19,6 +19,7 @@ from gossip_jax.runner.config import Resolved, own, resolve
 from gossip_jax.runner.storage import changes, records
 from gossip_jax.runner.storage.changes import Changes
 from gossip_jax.runner.storage.checkpoints import WHOLE, Checkpoints
+from gossip_jax.runner.storage.migrations.runs import is_outdated
 from gossip_jax.runner.storage.migrations.settings import describe_kept, kept_defaults, upgrade
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.backlog import Datasets
@@ -102,9 +103,8 @@ class Matcher:
             aside = f"{found}. The runs from before are not used, but stay in {self._options.out}"
             return self._new_version(row, stored.keys()), aside
         if is_selected and not self._options.accept_changes:
-            raise ValueError(
-                found.refusal(f"row {row.label}", f"train anew with another {flag('out')} or group")
-            )
+            otherwise = f"train anew with another {flag('out')} or group"
+            raise ValueError(found.refusal(f"row {row.label}", otherwise))
         for run in stored[latest] if is_selected else ():
             if run.record and (own := self._changes(run)) and (now := self._traced(run.config)):
                 records.write(run.record, changes.accepted_later(records.read(run.record), own, now))
@@ -117,14 +117,15 @@ class Matcher:
         if is_ours and not (taken or any(own.is_own(config[name]) for name in own.SETTINGS)):
             return ""
         now = self._traced(config)
-        version = digest(
-            repr(now and [changes.described(now), now.about.get("sha256"), config["task_info"]])
-        )
+        parts = now and [changes.described(now), now.about.get("sha256"), config["task_info"]]
+        version = digest(repr(parts))
         while version in taken:  # it differs in another choice of its grid
             version = digest(version)
         return version
 
     def _changes(self, run: _Stored) -> Changes:
+        if is_outdated(run.settings, run.provenance):  # also if it has no identity
+            return Changes(("built-in task or protocol",))
         if run.settings["task_info"] != run.config.settings()["task_info"]:
             return Changes(("task's metrics or defaults",))
         try:
@@ -168,7 +169,8 @@ class Matcher:
                 for version, folder in folders.get(stem, ()):
                     for settings, starts, path in _runs_in(self._options.out, table.group, folder):
                         kept = kept_defaults(config, settings)
-                        run = _Stored(resolve(config.replace(**kept)), kept, settings, starts, path)
+                        begun = resolve(config.replace(**kept)) if kept else config
+                        run = _Stored(begun, kept, settings, starts, path)
                         found.setdefault(version, []).append(run)
         return found
 

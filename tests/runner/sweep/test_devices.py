@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import jax
 import pytest
 
-from gossip_jax.runner.sweep import division, table_file
-from gossip_jax.runner.sweep.devices import Devices, Needs, Share
+from gossip_jax.runner.sweep import table_file
+from gossip_jax.runner.sweep.devices import Devices, Needs, Share, footprint
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.util import memory, xla
 
@@ -105,7 +105,7 @@ def test_a_run_is_sized_by_its_model_before_its_data_is_there(tmp_path):
         )
         table = table_file.parse("t", text)
         options = SweepOptions(backend="vmap", download=True, data_dir=tmp_path)
-        return division.footprint(options.runs(table, table.rows, [0]))
+        return footprint(options.runs(table, table.rows, [0]))
 
     # The thesis's run was measured at 9 GB.
     assert size("mlp") < 3e9 < 9e9 < size("resnet18_thesis") < 13e9

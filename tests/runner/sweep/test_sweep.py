@@ -695,15 +695,6 @@ def test_a_diverged_worker_is_isolated_in_its_own_seed_only(monkeypatch, tmp_pat
     require_alike(healthy, read(wanted[0], tmp_path / "alone"))
 
 
-def test_records_of_an_earlier_protocol_revision_get_a_warning(tmp_path, monkeypatch):
-    wanted = runs(GOSSIP, ROWS["no_communication"].replace("A", "B"))
-    assert "changed" not in finish(wanted, tmp_path) + finish(wanted, tmp_path)
-    monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
-    said = finish(wanted, tmp_path)
-    assert f"warning: elastic_gossip was changed after these runs: {wanted[0].name}. " in said
-    assert said.count("warning: ") == 1
-
-
 def test_a_run_does_not_resume_under_a_new_protocol_revision(tmp_path, monkeypatch):
     (run,) = runs(GOSSIP)
     leave_checkpoints(run, tmp_path, monkeypatch)
