@@ -127,7 +127,7 @@ def test_a_table_tunes_trains_edits_anew_and_is_reported_without_the_code(capsys
     Path("mine.py").unlink()
     cli.main(["report", "--results", "runs", "--export", "csv", "--html", "all.html"])
     results = Results.of_folder(Path("runs"))
-    grid = comparison.summary(results, *results.tables)
+    grid = comparison.summaries(results, *results.tables)[None]
     mine, gossip = (dict(zip(grid.header, line, strict=True)) for line in grid.lines)
     assert (mine["n"], mine["bytes sent"], gossip["n"]) == ("2", "unknown", "2")
     assert float(gossip["bytes needed"][:-1]) < float(gossip["bytes sent"][:-1]) / 4

@@ -149,7 +149,8 @@ def _add_plots(document: Document, rows: Sequence[RowRuns], stem: str) -> dict[s
     cut = f". These are the first {_MAX_PLOTTED} of {len(rows)} rows" * (len(rows) > _MAX_PLOTTED)
     rows, metric = rows[:_MAX_PLOTTED], rows[0].table.metric
     figures = {slug(metric.name): plot(rows)}
-    if sending := [runs for runs in rows if plotted_volume(rows).size(runs) > 0]:
+    volume = plotted_volume(rows)
+    if sending := [runs for runs in rows if volume.size(runs) > 0]:
         figures["over-bytes"] = plot(rows, "bytes")
     for name in ("p", "alpha", "workers", "learning_rate"):
         if _is_varied(rows, name):
@@ -172,9 +173,8 @@ def _is_varied(rows: Sequence[RowRuns], name: str) -> bool:
     """Returns whether a plot against a setting would have a line."""
     free = labels.FREQUENCY if name == "p" else (name,)
     trials = [one for runs in rows for one in runs.trials_along(name) if is_number(one.settings[name])]
-    trials = [
-        one for one in trials if name != "workers" or one.config["protocol"] != "no_communication"
-    ]
+    if name == "workers":
+        trials = [one for one in trials if one.config["protocol"] != "no_communication"]
     alike = grouped(trials, lambda runs: labels.kind(runs.row, free)).values()
     least = 3 if name == "workers" else 2  # two sizes are compared well enough by their panels
     return any(

@@ -6,30 +6,24 @@ from typing import Any
 
 import numpy as np
 from rich.console import Console
-from scipy import stats
 
 from gossip_jax.runner.config import Resolved
-from gossip_jax.runner.report.labels import SYMBOLS, shown_settings
 from gossip_jax.runner.report.results import (
     SCORES,
+    SYMBOLS,
     Results,
     RowRuns,
     grouped,
+    half_interval,
     is_number,
+    shown_settings,
     volumes,
     worker_scores,
 )
 from gossip_jax.runner.storage.changes import are_mixed
 from gossip_jax.runner.storage.migrations.runs import edited
 from gossip_jax.runner.storage.provenance import different_data
-from gossip_jax.runner.sweep.table import (
-    CHOSEN_BY,
-    TUNING_SEED,
-    Choice,
-    Length,
-    Row,
-    Table,
-)
+from gossip_jax.runner.sweep.table import CHOSEN_BY, TUNING_SEED, Choice, Length, Row, Table
 from gossip_jax.runner.tasks.metric import Metric, significant
 from gossip_jax.runner.util.grids import UNKNOWN, Grid, fraction, megabytes, percent
 
@@ -60,7 +54,7 @@ def paired(runs: RowRuns, other: RowRuns, of: str) -> dict[str, float]:
     found = np.array([score - theirs[seed] for seed, score in own.items() if seed in theirs])
     mean, half = found.mean() if len(found) else math.nan, math.inf
     if len(found) and np.ptp(found) > _ROUNDING:
-        half = stats.t.ppf(0.975, len(found) - 1) * found.std(ddof=1) / len(found) ** 0.5
+        half = float(half_interval(found))
     return {"n": len(found), "difference": mean, "low": mean - half, "high": mean + half}
 
 
@@ -88,11 +82,6 @@ def summaries(results: Results, table: Table) -> dict[Length | None, Grid]:
     return {length: _summary(rows, length) for length, rows in results.parts(table).items()}
 
 
-def summary(results: Results, table: Table) -> Grid:
-    """Returns the summary of the runs of full length."""
-    return summaries(results, table)[None]
-
-
 def not_run(results: Results, table: Table) -> Grid:
     """Returns the rows that have no run of full length, with their published scores."""
     run = {runs.row.label for runs in results.parts(table).get(None, ())}
@@ -101,21 +90,16 @@ def not_run(results: Results, table: Table) -> Grid:
         for row in table.rows
         if row.label not in run
     )
-    return Grid(
-        "", ("row", *(f"{name}: published" for name in SCORES.values())), lines
-    ).without_empty_columns()
+    header = "row", *(f"{name}: published" for name in SCORES.values())
+    return Grid("", header, lines).without_empty_columns()
 
 
 def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
-    table, metric, counts, changed = (
-        rows[0].table,
-        rows[0].table.metric,
-        volumes(rows),
-        _with_edited_code(rows),
-    )
-    published = [
-        of for of in SCORES if not length and any(_published(table, one.row, of) for one in rows)
-    ]
+    table, metric = rows[0].table, rows[0].table.metric
+    counts, changed = volumes(rows), _with_edited_code(rows)
+    compared = () if length else SCORES  # published scores are of the full length
+    published = [of for of in compared if any(_published(table, one.row, of) for one in rows)]
+    source = "thesis" if table.is_from_thesis else "published"
     varied = [name for name in SYMBOLS if len({row.config[name] for row in table.rows}) > 1]
     units = {"steps" if runs.length.steps else "epochs" for runs in rows}
 
@@ -124,29 +108,21 @@ def _summary(rows: Sequence[RowRuns], length: Length | None) -> Grid:
         yield "row", runs.row.label
         yield from ((SYMBOLS[name], _setting(runs.config, name)) for name in varied)
         epochs, examples, steps = runs.length
-        size = (
-            str(runs.length)
-            if len(units) > 1
-            else f"{steps or epochs}" + f" × {examples or 0:,}" * bool(examples)
-        )
-        yield "length" if len(units) > 1 else min(units), size + _PROVISIONAL * (not runs.is_as_planned)
+        provisional = _PROVISIONAL * (not runs.is_as_planned)
+        if len(units) > 1:
+            yield "length", f"{runs.length}{provisional}"
+        else:
+            yield min(units), f"{steps or epochs}{f' × {examples:,}' if examples else ''}{provisional}"
         marks = _MAY_HAVE_DIVERGED * bool(runs.has_diverged or runs.missing_seeds)
         marks += _OTHER_IMAGES * (not runs.has_standard_data) + _EDITED * (runs.row.label in changed)
         yield "n", f"{len(runs.records)}{marks}"
         for of, name in SCORES.items():
             ours, theirs = runs.scores(of), getattr(runs.row.published, of)
             if of in published:
-                yield (
-                    f"{name}: {'thesis' if table.is_from_thesis else 'published'}",
-                    _published(table, runs.row, of),
-                )
+                is_comparable = theirs is not None and runs.is_full
+                yield f"{name}: {source}", _published(table, runs.row, of)
                 yield "ours", spread(metric, ours)
-                yield (
-                    "difference",
-                    metric.difference(ours.mean() - theirs)
-                    if theirs is not None and runs.is_full
-                    else "",
-                )
+                yield "difference", metric.difference(ours.mean() - theirs) if is_comparable else ""
             elif of in (runs.main_score, "aggregate"):
                 yield name, spread(metric, ours)
         for one in counts:
@@ -210,10 +186,8 @@ def against_baseline(rows: Sequence[RowRuns]) -> Grid:
         found, cells = [paired(runs, baseline, of) for of in shown], []
         for one in found:
             text = {key: table.metric.difference(value) for key, value in one.items()}
-            cells += [
-                text["difference"],
-                f"{text['low']} to {text['high']}" * math.isfinite(one["low"]),
-            ]
+            interval = f"{text['low']} to {text['high']}" if math.isfinite(one["low"]) else ""
+            cells += [text["difference"], interval]
         lines.append((runs.row.label, str(found[0]["n"]), *cells))
     return Grid(
         f"{table.title}; against {table.baseline}",

@@ -4,7 +4,6 @@ import html
 import math
 import shlex
 from collections.abc import Sequence
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +34,7 @@ def render(document: Document) -> str:
         chart, caption, _source = figures[tokens[index].attrs["src"].removeprefix("../")]
         plots = ""
         for panel in plotly_figures(chart):
-            text = strict_json.dumps(panel).replace(
-                "<", r"\u003c"
-            )  # it could start the script's end tag
+            text = strict_json.dumps(panel).replace("<", r"\u003c")  # it could start an end tag
             plots += f'<script type="application/json">{text}</script><span class="plot"></span>'
         label = html.escape(escaping.one_line(caption))
         return f'<span role="figure" aria-label="{label}">{plots}</span>'
@@ -62,10 +59,8 @@ def render(document: Document) -> str:
         for name, page in document.pages.items()
     )
     title = next(iter(document.pages.values())).title
-    style, script = (
-        resources.files(__name__.rpartition(".")[0]).joinpath(name).read_text(encoding="utf-8")
-        for name in ("page.css", "page.js")
-    )
+    page = Path(__file__).with_name("page")
+    style, script = (page.with_suffix(one).read_text(encoding="utf-8") for one in (".css", ".js"))
     return f"""<!DOCTYPE html>
 <html lang="en">
 <meta charset="utf-8">

@@ -7,18 +7,22 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
-from gossip_jax.runner.config import Resolved, public
+from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.report.document import COLORS, DASHES, MARKERS
-from gossip_jax.runner.report.results import RowRuns, controlled, flat_settings, grouped, is_number
+from gossip_jax.runner.report.results import (
+    SYMBOLS,
+    RowRuns,
+    flat_settings,
+    grouped,
+    is_number,
+    shown_settings,
+)
 from gossip_jax.runner.sweep.table import Row, Table
 from gossip_jax.runner.util.grids import fraction
 
 FREQUENCY = ("p", "period", "global_period")
 """The settings that say how often a method communicates."""
 PARTITION = ("shards", "dirichlet_alpha")
-SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", "p": "p", "period": "τ"}
-SYMBOLS |= {"alpha": "α", "participation": "C"}
-"""The settings that have a column in a summary if they vary, with their headings."""
 
 _AMOUNTS = (*FREQUENCY, "alpha")
 _INCIDENTAL = ("on_nan", "validate_every", "eval_every", "task_info", "protocol_info")
@@ -76,11 +80,6 @@ def kind(row: Row, free: Collection[str]) -> tuple[Any, ...]:
     is_periodic = config.spec.needs_schedule and config["period"] > 1
     is_alone = config["workers"] == 1 and [*free] != ["workers"]  # a baseline, unless W is the axis
     return is_alone, is_periodic and "p" in free, *kept
-
-
-def shown_settings(config: Resolved) -> dict[str, Any]:
-    """Returns the flat settings for a page that others may get."""
-    return flat_settings(public(config.settings()) | controlled(config))
 
 
 def partition(config: Resolved) -> str:
@@ -146,17 +145,21 @@ def legend_names(lines: Sequence[Sequence[RowRuns]], omit: Collection[str] = ())
     ]
 
 
+@functools.lru_cache(maxsize=32)
+def _settings_of_rows(table: Table, protocol: str) -> list[dict[str, Any]]:
+    return [shown_settings(row.config) for row in table.rows if row.config["protocol"] == protocol]
+
+
 def _describe(line: Sequence[RowRuns], omit: Collection[str]) -> str:
     """Names the protocol, and what the rows share and others of that protocol in the table do not."""
     first, config = line[0], line[0].config
     own = shown_settings(config)
 
-    def differing(configs: Iterable[Resolved]) -> set[str]:
-        found = [*map(shown_settings, configs)]
-        return {name for name in own if any(one.get(name) != own[name] for one in found)}
+    def differing(others: Iterable[dict[str, Any]]) -> set[str]:
+        return {name for one in others for name in own if one.get(name) != own[name]}
 
-    alike = (row.config for row in first.table.rows if row.config["protocol"] == config["protocol"])
-    varied = differing(runs.config for runs in line)
+    alike = _settings_of_rows(first.table, config["protocol"])
+    varied = differing(shown_settings(runs.config) for runs in line[1:])
     hidden = {*omit, *_INCIDENTAL, *dict(first.row.grid)}
     hidden -= {"workers"} if config["workers"] == 1 else set()  # it shares the panel of others
     shown = {name for name in differing(alike) - varied if not {name, name.split(".")[0]} & hidden}

@@ -99,12 +99,8 @@ def _each(
                 key |= {"chosen": row.choice == best.choice} if all_choices else {}
                 settings = row.row.tuned_values(row.choice) | row.settings | record.settings | unused
                 model = None if results.has_single_runs else model_of(path)
-                yield (
-                    row,
-                    record,
-                    key,
-                    settings | {"kept_model": model and os.path.relpath(model, results.directory)},
-                )
+                settings["kept_model"] = model and os.path.relpath(model, results.directory)
+                yield row, record, key, settings
 
 
 def _key(row: RowRuns) -> _Line:

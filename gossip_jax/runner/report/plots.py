@@ -5,7 +5,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
 import numpy as np
-from scipy import stats
 
 from gossip_jax.runner.report import labels, results
 from gossip_jax.runner.report.document import DASHES, Axis, Figure, Panel, Series, chart
@@ -68,11 +67,7 @@ def plot(
     if band not in (None, *get_args(Band)) or (band == "workers" and not quantity.metric):
         raise ValueError(f"band must be seeds, interval, None or, for a score, workers; got {band!r}")
     if y and not quantity.metric:  # such as a measurement of some protocols only
-        rows = [
-            runs
-            for runs in rows
-            if y in runs.records[0].metrics[-1].flat() | runs.records[0].result.flat()
-        ]
+        rows = [runs for runs in rows if y in _at_end(runs.records[0])]
     shown = [one for runs in rows for one in runs.trials_along(setting)] if is_tuned else rows
     axis, place = _over_setting(shown, setting) if setting else _over_progress(rows, x)
     is_points = bool(setting) or quantity.is_final or x == "share"
@@ -81,12 +76,8 @@ def plot(
     curves = [one for one in curves if one.runs.row.label not in unknown]
     if not any(len(one.x) for one in curves):
         raise ValueError(f"no row has a value for x={x!r}: it is unknown, 0, or not used")
-    omit = [
-        name
-        for names in (("workers",), labels.PARTITION)
-        if in_panels and setting not in names
-        for name in names
-    ]
+    of_panels = [("workers",), labels.PARTITION] if in_panels else []
+    omit = [name for names in of_panels if setting not in names for name in names]
     panels = [
         Panel(title, _series(some, setting, is_points, omit, in_panels))
         for title, some in _panels(curves, omit)
@@ -103,9 +94,13 @@ def plot(
     what = f"{quantity.label[0].upper()}{quantity.label[1:]}, against {axis.label}"
     lengths = " or ".join(dict.fromkeys(str(runs.length) for runs in rows))
     source = ". ".join([f"{rows[0].table.title}; {lengths}", *remarks])
-    return Figure(
-        chart(axis, y_axis, panels, note), ". ".join([f"{what}; {note.rstrip('.')}", *remarks]), source
-    )
+    caption = ". ".join([f"{what}; {note.rstrip('.')}", *remarks])
+    return Figure(chart(axis, y_axis, panels, note), caption, source)
+
+
+def _at_end(record: Record) -> dict[str, Any]:
+    """Returns the values of a run's last validation and of its result."""
+    return record.metrics[-1].flat() | record.result.flat()
 
 
 def _setting(rows: Sequence[RowRuns], x: str) -> str:
@@ -113,9 +108,8 @@ def _setting(rows: Sequence[RowRuns], x: str) -> str:
     used = {name for runs in rows for name, value in runs.settings.items() if value is not None}
     found = [x] if x in used else sorted(name for name in used if x == name.partition(".")[2])
     if len(found) != 1:
-        raise ValueError(
-            f"x must be one of {', '.join(found or [*_PROGRESS, *sorted(used)])}; got {x!r}"
-        )
+        known = found or [*_PROGRESS, *sorted(used)]
+        raise ValueError(f"x must be one of {', '.join(known)}; got {x!r}")
     return found[0]
 
 
@@ -147,10 +141,8 @@ def _quantity(rows: Sequence[RowRuns], y: str, of: str | None, split: str) -> _Q
 
     def read(record: Record, values: Mapping[str, Any]) -> Sequence[float]:
         if split == "validation":
-            value, edges = (
-                np.ravel(values[keys[whose]])[0],
-                (values[f"{key}_min"], values[f"{key}_max"]),
-            )
+            value = np.ravel(values[keys[whose]])[0]
+            edges = values[f"{key}_min"], values[f"{key}_max"]
         else:
             workers = results.worker_scores(record, metric)
             value, edges = results.score_of(record, metric, whose), (workers.min(), workers.max())
@@ -212,25 +204,22 @@ def _curve(
     ]
     steps, x, found = () if is_point else set.intersection(*measured), [], []
     for run in runs.records:
-        last = run.metrics[-1].flat() | (run.result.flat() if quantity.is_final else {})
+        last = _at_end(run) if quantity.is_final else run.metrics[-1].flat()
         entries = [one.flat() for one in run.metrics if one.updates in steps] or [last]
         x.append([place(runs, values) for values in entries])
         found.append([quantity.read(run, values) for values in entries])
     seeds, y = np.array(found)[..., 0], np.mean(found, axis=0).T
     if band != "workers":
-        half = seeds.std(axis=0, ddof=1) if band and len(seeds) > 1 else math.nan
-        half *= stats.t.ppf(0.975, len(seeds) - 1) / len(seeds) ** 0.5 if band == "interval" else 1
+        half = math.nan
+        if band and len(seeds) > 1:
+            half = results.half_interval(seeds) if band == "interval" else seeds.std(axis=0, ddof=1)
         y[1:] = y[0] - half, y[0] + half
     is_level = x[0][0] is None or (is_log and not np.any(x))
     metric = runs.table.metric
     is_comparable = quantity.is_final and quantity.metric == metric and runs.is_full and not is_level
     published = getattr(runs.row.published, quantity.of) if is_comparable else None
-    return _Curve(
-        runs,
-        np.empty(0) if is_level else np.mean(x, axis=0),
-        y,
-        metric.scale * (math.nan if published is None else published),
-    )
+    places = np.empty(0) if is_level else np.mean(x, axis=0)
+    return _Curve(runs, places, y, math.nan if published is None else metric.scale * published)
 
 
 def _panels(curves: Sequence[_Curve], omit: Collection[str]) -> list[tuple[str, list[_Curve]]]:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from gossip_jax.runner.config import Config, Resolved, names_of, public
+from gossip_jax.runner.config import Resolved, names_of, public
 from gossip_jax.runner.storage import records
 from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.storage.records import Record
@@ -39,6 +39,10 @@ SCORES = {
     "worst": "worst worker",
 }
 """The heading of each kind of score, by its key in `Published`."""
+
+SYMBOLS = {"workers": "W", "graph": "graph", "dirichlet_alpha": "Dirichlet α", "p": "p", "period": "τ"}
+SYMBOLS |= {"alpha": "α", "participation": "C"}
+"""The settings that have a column in a summary if they vary, with their headings."""
 
 _T = TypeVar("_T")
 
@@ -157,6 +161,13 @@ def score_of(record: Record, metric: Metric, of: str) -> float:
     return float((metric.worst if of == "worst" else np.mean)(worker_scores(record, metric)))
 
 
+def half_interval(samples: np.ndarray) -> np.ndarray:
+    """Returns half the width of Student's 95% interval of the mean over axis 0, of two or more."""
+    from scipy import special  # slow to import, and a table's summary has no interval
+
+    return special.stdtrit(len(samples) - 1, 0.975) * samples.std(axis=0, ddof=1) / len(samples) ** 0.5
+
+
 class Volume(NamedTuple):
     """A count of bytes: its name in headings, and its keys in records."""
 
@@ -195,6 +206,11 @@ def flat_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
         entries = (one.partition("=") for one in found.pop(name) or ())
         found |= {f"{name}.{key}": keywords.parse_value(text) for key, _, text in entries}
     return found
+
+
+def shown_settings(config: Resolved) -> dict[str, Any]:
+    """Returns the flat settings for a page that others may get."""
+    return flat_settings(public(config.settings()) | controlled(config))
 
 
 def controlled(config: Resolved) -> dict[str, str]:
@@ -304,12 +320,10 @@ class Results:
         last = max(record.settings["seed"] for record in found.values())  # no earlier one is missing
         table = Table("runs", "Runs", "runs", 0, tuple(rows), seeds=(last,))
         results = cls(next(iter(found)).parent, ())
-        results.tables, results.has_single_runs = (table,), True
-        for row, files in zip(rows, folders.values(), strict=True):
-            for path in {file.name: file for file in files}.values():
-                records.require_scored(path, found[path], table.metric)
-                results.records[path] = found[path]
-                results._add(table, row, found[path])
+        own = [[*{file.name: file for file in files}.values()] for files in folders.values()]
+        results.records = {path: found[path] for files in own for path in files}
+        results.has_single_runs = True
+        results._add_table(table, own)
         return results
 
     def runs(self, table: Table, row: Row) -> list[RowRuns]:
@@ -352,6 +366,14 @@ class Results:
         by_length = self._by_row.setdefault((table.group, table.name, row.label), {})
         by_length.setdefault(Length.of(record.settings), []).append(record)
 
+    def _add_table(self, table: Table, paths: Iterable[Sequence[Path]]) -> None:
+        """Adds a table that was made from records, with the paths of those of each row."""
+        self.tables += (table,)
+        for row, own in zip(table.rows, paths, strict=True):
+            for path in own:
+                records.require_scored(path, self.records[path], table.metric)
+                self._add(table, row, self.records[path])
+
     def _match(self, path: Path) -> None:
         """Adds a record to each row that it belongs to. Raises ValueError if only its name fits."""
         record, errors, is_used = self.records[path], list[ValueError](), False
@@ -363,7 +385,7 @@ class Results:
             if name != path.parent.name and path.parents[1] / name / path.name in self.records:
                 continue  # a later release trained this run again, under its present name
             try:
-                expected = expected_settings(config, record) | {"seed": settings["seed"]}
+                expected = expected_settings(config.with_seed(settings["seed"]), record)
                 records.require_equal(path, settings, expected | of_jax)
                 records.require_scored(path, record, table.metric)
             except ValueError as error:
@@ -394,24 +416,16 @@ class Results:
 
     def _infer_tables(self, group: str) -> None:
         """Adds a table for the records of a group whose table is unknown; one for each metric."""
-        paths = [path for path in self.records if _group(path) == group]
-        configs = {path: from_stored(self.records[path].settings) for path in paths}
-        metrics = {path: config.task.metric for path, config in configs.items()}
-        for number, metric in enumerate(dict.fromkeys(metrics.values())):
-            own = [path for path in paths if metrics[path] == metric]
-            longest = max((configs[path] for path in own), key=lambda one: _size(Length.of(one)))
-            length = longest.select(("epochs", "steps", "train_examples"))
-            labels = {path: LENGTH_IN_NAME.sub("", self.folder_of(path)) for path in own}
-            rows = {
-                label: Row(label, from_stored(self.records[path].settings | length))
-                for path, label in labels.items()
-            }
+        settings = {path: one.settings for path, one in self.records.items() if _group(path) == group}
+        by_metric = grouped(settings, lambda path: from_stored(settings[path]).task.metric)
+        for number, paths in enumerate(by_metric.values()):
+            longest = max((settings[path] for path in paths), key=lambda one: _size(Length.of(one)))
+            length = {name: longest[name] for name in Length._fields}
+            by_row = grouped(paths, lambda path: LENGTH_IN_NAME.sub("", self.folder_of(path)))
+            configs = (from_stored(settings[own[-1]] | length) for own in by_row.values())
+            rows = tuple(map(Row, by_row, configs))
             name = f"{group}-{number + 1}" if number else group
-            table = Table(slug(name), name, group, 1_000, tuple(rows.values()))
-            self.tables += (table,)
-            for path in own:
-                records.require_scored(path, self.records[path], metric)
-                self._add(table, rows[labels[path]], self.records[path])
+            self._add_table(Table(slug(name), name, group, 1_000, rows), by_row.values())
 
 
 def _size(length: Length) -> tuple[float, int, int]:
@@ -426,8 +440,7 @@ def _group(path: Path) -> str:
 def _read(path: Path) -> Record:
     """Reads a record, and checks that it has today's settings and the seed in its name."""
     record = records.read(path)
-    expected = set(Config().settings())
-    if different := (set(record.settings) - set(numerics.STANDARD)) ^ expected:
+    if different := (record.settings.keys() - numerics.STANDARD) ^ {*names_of("result")}:
         raise ValueError(
             f"{path} is from another version: it lacks or adds the settings "
             f"{', '.join(sorted(different))}. Move it elsewhere to run it again"

@@ -148,13 +148,10 @@ class TableResults:
             raise ValueError("plot takes the names of the report's figures or x, y and so on, not both")
         if not is_default:
             groups = self._selected([rows] if isinstance(rows, str) else rows, table)
+            plot = functools.partial(plots.plot, x=x or "steps", y=y, of=of, band=band)
             if ax is None:
-                return Figures(
-                    static_charts.draw(plots.plot(one, x or "steps", y, of, band)) for one in groups
-                )
-            static_charts.draw_on(
-                ax, plots.plot(_only(groups), x or "steps", y, of, band, np.size(ax) > 1)
-            )
+                return Figures(static_charts.draw(plot(one)) for one in groups)
+            static_charts.draw_on(ax, plot(_only(groups), in_panels=np.size(ax) > 1))
             return ax
         with in_python():
             figures, chosen = build.build_any(self._results).figures, list[str]()
@@ -194,9 +191,8 @@ class TableResults:
         return str(self.path)
 
     def __repr__(self) -> str:
-        console = Console(
-            file=(text := io.StringIO()), width=_WIDTH, force_jupyter=False, color_system=None
-        )
+        text = io.StringIO()
+        console = Console(file=text, width=_WIDTH, force_jupyter=False, color_system=None)
         comparison.show(console, self._results)
         shown = "\n".join(line.rstrip() for line in text.getvalue().splitlines())
         return shown or f"no finished runs in {self.path}"
@@ -210,12 +206,8 @@ class TableResults:
         if not (tables := [table for table in self._results.tables if name in (None, table.name)]):
             known = ", ".join(table.name for table in self._results.tables)
             raise ValueError(f"there is no table {name!r}; there are {known}")
-        run = {
-            one
-            for runs in self._results.of(*tables)
-            for one in (runs.row.label, runs.row.origin)
-            if one
-        }
+        rows = [runs.row for runs in self._results.of(*tables)]
+        run = {name for row in rows for name in (row.label, row.origin) if name}
         wanted, groups = run if labels is None else {*labels}, []
         if not wanted or wanted - run:
             raise ValueError(
@@ -224,7 +216,7 @@ class TableResults:
         for table in tables:
             parts = self._results.parts(table).values()
             chosen = (
-                [one for one in rows if {one.row.label, one.row.origin} & wanted] for rows in parts
+                [one for one in part if {one.row.label, one.row.origin} & wanted] for part in parts
             )
             groups += [*filter(None, chosen)][:1]
         return groups

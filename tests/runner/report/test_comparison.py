@@ -30,13 +30,13 @@ def line_of(grid: Grid, label: str) -> dict[str, str]:
 
 
 def test_our_score_stands_beside_the_published_one(found):
-    line = line_of(comparison.summary(found, MNIST), "AR-4")
+    line = line_of(comparison.summaries(found, MNIST)[None], "AR-4")
     assert (line["worker 0: thesis"], line["ours"], line["difference"]) == ("98.61", "97.00", "−1.61")
     assert (line["epochs"], line["n"], line["bytes"]) == ("100", "1", "100%")
 
 
 def test_seeds_give_a_mean_and_a_standard_deviation(found):
-    line = line_of(comparison.summary(found, MNIST), "EG-4-0.031")
+    line = line_of(comparison.summaries(found, MNIST)[None], "EG-4-0.031")
     accuracies = 100 * np.array([0.975, 0.98])
     assert line["n"] == "2"
     assert line["ours"] == f"{accuracies.mean():.2f} ± {accuracies.std(ddof=1):.2f}"
@@ -78,7 +78,7 @@ def test_a_row_that_may_have_diverged_is_marked(tmp_path):
     record = records.read(path := write_run(tmp_path, MNIST, diverged, 0.9))
     result = record.result._replace(consensus_distance=math.nan)
     records.write(path, dataclasses.replace(record, result=result))
-    grid = comparison.summary(read(tmp_path), MNIST)
+    grid = comparison.summaries(read(tmp_path), MNIST)[None]
     assert [line_of(grid, row.label)["n"] for row in (with_gap, diverged)] == ["2§", "1§"]
     assert "§" in grid.note
 
@@ -104,13 +104,13 @@ def test_named_seeds_are_not_taken_for_diverged_ones(tmp_path):
     table = dataclasses.replace(MNIST, seeds=(7, 20_270_105))
     for seed in table.seeds:
         write_run(tmp_path, table, table.rows[0], 0.9, seed)
-    assert line_of(comparison.summary(Results(tmp_path, [table]), table), "AR-4")["n"] == "2"
+    assert line_of(comparison.summaries(Results(tmp_path, [table]), table)[None], "AR-4")["n"] == "2"
 
 
 def test_a_run_that_a_callback_has_ended_is_marked(tmp_path):
     record = records.read(path := write_run(tmp_path, MNIST, MNIST.rows[0], 0.9))
     records.write(path, dataclasses.replace(record, metrics=record.metrics[:2]))
-    assert line_of(comparison.summary(read(tmp_path), MNIST), "AR-4")["epochs"] == "100†"
+    assert line_of(comparison.summaries(read(tmp_path), MNIST)[None], "AR-4")["epochs"] == "100†"
 
 
 def test_trials_have_every_run_with_its_validation_score_and_no_empty_column(tmp_path):
@@ -141,7 +141,7 @@ def test_runs_on_different_data_get_a_warning(tmp_path):
 
 
 def test_every_cell_of_markdown_and_latex_is_in_its_column(found):
-    grid = comparison.summary(found, MNIST)
+    grid = comparison.summaries(found, MNIST)[None]
     columns = len(grid.header)
     for line in grid.markdown().splitlines()[: len(grid.lines) + 2]:
         assert line.count("|") == columns + 1
@@ -156,7 +156,7 @@ def test_every_cell_of_markdown_and_latex_is_in_its_column(found):
 @pytest.mark.parametrize("width", [50, 60, 63, 72, 80, 200])
 @pytest.mark.slow_but_one
 def test_a_table_fits_a_terminal_without_cutting_a_cell(width, found):
-    grid = comparison.summary(found, MNIST)
+    grid = comparison.summaries(found, MNIST)[None]
     console = Console(file=io.StringIO(), width=width)
     with console.capture() as shown:
         console.print(grid.rich(width))

@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from gossip_jax.cli import report
+from gossip_jax.protocols import SPECS
 from gossip_jax.runner.report import comparison, lines
 from gossip_jax.runner.report.build import provenance_page
 from gossip_jax.runner.report.results import Results
@@ -14,6 +15,7 @@ from gossip_jax.runner.storage import records
 from gossip_jax.runner.sweep import table_file
 from gossip_jax.runner.sweep.options import SweepOptions
 from gossip_jax.runner.sweep.table import Length, Table
+from gossip_jax.runner.sweep.versions import Matcher
 from tests.runner.report.conftest import ALPHA, MNIST, read
 from tests.support.fabricated import write_run, write_single_run
 
@@ -23,6 +25,17 @@ def test_runs_behind_a_symbolic_link_are_found(tmp_path):
     (tmp_path / "here" / "runs" / "mnist").rename(tmp_path / "on another disk")
     (tmp_path / "here" / "runs" / "mnist").symlink_to(tmp_path / "on another disk")
     assert len(read(tmp_path / "here").records) == 1
+
+
+@pytest.mark.slow
+def test_a_row_whose_protocol_was_corrected_since_is_trained_anew(tmp_path, monkeypatch):
+    table = table_file.parse("t", '[rows]\nA = { dataset = "digits", protocol = "elastic_gossip" }')
+    write_run(tmp_path, table, table.rows[0], 0.9)  # without an identity, as before 0.9.0
+    matcher = Matcher(SweepOptions(out=tmp_path))
+    assert not matcher.matched(table).rows[0].version
+    monkeypatch.setitem(vars(SPECS["elastic_gossip"]), "revision", 2)
+    assert matcher.matched(table).rows[0].version
+    assert matcher.warnings[0].startswith("A: the built-in task or protocol has changed")
 
 
 def test_runs_of_different_lengths_are_never_averaged(found):
@@ -125,7 +138,9 @@ def test_records_without_a_table_become_one_with_the_same_scores(found):
     inferred = Results.of_folder(found.directory)
     (table,) = inferred.tables
     assert not inferred.unused
-    line = next(one for one in comparison.summary(inferred, table).lines if one[0] == "all_reduce-W4")
+    line = next(
+        one for one in comparison.summaries(inferred, table)[None].lines if one[0] == "all_reduce-W4"
+    )
     assert "97.02" in line or "97.01" in line  # the run of 100 epochs, not the shorter ones
     assert sum(len(runs.records) for runs in inferred.of(table)) == len(found.records)
 

@@ -115,7 +115,7 @@ def test_a_row_is_marked_until_all_of_its_rates_were_tried(tmp_path):
         write(tmp_path, IMAGES, "DP-1", 0.5, rate)
         found = read(tmp_path)
         assert found.runs(IMAGES, IMAGES.rows[0])[0].is_full == is_full
-        (note,) = {comparison.summary(found, IMAGES).note}
+        (note,) = {comparison.summaries(found, IMAGES)[None].note}
         assert ("†" in note) == (not is_full)
 
 
@@ -144,7 +144,7 @@ def test_a_record_with_an_isolated_worker_is_read_beside_an_all_reduce_row(tmp_p
 def test_p_is_shown_only_for_rows_that_use_it(tmp_path):
     for row in P_VARIES.rows:
         write_choices(tmp_path, P_VARIES, row)
-    grid = comparison.summary(Results(tmp_path, [P_VARIES]), P_VARIES)
+    grid = comparison.summaries(Results(tmp_path, [P_VARIES]), P_VARIES)[None]
     column = grid.header.index("p")
     assert [line[column] for line in grid.lines] == ["1/2", "1/4", ""]
 
@@ -321,7 +321,7 @@ def test_tables_show_what_was_chosen(tmp_path):
     first, second = table.rows
     write_choices(tmp_path, table, first)
     write_run(tmp_path, table, second.at((0.1,)), 0.5, 0)
-    grid = comparison.summary(Results(tmp_path, [table]), table)
+    grid = comparison.summaries(Results(tmp_path, [table]), table)[None]
     assert [line[grid.header.index("p")] for line in grid.lines] == ["1/2", "1/4"]
 
 
