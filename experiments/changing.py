@@ -11,9 +11,10 @@ from typing import Any
 import matplotlib.pyplot as plt
 import pandas as pd
 import tyro
-from scipy import stats
 
 from gossip_jax import runner
+from gossip_jax.runner.report.document import COLORS
+from gossip_jax.runner.report.results import half_interval
 
 Frame = Any  # a pandas.DataFrame, whose indexing has no usable types
 
@@ -27,7 +28,6 @@ TARGETS = {128: 1.0, 32: 0.4, 8: 0.15}  # for each 1 / p whose bytes are matched
 BURSTS = ((25, 4), (25, 16), (50, 4))  # so many percent of the steps have so many times the exchanges
 SCORES = {"aggregate_accuracy": "mean replica", "mean_worker_accuracy": "mean over workers"}
 KINDS = ("constant", "falling", "rising", "controlled")
-COLORS = ("black", "#0072B2", "#E69F00", "#CC79A7")  # colour-blind readers can tell them apart
 
 
 @dataclasses.dataclass
@@ -59,8 +59,8 @@ def candidates() -> dict[str, list[dict[str, Any]]]:
     return found
 
 
-def study(partition: str, options: Options) -> Frame:
-    """Tunes and trains the rows of one partition, and returns a line for each fresh run."""
+def study(partition: str, options: Options) -> tuple[Frame, Frame]:
+    """Tunes and trains the rows of one partition, and returns the fresh runs and their differences."""
 
     def table(name: str, rows: dict[str, Any], seeds: list[int]) -> runner.TableResults:
         return runner.table(
@@ -76,21 +76,22 @@ def study(partition: str, options: Options) -> Frame:
     tried = {f"{row} {i}": one for row, each in rows.items() for i, one in enumerate(each)}
     scores: Frame = table("tuning", tried, [0]).curves.set_index("row")["validation_accuracy_aggregate"]
     best = {row: max(range(len(rows[row])), key=lambda i: scores[f"{row} {i}"]) for row in rows}
-    runs: Frame = table("fresh", {row: rows[row][i] for row, i in best.items()}, [*SEEDS]).runs
+    fresh = table("fresh", {row: rows[row][i] for row, i in best.items()}, [*SEEDS])
+    runs: Frame = fresh.runs
     runs["tuning_accuracy"] = [scores[f"{row} {best[row]}"] for row in runs["row"]]
     columns = ["row", "p", "target_distance", "seed", "tuning_accuracy", "bytes_sent_per_worker"]
-    return runs[[*columns, *SCORES]].assign(partition=partition)
+    return runs[[*columns, *SCORES]].assign(partition=partition), fresh.differences
 
 
-def paired(runs: Frame, row: str, other: str, score: str) -> str:
+def paired(differences: Frame, row: str, other: str, of: str) -> str:
     """Returns the mean difference in points over equal seeds, with its 95% interval."""
-    by_seed = 100 * runs.pivot(index="seed", columns="row", values=score)
-    difference = by_seed[row] - by_seed[other]
-    half = stats.t.ppf(0.975, len(difference) - 1) * difference.sem()
-    return f"{difference.mean():+.2f} ± {half:.2f}"
+    lines = differences.set_index(["row", "baseline", "of"])  # each pair is there in one order
+    sign, key = (1, (row, other, of)) if (row, other, of) in lines.index else (-1, (other, row, of))
+    difference, high = 100 * lines.loc[key, ["difference", "high"]]
+    return f"{sign * difference:+.2f} ± {high - difference:.2f}"
 
 
-def show(partition: str, runs: Frame) -> None:
+def show(partition: str, runs: Frame, differences: Frame) -> None:
     """Prints the table of a partition as Markdown."""
     means = runs.groupby("row").mean(numeric_only=True)
     best = str(means.loc[[f"constant {n}" for n in CONSTANT], "tuning_accuracy"].idxmax())
@@ -103,16 +104,17 @@ def show(partition: str, runs: Frame) -> None:
         first = runs[runs["row"] == row].iloc[0]
         choice = {"constant": f"1/{n}", "controlled": f"target {first['target_distance']:g}"}
         equal, twice = f"constant {n}", f"constant {int(n) // 2}"
+        others = means.index.drop(row)
         cells = [
             f"{kind}, {choice.get(kind, f'`{first.p}`')}",
             f"{mean['bytes_sent_per_worker'] / 1e6:.1f}",
             f"{100 * mean[replica]:.2f}",
             *(
-                paired(runs, row, other, replica) if other != row and other in means.index else ""
+                paired(differences, row, other, "aggregate") if other in others else ""
                 for other in (equal, twice, best)
             ),
             f"{100 * mean[workers]:.2f}",
-            paired(runs, row, equal, workers) if equal != row else "",
+            paired(differences, row, equal, "mean") if equal != row else "",
         ]
         print(f"| {' | '.join(cells)} |")
 
@@ -122,12 +124,12 @@ def draw(runs: Frame, path: Path) -> None:
     figure, panels = plt.subplots(2, 2, figsize=(9, 6.5), sharex=True, layout="constrained")
     for column, partition in enumerate(PARTITIONS):
         for ax, (score, name) in zip(panels[:, column], SCORES.items(), strict=True):
-            for kind, marker, color in zip(KINDS, "ov^s", COLORS, strict=True):
+            for kind, marker, color in zip(KINDS, "ov^s", COLORS, strict=False):
                 own = runs[(runs["partition"] == partition) & runs["row"].str.startswith(kind)]
                 rows = own.groupby("row")
                 sent = rows["bytes_sent_per_worker"].mean().sort_values() / 1e6
                 error = 100 - 100 * rows[score].mean()[sent.index]
-                half = 100 * stats.t.ppf(0.975, len(SEEDS) - 1) * rows[score].sem()[sent.index]
+                half = 100 * rows[score].agg(half_interval)[sent.index]
                 ax.errorbar(sent, error, half, marker=marker, color=color, capsize=2, label=kind)
             ax.set(xscale="log", title=f"{partition}, {name}", ylabel="test error (%)")
             ax.set_xticks((2, 5, 10, 20, 50), ("2", "5", "10", "20", "50"))
@@ -144,12 +146,12 @@ def draw(runs: Frame, path: Path) -> None:
 def main(options: Options) -> None:
     """Runs the study."""
     found = {partition: study(partition, options) for partition in PARTITIONS}
-    runs = pd.concat(found.values())
+    runs = pd.concat(own for own, _ in found.values())
     options.out.mkdir(parents=True, exist_ok=True)
     runs.to_csv(options.out / "changing.csv", index=False, float_format="%.8g")
     draw(runs, options.out / "changing.png")
     for partition, own in found.items():
-        show(partition, own)
+        show(partition, *own)
 
 
 if __name__ == "__main__":
