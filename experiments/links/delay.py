@@ -24,6 +24,9 @@ def main() -> None:
     """Creates the devices, prints a line, and relays their frames until it is killed."""
     delay, taps = float(sys.argv[1]), [*map(_create, sys.argv[2:])]
     other_end = {tap: taps[index ^ 1] for index, tap in enumerate(taps)}
+    # If it waited for a core, TCP would take that delay for congestion, and leave the link half empty.
+    with contextlib.suppress(PermissionError):  # a container may forbid real-time priorities
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     print("ready", flush=True)
     on_the_way = collections.deque[tuple[float, int, bytes]]()
     while True:
