@@ -546,7 +546,7 @@ def test_a_stale_quantization_config_is_ignored_but_not_in_a_run_of_0_6_0(config
     assert re.search("warning: .*quantization_config", printed)
     assert "codes" in resolve(config).task.frozen()["layers"]["mlp"]["up_proj"]
     resumed = as_in_0_6_0(config, configured, tmp_path)
-    assert "weight" in resumed.task.frozen()["layers"]["mlp"]["up_proj"]
+    assert "weight" in resolve(resumed).task.frozen()["layers"]["mlp"]["up_proj"]
     assert "--base-bits has had no effect" in capsys.readouterr().err
 
 

@@ -24,7 +24,7 @@ from gossip_jax.runner.storage.migrations.settings import from_stored
 from gossip_jax.runner.tasks.records import containers
 from gossip_jax.runner.tasks.text import corpus, language
 from gossip_jax.runner.tasks.text import language as text
-from gossip_jax.runner.tasks.text.language import Transformer
+from gossip_jax.runner.tasks.text.transformer import Transformer
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import memory
 from tests.support.prepared import write_tfds

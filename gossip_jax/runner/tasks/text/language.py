@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import flax.linen as nn
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -43,9 +42,6 @@ _BLOCK = 32  # consecutive windows that go into the same split
 _MULTIPLE = 240  # of training windows, so that 1 to 6, 8, 10, 12, 15 or 16 workers get equal shards
 _MAX_SCORED = 256  # windows held out of the text for validation, and for the test
 
-NUM_BYTES = 256
-_HEAD_SIZE = 32
-
 
 def language(dataset: Dataset, context: int, layers: int, features: int) -> Learner:
     """Returns the initialisation, loss, metrics and sampler of a transformer.
@@ -56,6 +52,8 @@ def language(dataset: Dataset, context: int, layers: int, features: int) -> Lear
       layers: the number of blocks.
       features: the embedding size.
     """
+    from gossip_jax.runner.tasks.text.transformer import Transformer  # Flax is slow to import
+
     model = Transformer(layers, features, context)
 
     def init(key: Array) -> tuple[Any, Any]:
@@ -222,47 +220,3 @@ def _held_out(texts: Sequence[Corpus], context: int) -> list[Windows]:
 
 def _thinned(indices: np.ndarray) -> np.ndarray:
     return indices[np.linspace(0, len(indices) - 1, min(len(indices), _MAX_SCORED)).astype(int)]
-
-
-class Transformer(nn.Module):
-    """A pre-norm transformer with causal attention and learned position embeddings.
-
-    Attributes:
-      layers: the number of blocks.
-      features: the embedding size. Each attention head has 32 features, each MLP four times as many
-        as the embedding.
-      context: the longest input, in bytes.
-    """
-
-    layers: int
-    features: int
-    context: int
-
-    @nn.compact
-    def __call__(self, text: Array) -> Array:
-        """Maps bytes, uint8 [B, T], to logits of the next byte, float32 [B, T, 256]."""
-        length = text.shape[1]
-        # Checkpoints store this parameter under the name "places".
-        positions = self.param("places", nn.initializers.normal(0.02), (self.context, self.features))
-        embed = nn.Embed(NUM_BYTES, self.features, embedding_init=nn.initializers.normal(0.02))
-        x = embed(text.astype(jnp.int32)) + positions[None, :length]
-        mask = nn.make_causal_mask(text, dtype=jnp.bool_)
-        for _ in range(self.layers):
-            x = Block(self.features)(x, mask)
-        return nn.Dense(NUM_BYTES, use_bias=False)(nn.LayerNorm()(x))
-
-
-class Block(nn.Module):
-    """Self-attention and an MLP, each with a layer norm before it and a residual connection."""
-
-    features: int
-
-    @nn.compact
-    def __call__(self, x: Array, mask: Array) -> Array:
-        """Maps [B, T, features] to the same shape; `mask` says which positions attend to which."""
-        attention = nn.MultiHeadDotProductAttention(
-            num_heads=self.features // _HEAD_SIZE, use_bias=False
-        )
-        x = x + attention(nn.LayerNorm()(x), mask=mask)
-        hidden = nn.gelu(nn.Dense(4 * self.features)(nn.LayerNorm()(x)))
-        return x + nn.Dense(self.features)(hidden)
