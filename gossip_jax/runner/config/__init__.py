@@ -1,45 +1,25 @@
 """The settings of a run: their groups, defaults, validation and stored form."""
 
-from gossip_jax.runner.config.config import DEFAULTS, Config, names_of, names_that_may_change
-from gossip_jax.runner.config.groups import (
-    CommunicationConfig,
-    DataConfig,
-    DatasetName,
-    FaultConfig,
-    LogName,
-    OnNan,
-    OptimizerConfig,
-    OutputConfig,
-    ProtocolName,
-    ProtocolOptions,
-    TrainingConfig,
-)
-from gossip_jax.runner.config.resolution import resolve
-from gossip_jax.runner.config.resolved import Resolved
-from gossip_jax.runner.config.stored import KINDS, moved_task_args, portable, public, to_stored, typed
-
-__all__ = [
-    "DEFAULTS",
-    "KINDS",
-    "CommunicationConfig",
-    "Config",
-    "DataConfig",
-    "DatasetName",
-    "FaultConfig",
-    "LogName",
-    "OnNan",
-    "OptimizerConfig",
-    "OutputConfig",
-    "ProtocolName",
-    "ProtocolOptions",
-    "Resolved",
-    "TrainingConfig",
-    "moved_task_args",
-    "names_of",
-    "names_that_may_change",
-    "portable",
-    "public",
-    "resolve",
-    "to_stored",
-    "typed",
-]
+from gossip_jax.runner.config.config import DEFAULTS as DEFAULTS
+from gossip_jax.runner.config.config import Config as Config
+from gossip_jax.runner.config.config import names_of as names_of
+from gossip_jax.runner.config.config import names_that_may_change as names_that_may_change
+from gossip_jax.runner.config.groups import CommunicationConfig as CommunicationConfig
+from gossip_jax.runner.config.groups import DataConfig as DataConfig
+from gossip_jax.runner.config.groups import DatasetName as DatasetName
+from gossip_jax.runner.config.groups import FaultConfig as FaultConfig
+from gossip_jax.runner.config.groups import LogName as LogName
+from gossip_jax.runner.config.groups import OnNan as OnNan
+from gossip_jax.runner.config.groups import OptimizerConfig as OptimizerConfig
+from gossip_jax.runner.config.groups import OutputConfig as OutputConfig
+from gossip_jax.runner.config.groups import ProtocolName as ProtocolName
+from gossip_jax.runner.config.groups import ProtocolOptions as ProtocolOptions
+from gossip_jax.runner.config.groups import TrainingConfig as TrainingConfig
+from gossip_jax.runner.config.resolution import resolve as resolve
+from gossip_jax.runner.config.resolved import Resolved as Resolved
+from gossip_jax.runner.config.stored import KINDS as KINDS
+from gossip_jax.runner.config.stored import moved_task_args as moved_task_args
+from gossip_jax.runner.config.stored import portable as portable
+from gossip_jax.runner.config.stored import public as public
+from gossip_jax.runner.config.stored import to_stored as to_stored
+from gossip_jax.runner.config.stored import typed as typed
