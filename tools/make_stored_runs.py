@@ -6,7 +6,8 @@
 This writes tests/compat/stored/VERSION.tar.xz, with the code on PYTHONPATH. Each run has trained one
 epoch. Its `expected.json` holds the metrics of the second epoch, which that same code got by resuming.
 The run `two_processes` has a folder for each process, `0` and `1`. The run `overlap_pending` was
-stopped within its second epoch.
+stopped within its second epoch. The run `long_history` has enough epochs for a block of earlier
+metrics, and was resumed for as many again.
 Add an archive whenever a stored format changes; never remake an old one with newer code.
 """
 
@@ -32,6 +33,7 @@ _STORED = Path(__file__).resolve().parents[1] / "tests/compat/stored"
 _COMMON = "--width 4 --workers 2 --epochs 1 --learning-rate 0.05 --checkpoint-every 1"
 TWO_PROCESSES = "two_processes"
 OVERLAP_PENDING, STOPPED_AT = "overlap_pending", 13  # the correction of step 12 is due at step 15
+LONG_HISTORY, LONG_EPOCHS = "long_history", 18
 
 # An epoch has nine steps, so it ends inside a period, and with delayed messages in flight.
 _OPTIONS = {"period": 4, "fragments": 2, "delay": 1, "merge": 0.3, "global_period": 4, "start": 3}
@@ -63,6 +65,7 @@ def runs(version: str) -> dict[str, str]:
         "overlap_ends_at_exchange": "--protocol diloco --period 3 --overlap 2",
         "overlap_ends_before_due": "--protocol diloco --period 4 --overlap 3",
         "shares": "--protocol local_sgd --period 4 --shares 4 1",
+        LONG_HISTORY: f"--p 0.5 --epochs {LONG_EPOCHS}",
     }
 
 
@@ -128,7 +131,8 @@ def make(name: str, flags: list[str]) -> None:
     start = train_until_signal if name == OVERLAP_PENDING else run
     start(*flags, "--out", f"{name}/{each}")
     resumed = shutil.copytree(name, f"{name}-resumed")
-    run("--resume", f"{resumed}/{each}", "--epochs", "2")
+    epochs = 2 * LONG_EPOCHS if name == LONG_HISTORY else 2
+    run("--resume", f"{resumed}/{each}", "--epochs", str(epochs))
     for folder in folders:
         last = Path(resumed, folder, "metrics.jsonl").read_text().splitlines()[-1]
         Path(name, folder, "expected.json").write_text(last)

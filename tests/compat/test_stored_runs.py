@@ -20,7 +20,7 @@ from gossip_jax.runner.util.position import Position
 from tests.compat.conftest import ARCHIVES
 from tests.support.stored import state_at
 from tests.support.trainer import set_up
-from tools.make_stored_runs import OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES
+from tools.make_stored_runs import LONG_EPOCHS, LONG_HISTORY, OVERLAP_PENDING, STOPPED_AT, TWO_PROCESSES
 
 
 def names(version):
@@ -29,7 +29,8 @@ def names(version):
 
 
 VERSIONS = sorted(path.name.removesuffix(".tar.xz") for path in ARCHIVES.glob("0.*.tar.xz"))
-ALL = [(version, name) for version in VERSIONS for name in names(version) if name != TWO_PROCESSES]
+APART = (TWO_PROCESSES, LONG_HISTORY)
+ALL = [(version, name) for version in VERSIONS for name in names(version) if name not in APART]
 QUICK = [("0.1.0", "momentum_0_halved"), ("0.2.0", "streaming_diloco")]
 
 
@@ -112,6 +113,18 @@ def test_a_run_with_overlap_or_shares_applies_each_exchange_once(name, position,
     assert code == 0, message
     assert_ends_with(directory, json.loads((directory / "expected.json").read_text()))
     assert "resumed at epoch 1 of 2" + f", step {STOPPED_AT}" * bool(position.offset) in shown
+
+
+@pytest.mark.slow
+def test_a_run_resumes_with_the_metrics_of_its_blocks(stored, train_cli):
+    directory = stored("0.9.0", LONG_HISTORY)
+    saved = RunDirectory(directory).checkpoints.open(LONG_EPOCHS)
+    assert (saved.format, saved.notes["gaps"]) == (6, [])
+    earlier = (directory / "metrics.jsonl").read_text().splitlines()
+    assert saved.notes["metrics"] == [*map(json.loads, earlier)]
+    expected = json.loads((directory / "expected.json").read_text())
+    assert_resumes(directory, 2 * LONG_EPOCHS, expected, train_cli)
+    assert len(RunDirectory(directory).read_result().metrics) == 2 * LONG_EPOCHS
 
 
 @pytest.mark.slow
