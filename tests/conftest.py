@@ -45,8 +45,7 @@ import tests.support.contexts  # noqa: F401
 from gossip_jax.runner.util import xla
 
 jax.config.update("jax_num_cpu_devices", 8)
-_CACHE = Path(__file__).parents[1] / ".pytest_cache"
-_COMPILATION_CACHE = _CACHE / "jax"
+_COMPILATION_CACHE = Path(__file__).parents[1] / ".pytest_cache" / "jax"
 # Compilation dominates the tests, so they share a persistent cache. Commands that they start get a
 # temporary one, since a kill may leave truncated files.
 if "PYTEST_XDIST_WORKER" not in os.environ:
@@ -57,7 +56,8 @@ if "PYTEST_XDIST_WORKER" not in os.environ:
     if sum(file.stat().st_size for file in _COMPILATION_CACHE.glob("*")) > 2**30:
         shutil.rmtree(_COMPILATION_CACHE)
 jax.config.update("jax_compilation_cache_dir", str(_COMPILATION_CACHE))
-jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
+# Even the smallest program loads several times faster than it compiles.
+jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.0)
 jax.config.update("jax_persistent_cache_min_entry_size_bytes", -1)
 # Mixing float32 and bfloat16 must raise, not widen a parameter.
 jax.config.update("jax_numpy_dtype_promotion", "strict")
@@ -70,16 +70,14 @@ gc.set_threshold(50_000)
 
 collect_ignore = ["support/users_file.py"]  # it has no tests, and computes on import
 
-_CRASHES = _CACHE / "crashes"
+_CRASHES = Path(os.environ["XDG_CACHE_HOME"], "crashes")  # another session may run in this checkout
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Makes a crashing process write the stacks of its threads to a file."""
     if worker := getattr(session.config, "workerinput", None):  # of pytest-xdist
+        _CRASHES.mkdir(exist_ok=True)
         faulthandler.enable(os.open(_CRASHES / worker["workerid"], os.O_WRONLY | os.O_CREAT))
-    else:
-        shutil.rmtree(_CRASHES, ignore_errors=True)
-        _CRASHES.mkdir(parents=True)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
