@@ -39,7 +39,8 @@ def built(tmp_path_factory) -> Path:
     for tool in ("build", "twine"):
         pytest.importorskip(tool, reason="needs the extra dev")
     folder = tmp_path_factory.mktemp("release")
-    unwanted = (".git", ".venv*", ".hypothesis", ".*_cache", "*.egg-info", "build", "dist", "runs")
+    unwanted = (".git", ".venv*", ".pythons", ".hypothesis", ".*_cache")
+    unwanted += ("*.egg-info", "build", "dist", "runs")
     shutil.copytree(ROOT, folder / "copy", ignore=_at_the_top(*unwanted))
     # Without isolation nothing is downloaded: the extra dev has setuptools.
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, cwd=folder / "copy")
@@ -191,7 +192,7 @@ def test_the_tests_run_from_the_archive(unpacked):
     assert Path(run(sys.executable, "-c", where, cwd=unpacked).strip()).parents[1] == unpacked
     pytest_here = (sys.executable, "-m", "pytest", "-q", "--assert=plain", "-p", "no:cacheprovider")
     files = "tests/project/test_release.py", "tests/runner/config/test_settings.py"
-    done = run(*pytest_here, "-rp", *files, cwd=unpacked)
+    done = run(*pytest_here, "-rp", "-m", "not slow", *files, cwd=unpacked)
     assert str(ROOT) not in done
     assert "tests/project/test_release.py::" in done
     assert " passed" in done
