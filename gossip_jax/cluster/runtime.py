@@ -1,7 +1,6 @@
 """`supervise`, the entry point of elastic training, and the life of a trainer process."""
 
 import functools
-import os
 import signal
 import traceback
 from collections.abc import Callable, Collection, Mapping
@@ -17,6 +16,7 @@ from gossip_jax.cluster.messages import Cause, Crashed, Failed, Finished
 from gossip_jax.cluster.options import ProcessOptions
 from gossip_jax.cluster.reachability import Reachability
 from gossip_jax.cluster.supervisor import Assignment, Rescue, Supervisor
+from gossip_jax.runner.sweep.devices import equal_parts
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util import xla
 from gossip_jax.runner.util.address import Address
@@ -144,15 +144,13 @@ def _join_network(
 
 def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Address) -> None:
     start, pool = assignment.start, assignment.gpu_pool
-    each = pool.size // start.pool_size if pool else 0
-    if each and start.pool_size > 1:
-        own = range(start.pool_rank * each, (start.pool_rank + 1) * each)
-        os.environ[hardware.LOCAL_DEVICES_VARIABLE] = ",".join(map(str, own))
+    gpus = equal_parts(pool.size, start.pool_size)[start.pool_rank] if pool else ()
     on_terminate = signal.getsignal(signal.SIGTERM)
     jax.distributed.initialize(
         str(service),
         len(start.processes),
         start.processes.index(options.process_id or 0),
+        local_device_ids=[*gpus] if gpus and start.pool_size > 1 else None,
         cluster_detection_method="deactivate",
         coordinator_bind_address=str(service),
         initialization_timeout=int(options.join_timeout),
@@ -167,7 +165,7 @@ def _initialize_jax(assignment: Assignment, options: ProcessOptions, service: Ad
         if error.__cause__ and is_runtime_failure(error.__cause__):
             raise error.__cause__ from None
         raise
-    if pool and not each and jax.default_backend() == "gpu":
+    if pool and not gpus and jax.default_backend() == "gpu":
         announce(
             f"warning: {start.pool_size} processes on this host share {pool.size} GPU(s), but NCCL "
             f"needs one for each: start fewer processes here, or set JAX_PLATFORMS=cpu for all"
