@@ -209,6 +209,14 @@ def _programs_kept(request, monkeypatch) -> None:
         monkeypatch.setattr("gossip_jax.runner.run.caller.free_memory", lambda: None)
 
 
+@pytest.fixture(autouse=True)
+def _nothing_of_earlier_tests() -> None:
+    """A test may patch the trainer's own code, which no key of a kept program covers."""
+    from gossip_jax.runner.trainer import traces
+
+    traces._results.cache_clear()
+
+
 @pytest.fixture(scope="module")
 def compiled_once() -> Iterator[None]:
     """Lets runs with equal data and settings share their programs across tests."""

@@ -209,8 +209,6 @@ def _in_the_folder(folder, monkeypatch):
     def lowered(*arguments):
         try:
             return digest(*arguments)
-        except NameError:  # the worker axis, under which it is tried next
-            raise
         except Exception as error:
             pytest.fail(f"it would be hashed, not lowered: {error!r}")
 

@@ -27,7 +27,7 @@ from gossip_jax.runner.config import Config, resolve
 from gossip_jax.runner.config.presets import at_frequency
 from gossip_jax.runner.tasks.data import Dataset, Examples, Images
 from gossip_jax.runner.trainer import capacity, compiler, layout
-from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.program import Program, traces_of
 from gossip_jax.runner.trainer.resident import Indexed, Rows
 from gossip_jax.runner.trainer.step import FROZEN, Shared, Tally
 from gossip_jax.runner.trainer.steps.interface import Inputs
@@ -211,7 +211,7 @@ def _epoch(
 ) -> Built:
     config, key = resolve(config), keys.run_key(0)
     length = _STEPS if frozen else len(shard.label) * placement.num_workers // config["batch_size"]
-    program = Program(config.compiled(), length, dataset, placement, frozen)
+    program = Program(config.compiled(), length, traces_of(config, dataset, {}), placement, frozen)
     rounds = jax.eval_shape(lambda: training.draw_rounds(config.draw, key, 1, length))
     if not config.spec.needs_schedule:
         rounds = jax.eval_shape(lambda step: silent_round(placement.num_workers, step), rounds.step)

@@ -20,6 +20,7 @@ from gossip_jax.runner.util.messages import WARNING, announce, log, progress, re
 from gossip_jax.runner.util.spelling import in_python
 
 _CELL_WIDTH = 100  # characters
+_FROZEN_BY_PYTHON = 10_000  # objects, at most
 
 
 class _Console(Console):
@@ -34,7 +35,8 @@ class _Console(Console):
         for one in objects if self.quiet else ():
             if isinstance(one, str) and one.startswith(WARNING):
                 warnings.warn(one.removeprefix(WARNING), stacklevel=2)
-        super().print(*objects, **options)
+        if not self.quiet:  # rich would render them first
+            super().print(*objects, **options)
 
 
 @contextlib.contextmanager
@@ -42,6 +44,8 @@ def call(quiet: bool) -> Iterator[Console]:
     """Yields the console of a call. Do the work in a function, whose variables can then be freed."""
     loading.forget_edited()
     own.forget_graphs()
+    if freezes := gc.get_freeze_count() < _FROZEN_BY_PYTHON:  # else the caller has done so
+        gc.freeze()  # the collector then scans only what the call makes
     try:
         with in_python(), contextlib.ExitStack() as held:
             cell = held.enter_context(Cell()) if not quiet and Console().is_jupyter else None
@@ -58,10 +62,12 @@ def call(quiet: bool) -> Iterator[Console]:
         hashing.release_streams()
         loading.forget_tasks()
         free_memory()
+        if freezes:
+            gc.unfreeze()
 
 
 def free_memory() -> None:
-    """Frees the compiled programs of finished runs, and returns their memory to the system."""
+    """Frees what finished runs do not keep for later ones, and returns its memory to the system."""
     gc.collect()  # programs are in reference cycles, and the collector does not know their size
     memory.trim()
 

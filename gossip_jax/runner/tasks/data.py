@@ -11,8 +11,8 @@ from jax import Array
 from jaxtyping import PyTree
 from numpy.typing import ArrayLike
 
-from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
+from gossip_jax.runner.util.shuffling import permutations
 from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")  # a pytree of arrays whose first axis indexes the examples
@@ -169,7 +169,7 @@ def shard(train: T, num_workers: int) -> T:
 
 
 def _split_order(num_examples: int, key: Array) -> np.ndarray:
-    return np.asarray(jax.random.permutation(keys.derive(key, Purpose.SPLIT), num_examples))
+    return permutations(key, Purpose.SPLIT, np.empty((1, 0)), num_examples)[0]
 
 
 class OmittedStrings:

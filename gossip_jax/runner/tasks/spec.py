@@ -5,6 +5,7 @@ import enum
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
 import optax
 from jax import Array
@@ -43,17 +44,22 @@ class Learner(NamedTuple):
     """The examples that `score` gets at once; None: all"""
     with_values: Callable[[PyTree, PyTree, PyTree, Array], tuple[Array, PyTree]] | None = None
     """Like `loss`, but -> (mean loss, (model_state, further float32 scalars by name))"""
+    backward: Callable[[PyTree, PyTree, PyTree, Array], tuple[PyTree, PyTree]] | None = None
+    """Replaces `gradient`"""
     finish: Callable[[PyTree], Mapping[str, float]] | None = None
     """The total of all results of `score`, which are then sums -> each metric; called on the host"""
 
-    def measured_loss(
+    def gradient(
         self, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
-    ) -> tuple[Array, tuple[PyTree, dict[str, Array]]]:
-        """Like `with_values`, for any task."""
-        if self.with_values is not None:
-            return self.with_values(params, model_state, batch, key)
-        value, model_state = self.loss(params, model_state, batch, key)
-        return value, (model_state, {})
+    ) -> tuple[tuple[Array, tuple[PyTree, dict[str, Array]]], PyTree]:
+        """Returns the results of `with_values`, for any task, and the gradient of the loss."""
+
+        def without_values(*arguments: PyTree) -> tuple[Array, PyTree]:
+            value, model_state = self.loss(*arguments)
+            return value, (model_state, {})
+
+        backward = jax.value_and_grad(self.with_values or without_values, has_aux=True)
+        return (self.backward or backward)(params, model_state, batch, key)
 
 
 def _built_in() -> Task:

@@ -85,8 +85,7 @@ def _backward(
     learner: Learner, params: PyTree, model_state: PyTree, batch: PyTree, key: Array
 ) -> Gradient:
     with jax.named_scope("gradient"):
-        backward = jax.value_and_grad(learner.measured_loss, has_aux=True)
-        (loss, (new_state, named)), grads = backward(params, model_state, batch, key)
+        (loss, (new_state, named)), grads = learner.gradient(params, model_state, batch, key)
     values = jnp.stack([named[name] for name in sorted(named)]) if named else None
     found = Gradient(loss.astype(float), grads, None, values, new_state)
     if learner.count is None:

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import itertools
-import math
 import os
 import queue
 import tempfile
@@ -15,11 +14,9 @@ from typing import TypeVar
 
 import jax
 import numpy as np
-from jax import Array
 from jaxtyping import PyTree
 from typing_extensions import override
 
-from gossip_jax._base import keys
 from gossip_jax._base.keys import Purpose
 from gossip_jax.runner.tasks.data import number_of
 from gossip_jax.runner.tasks.loading import UserCodeError
@@ -27,6 +24,7 @@ from gossip_jax.runner.trainer.capacity import num_bytes
 from gossip_jax.runner.trainer.partition import ShardStream, read_stream
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.util import xla
+from gossip_jax.runner.util.shuffling import permutations
 from gossip_jax.runner.util.spelling import flag
 
 T = TypeVar("T")
@@ -96,46 +94,13 @@ class Batches:
             workers, steps = [worker for worker, one in epochs if one == epoch], setup.steps_of(epoch)
             count = len(steps) * size
             length = number_of(self._examples(workers[0], epoch)) if setup.stream is None else count
-            for worker, order in zip(
-                workers, permutations(setup.key, steps.start, workers, length), strict=True
-            ):
+            indices = np.array([(steps.start, worker) for worker in workers])  # as in `train_epoch`
+            orders = permutations(setup.key, Purpose.SHUFFLE, indices, length)
+            for worker, order in zip(workers, orders, strict=True):
                 if isinstance(setup.stream, ShardStream):
                     chosen = setup.stream.indices(worker, steps.start, len(steps), size, settings.seed)
                     order = chosen[order]
                 self._orders[worker, epoch] = order[:count].reshape(len(steps), size)
-
-
-def permutations(key: Array, first_step: int, workers: Sequence[int], size: int) -> np.ndarray:
-    """Returns int [workers, size]: each worker's order in `training.train_epoch`.
-
-    That is `jax.random.permutation`, which sorts by random numbers a few times. NumPy sorts them
-    fifty times as fast as XLA does on a CPU, where this would take longer than an accelerator's epoch.
-    """
-    padded = np.resize(
-        np.array(workers, np.int32), 1 << (len(workers) - 1).bit_length()
-    )  # few compilations
-    order = np.tile(np.arange(size), (len(workers), 1))
-    places = np.arange(size, dtype=np.uint64)
-    for numbers in jax.device_get(_sort_keys(size, len(padded))(key, first_step, padded)):
-        for own, row in zip(order, numbers, strict=False):
-            # With its place in the low half, each number is unique, and the sort is stable.
-            own[:] = own.take(np.sort(row.astype(np.uint64) << 32 | places).astype(np.uint32))
-    return order
-
-
-@functools.lru_cache(maxsize=8)
-def _sort_keys(size: int, num_workers: int) -> Callable[[Array, int, np.ndarray], list[Array]]:
-    """Returns the program that draws the random numbers, for one shape."""
-
-    def of_worker(key: Array, first_step: int, worker: Array) -> list[Array]:
-        own, found = keys.derive(key, Purpose.SHUFFLE, first_step, worker), list[Array]()
-        for _ in range(math.ceil(3 * math.log(size) / math.log(2**32 - 1))):
-            own, used = jax.random.split(own)
-            found.append(jax.random.bits(used, (size,), np.uint32))
-        return found
-
-    of_all = jax.vmap(of_worker, (None, None, 0), axis_size=num_workers)
-    return jax.jit(of_all, compiler_options=xla.quick_to_compile(1))  # 0 runs fifteen times as long
 
 
 class Reader:

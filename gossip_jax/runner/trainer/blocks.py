@@ -1,6 +1,7 @@
 """Puts the inputs of consecutive steps on the devices, a block at a time."""
 
 from collections.abc import Sequence
+from concurrent.futures import Executor, Future
 from typing import NamedTuple
 
 import jax
@@ -19,6 +20,7 @@ from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.state import Progress, Shares
 from gossip_jax.runner.trainer.step import FROZEN, WORKERS, Shared
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.util import xla
 
 
 class Form(NamedTuple):
@@ -47,6 +49,7 @@ class Blocks:
         self._is_sampled = setup.config.communication.participation < 1
         self._length, self._rows = 0, None
         self._block: Block | None = None
+        self._next: Future[Block] | None = None
         self._shares: Shares | None = None
         workers = setup.workers if program.stepping is program.placement else setup.local_workers
         if len(workers) < setup.config.training.workers:
@@ -60,7 +63,7 @@ class Blocks:
     def seek(self, plans: Sequence[plan.Plan], progress: Progress) -> None:
         """Reads what each worker needs after a pause. Raises like `Streamed.seek`."""
         setup, step = self._setup, self._setup.steps_done(progress)
-        self.plans, self._block = [*plans], None
+        self.plans, self._block, self._next = [*plans], None, None
         (done,) = plan.own_steps(setup, progress.shares, np.array([step]))[:, self._local].tolist()
         needed = dict(zip(setup.local_workers, done, strict=True))
         if self._is_sampled:
@@ -86,15 +89,27 @@ class Blocks:
     def after(self, carry: Carry) -> Block:
         """Returns the block that holds the next step, and sends it if it is new."""
         if self._block is None or carry.step not in self._block.steps or carry.shares != self._shares:
-            setup, self._shares, self._block = self._setup, carry.shares, None
-            steps = range(carry.step, self._end(carry.step))
-            part = slice(1 + steps.start - self.plans[0].first_step, None)
-            communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
-            trains = plan.trains(setup, self.plans, carry.shares, steps.start, steps.stop)
-            trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
-            inputs = None if self._is_sampled else self.send(steps, rows, trains)
-            self._block = Block(steps, communicates, trains, inputs)
+            self._shares, self._block, sent, self._next = carry.shares, None, self._next, None
+            self._block = sent.result() if sent else self._from(carry.step)
         return self._block
+
+    def send_next(self, thread: Executor, end: int) -> None:
+        """Has the block after the present one sent, unless it begins at the step `end` or later.
+
+        That takes a thread, since a GPU runs a compiled loop in the thread that launches it. With
+        shares, it is not known yet what the next block holds.
+        """
+        assert self._block is not None
+        if self._next is None and self._shares is None and self._block.steps.stop < end:
+            self._next = thread.submit(xla.as_here(self._from), self._block.steps.stop)
+
+    def _from(self, step: int) -> Block:
+        steps, part = range(step, self._end(step)), slice(1 + step - self.plans[0].first_step, None)
+        communicates = np.any([one.communicates[part][: len(steps)] for one in self.plans], axis=0)
+        trains = plan.trains(self._setup, self.plans, self._shares, steps.start, steps.stop)
+        trains, rows = trains.max(axis=0)[:, self._local], np.arange(len(self._local))
+        inputs = None if self._is_sampled else self.send(steps, rows, trains)
+        return Block(steps, communicates, trains, inputs)
 
     def _end(self, step: int) -> int:
         setup = self._setup

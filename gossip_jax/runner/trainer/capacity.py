@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import jax
+import jaxlib.version
 from jaxtyping import PyTree
 from rich.filesize import decimal
 
@@ -16,12 +17,16 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved
 from gossip_jax.runner.tasks import registry
 from gossip_jax.runner.trainer.group import ProcessGroup
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import memory, xla
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.spelling import flag
 
 _FRACTION_VARIABLES = ("XLA_CLIENT_MEM_FRACTION", "XLA_PYTHON_CLIENT_MEM_FRACTION")
-_DEFAULT_FRACTION, _LARGEST_FRACTION = 0.75, 0.95  # of a GPU's memory, that JAX may use
+_DEFAULT_FRACTION, _LARGEST_FRACTION = (
+    0.75,
+    0.95,
+)  # of a GPU's memory; the driver and NCCL need the rest
+_POOL_GROWS_FROM = (0, 12, 1)  # the first jaxlib whose default limit is a GPU's whole memory
 
 
 class Memory(NamedTuple):
@@ -32,10 +37,11 @@ class Memory(NamedTuple):
 
 
 class Host(NamedTuple):
-    """A process's host memory."""
+    """A process's host memory, and what it held on its accelerators before the run."""
 
     needed: int = 0  # beside what its devices hold, even if these are CPUs
     share: float = math.inf  # of limits that it has in common with other processes
+    on_device: int = 0  # the result of `in_use`
 
     @property
     def available(self) -> float:
@@ -121,6 +127,7 @@ def require_fit(
 def require_frozen_fit(frozen: PyTree, placement: gj.Placement, host: Host = UNSHARED) -> None:
     """Raises ValueError if frozen parameters, which are still on the host, do not fit the devices."""
     size = sum(getattr(leaf, "nbytes", 0) for leaf in jax.tree.leaves(frozen))  # some may be numbers
+    host = host._replace(on_device=in_use(placement, frozen))
     _require_room("the frozen parameters", len(placement.devices) * size, placement, host)
 
 
@@ -149,7 +156,7 @@ def _room(placement: gj.Placement, host: Host) -> tuple[int, int, float]:
             f"{decimal(int(host.available))} are available{_on_host(host)}; use a smaller model, or "
             f"fewer workers on this machine, such as with {flag('devices_per_worker')}"
         )
-    return sharing, 0, available
+    return sharing, 0, max(available - host.on_device, 0)
 
 
 def free(placement: gj.Placement, host: Host, used: float) -> float:
@@ -159,7 +166,12 @@ def free(placement: gj.Placement, host: Host, used: float) -> float:
 
 
 def _where(placement: gj.Placement, host: Host) -> str:
-    return _on_host(host) if placement.devices[0].platform == "cpu" else " on a device"
+    if placement.devices[0].platform == "cpu":
+        return _on_host(host)
+    is_much = host.on_device > 0.01 * memory_of(placement)[1]
+    return (
+        " on a device" + f", beside {decimal(host.on_device)} of this process's other arrays" * is_much
+    )
 
 
 def _on_host(host: Host) -> str:
@@ -192,13 +204,13 @@ def require_steps_fit(
     fixed = 3 * sharing * num_bytes(state.params) / _num_devices(placement)
     activations = max(temporary - fixed, 0) * settings.accumulate
     examples = settings.local_batch // settings.devices_per_worker
-    counts = (count for count in range(settings.accumulate + 1, examples + 1) if examples % count == 0)
+    counts = _micro_batches(config)
     count = next((one for one in counts if held + fixed + activations / one <= available), None)
     if count:
         remedy = f"use {flag('accumulate', count)}, which keeps the batch size"
     elif (
         is_gpu
-        and not os.environ.keys() & _FRACTION_VARIABLES
+        and not (os.environ.keys() & _FRACTION_VARIABLES or _limit_is_whole_gpu())
         and held + temporary <= available * _LARGEST_FRACTION / _DEFAULT_FRACTION
     ):
         remedy = f"set {_FRACTION_VARIABLES[-1]}={_LARGEST_FRACTION}, to use more of each GPU"
@@ -271,7 +283,47 @@ def memory_of(placement: gj.Placement) -> tuple[int, float]:
     if local[0].platform == "cpu":
         return num_sharing(placement), memory.host_limit()
     # An allocator whose pool grows on demand reports a limit of 0.
-    return 1, min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
+    limit = min((device.memory_stats() or {}).get("bytes_limit") or math.inf for device in local)
+    is_whole = local[0].platform == "gpu" and _limit_is_whole_gpu()
+    return 1, limit * _LARGEST_FRACTION if is_whole else limit
+
+
+def _limit_is_whole_gpu() -> bool:
+    is_default = not os.environ.keys() & _FRACTION_VARIABLES
+    return is_default and jaxlib.version.__version_info__ >= _POOL_GROWS_FROM
+
+
+def in_use(placement: gj.Placement, frozen: PyTree) -> int:
+    """Returns the most bytes that other arrays take on a device, before a run has made its state."""
+    used = max((one.memory_stats() or {}).get("bytes_in_use", 0) for one in _local_devices(placement))
+    return max(
+        used - on_device([one for one in jax.tree.leaves(frozen) if isinstance(one, jax.Array)]), 0
+    )
+
+
+@contextlib.contextmanager
+def refusal_of_compiler(what: str, remedy: str) -> Iterator[None]:
+    """A TPU's compiler gives no figure for a program that is too large, but fails."""
+    try:
+        yield
+    except jax.errors.JaxRuntimeError as error:
+        if not xla.is_out_of_memory(error):
+            raise
+        reason = str(error).partition("\n")[0]
+        raise DoesNotFitError(f"out of memory: {what} does not fit ({reason}); use {remedy}") from error
+
+
+def smaller_step(config: Resolved, placement: gj.Placement) -> str:
+    """Names what would make a step need less memory, if the compiler has not said how much."""
+    count = next(_micro_batches(config), None)
+    return f"{flag('accumulate', count)} or more, or " * bool(count) + _smaller_state(placement)
+
+
+def _micro_batches(config: Resolved) -> Iterator[int]:
+    """Yields the possible values of `--accumulate` above the present one."""
+    settings = config.training
+    examples = settings.local_batch // settings.devices_per_worker
+    return (count for count in range(settings.accumulate + 1, examples + 1) if examples % count == 0)
 
 
 def _smaller_state(placement: gj.Placement) -> str:

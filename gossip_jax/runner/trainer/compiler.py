@@ -3,7 +3,7 @@
 Measured times play no part, so a resumed run chooses the same.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple
 
 import gossip_jax as gj
@@ -12,13 +12,14 @@ from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.config import Resolved, TrainingConfig
 from gossip_jax.runner.trainer import capacity, evaluation
 from gossip_jax.runner.trainer.blocks import Blocks, Form
-from gossip_jax.runner.trainer.program import Program, signature
+from gossip_jax.runner.trainer.program import Program
 from gossip_jax.runner.trainer.setup import Setup
 from gossip_jax.runner.trainer.step import Tally
 from gossip_jax.runner.trainer.steps import compiled, cpu
 from gossip_jax.runner.trainer.steps.compiled import Compiled
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
 from gossip_jax.runner.trainer.steps.workload import Workload
+from gossip_jax.runner.trainer.traces import signature
 from gossip_jax.runner.util import memory
 from gossip_jax.runner.util.cli import DoesNotFitError
 from gossip_jax.runner.util.messages import log
@@ -156,7 +157,7 @@ class Compiler:
         key = way.kind, signature(rest)
         if is_new := (steps := program.steps.get(key)) is None:
             self._on_compile()
-            steps = way.kind(program.step, program.cohorts.placement, *arguments)
+            steps = self._compile(way, arguments)
         if is_new or (self._is_first and self._evaluates):
             self._require_fit(steps, state, exchange, has_fallback)
             memory.trim()
@@ -164,6 +165,19 @@ class Compiler:
             steps.length = way.length
         program.steps[key] = steps
         return steps
+
+    def _compile(self, way: Way, arguments: Arguments) -> Compiled:
+        config, program = self._setup.config, self._program
+        code = way.kind, program.code_of_steps(self._blocks.batch), signature(arguments)
+
+        def keep(name: Hashable, make: Callable[[], object]) -> object:
+            return program.keep((name, code), make)
+
+        with (
+            capacity.with_task_remedy(config.data.task, program.frozen),
+            capacity.refusal_of_compiler("a step", capacity.smaller_step(config, program.stepping)),
+        ):
+            return way.kind(program.step, program.cohorts.placement, *arguments, keep)
 
     def _require_fit(
         self, steps: Compiled, state: WorkerState, exchange: capacity.Exchange | None, is_optional: bool

@@ -319,8 +319,12 @@ def require_fit(setup: Setup, held: int, host: capacity.Host) -> int:
     # Each device scores a copy, and the first worker's also hold the mean.
     copies = 1 + 1 / max(sharing // shards, 1) + setup.scores_initial * program.local.workers_per_device
     models = int(copies * capacity.num_bytes(model) / shards)
+    remedy = (
+        "a smaller model" if setup.config.data.task is None else "a smaller Task(eval_batch_size=...)"
+    )
     for examples in (one for one in (setup.validation, setup.test) if one is not None):
-        activations, size = program.scorer.activation_bytes(model, examples)
+        with capacity.refusal_of_compiler("an evaluation", remedy):
+            activations, size = program.scorer.activation_bytes(examples)
         needed = capacity.Evaluation(models, activations, size)
         capacity.require_evaluation_fit(held, needed, program.stepping, setup.config, host)
         most = max(most, models + activations)

@@ -24,13 +24,11 @@ from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks import custom, data, hashing, registry
 from gossip_jax.runner.tasks.data import Dataset, without_strings
-from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.tasks.task import Stream, Task
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.partition import read_stream
-from gossip_jax.runner.trainer.program import make_learner
-from gossip_jax.runner.trainer.steps.workload import equations
-from gossip_jax.runner.util import keywords
+from gossip_jax.runner.trainer.program import traces_of
+from gossip_jax.runner.trainer.traces import Trace, equations, kept, shape_of
 from gossip_jax.spec import Spec
 
 T = TypeVar("T")
@@ -73,7 +71,7 @@ class Identity:
         known: dict[Hashable, Any] | None = None,
         worker: int = 0,
     ):
-        self.config, self.about, self.frozen = config, dataset.about, frozen
+        self.config, self.about, self.frozen = config, dataset.about, functools.cache(frozen)
         self._known, self._worker = {} if known is None else known, worker
         self._is_own = not registry.is_built_in(config.data.task)
         self._stream = dataset.train if isinstance(dataset.train, Stream) else None
@@ -84,8 +82,8 @@ class Identity:
             )
             size = min(self._task.eval_batch_size, data.number_of(dataset.test))
             self._scored = data.batch_shapes(dataset.test, size)
-        if own.is_own(config["protocol"]) or config.has_own_compressor:
-            self._params = self._once(self._parameter_shapes, dataset, key=config.compiled())
+        if self._is_own or own.is_own(config["protocol"]) or config.has_own_compressor:
+            self._traces = traces_of(config, dataset, self._known)
 
     def parts(self, batch_size: int) -> Parts:
         """Returns all parts, with the loss on batches of that size."""
@@ -167,12 +165,6 @@ class Identity:
         classes = None if found is None else np.unique(found, return_inverse=True)[1]
         return {"shards": None if classes is None else hashing.of_arrays(classes)}
 
-    def _parameter_shapes(self, dataset: Dataset) -> PyTree:
-        def init(frozen: PyTree) -> PyTree:
-            return make_learner(self.config, dataset, frozen).init(keys.run_key(0))[0]
-
-        return jax.eval_shape(init, self.frozen())
-
     def _digest(self, function: Callable[..., PyTree], *arguments: PyTree, of: object) -> str | None:
         """Digests a worker's program, or the objects that it is made `of` if it cannot be lowered."""
 
@@ -182,51 +174,34 @@ class Identity:
 
             return jax.vmap(of_one, axis_name="workers", axis_size=self.config.training.workers)()
 
-        with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
+        def trace() -> Trace:
             try:
-                return digest_program(function, arguments)  # which finds the traces of the checks
+                return Trace(function, *arguments)
             except NameError:  # it uses the worker axis
-                return digest_program(of_workers, arguments)
-        return hashing.of_object(of)
+                return Trace(of_workers, *arguments)
 
-    def _init(self, key: Array, frozen: PyTree) -> tuple[PyTree, PyTree]:
-        made = custom.call_of(self._task, frozen, "init", jax.random.wrap_key_data(key))
-        return made if keywords.takes(self._task.loss, "state") else (made, {})
+        return _lowered_or_hashed(trace, of)
 
-    def _shapes(self) -> tuple[PyTree, PyTree, PyTree]:
-        """Returns those of the parameters, the model's state and the frozen parameters."""
-        frozen = jax.eval_shape(lambda tree: tree, self.frozen())
-        with user_code("the task's init function"):
-            params, state = jax.eval_shape(self._init, _KEY, frozen)
-        return params, state, frozen
+    def _of_task(self, name: str, *arguments: PyTree, of: object) -> str | None:
+        return _lowered_or_hashed(lambda: self._traces(name, self.frozen(), *arguments), of)
+
+    @property
+    def _initial_model(self) -> tuple[PyTree, PyTree]:
+        return self._traces("init", self.frozen(), keys.run_key(0)).result
 
     def _model(self, batch_size: int) -> Parts:
-        task, (params, state, frozen) = self._task, self._once(self._shapes)
-
-        def trained(params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree, key: Array) -> PyTree:
-            def loss(params: PyTree) -> PyTree:
-                offered = {"state": state, "key": jax.random.wrap_key_data(key)}
-                results = jax.tree.leaves(
-                    custom.call_of(task, frozen, "loss", params, batch, **offered)
-                )
-                return results[0], results
-
-            return jax.grad(loss, has_aux=True)(params), task.count and task.count(batch)
-
-        def scored(params: PyTree, state: PyTree, frozen: PyTree, batch: PyTree) -> PyTree:
-            return custom.call_of(task, frozen, "score", params, batch, state=state)
-
+        task, model, key = self._task, self._initial_model, keys.run_key(0)
         examples = self._examples
         if self._stream is not None:
             settings = dataclasses.replace(self.config.training, seed=0)
             examples = read_stream(self._stream, settings, self._worker, range(1, 2))
-        model, batch = (params, state, frozen), data.batch_shapes(examples, batch_size)
-        names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path((params, state))]
-        is_loss = task.score in (None, task.loss)
-        score = "" if is_loss else self._digest(scored, *model, self._scored, of=task.score)
+        batch, is_loss = data.batch_shapes(examples, batch_size), task.score in (None, task.loss)
+        names = [jax.tree_util.keystr(path) for path, _ in jax.tree.leaves_with_path(model)]
+        loss = self._of_task("gradient", *model, batch, key, of=task.loss)
+        score = "" if is_loss else self._of_task("score", *model, self._scored, of=task.score)
         return {
-            "initial model": _joined(self._digest(self._init, _KEY, frozen, of=task.init), names),
-            "loss": self._digest(trained, *model, batch, _KEY, of=(task.loss, task.count)),
+            "initial model": _joined(self._of_task("init", key, of=task.init), names),
+            "loss": _joined(loss, self._of_task("count", batch, of=task.count) if task.count else ""),
             "score": _joined(score, _of_objects(task.finish), task.eval_batch_size),
         }
 
@@ -236,7 +211,7 @@ class Identity:
         return self._once(self._optimizer, key=key)
 
     def _optimizer(self) -> Parts:
-        config, task, (params, _, _) = self.config, self._task, self._once(self._shapes)
+        config, task, (params, _) = self.config, self._task, self._initial_model
         marks = jax.tree.leaves([config.task.stacked(params), config.task.outputs_first(params)])
         found = [marks, _of_objects(task.wrapper, task.eval_params)]
         if task.schedule is not None and config["schedule"] == custom.OWN:
@@ -267,7 +242,7 @@ class Identity:
 
         count, round = config.training.workers, jax.eval_shape(config.draw, keys.run_key(0), 1)
         params = jax.tree.map(
-            lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._params
+            lambda one: jax.ShapeDtypeStruct((count, *one.shape), one.dtype), self._initial_model[0]
         )
         found = [own.find(name, config[name], config["task_dir"], object) for name in names]
         traffic = hashing.of_object(found[0].traffic) if isinstance(found[0], Spec) else ""
@@ -293,29 +268,36 @@ _SYMBOL = re.compile(r'@(?:"[^"]*"|[\w.$-]+)')
 _CALLBACKS = ("pure_callback", "io_callback")
 
 
-def digest_program(function: Callable[..., PyTree], arguments: PyTree) -> str:
-    """Lowers a function for the shapes of its arguments, and digests that.
+def _lowered_or_hashed(trace: Callable[[], Trace], objects: object) -> str | None:
+    with contextlib.suppress(Exception):  # whatever is wrong with the user's code, training says
+        return digest_program(trace)
+    return hashing.of_object(objects)
 
-    It is lowered for CPUs on every host. Raises whatever the function or its lowering raise.
+
+def digest_program(trace: Callable[[], Trace]) -> str:
+    """Traces a function, lowers it for CPUs on every host, and digests that.
+
+    Raises whatever the function or its lowering raise.
     """
-    shapes, structure = jax.tree.flatten(arguments)
+    traced = trace()
+    text = kept(("digest", traced.code), functools.partial(_lowered, traced))
+    every = (one for one, _ in equations(traced.jaxpr))
+    callbacks = [one.params["callback"] for one in every if one.primitive.name in _CALLBACKS]
+    if (hashed := hashing.of_object(callbacks) if callbacks else "") is None:
+        raise ValueError("the function of a callback cannot be hashed")
+    return hashing.of_text([text, hashed])
 
-    def flat(*leaves: jax.Array) -> list[jax.Array]:  # the names in a pytree would be in the program
-        # Returning the arguments keeps their places, while JAX drops all code without an effect.
-        return [*leaves, *jax.tree.leaves(function(*structure.unflatten(leaves)))]
 
-    traced = jax.jit(flat).trace(*shapes)
-    lowered: Any = traced.lower(lowering_platforms=("cpu",))
+def _lowered(traced: Trace) -> str:
+    def flat(constants: list[Array], *leaves: Array) -> list[Array]:  # names would be in the program
+        return jax.tree.leaves(traced(*leaves, constants=constants))
+
+    shapes = [*map(shape_of, traced.constants)], *(shape_of(one.aval) for one in traced.jaxpr.invars)
+    lowered: Any = jax.jit(flat, keep_unused=True).trace(*shapes).lower(lowering_platforms=("cpu",))
     text = _without_logging(lowered.compiler_ir())
-    # From jax 0.12 on, large constants are arguments. No public name gives their values.
-    constants = lowered._lowering.const_args if "jax.const" in text else ()
-    callbacks = []
-    if "callback" in text:
-        found = (one for one, _ in equations(traced.lojax.jaxpr.jaxpr))
-        callbacks = [one.params["callback"] for one in found if one.primitive.name in _CALLBACKS]
-        if not (callbacks := callbacks and hashing.of_object(callbacks)):
-            raise ValueError("the function of a callback cannot be hashed")
-    return hashing.of_text([_of_main(text), hashing.of_arrays(constants), callbacks])
+    # From jax 0.12 on, those of inner functions are arguments too. No public name gives their values.
+    constants = traced.constants, lowered._lowering.const_args if "jax.const" in text else ()
+    return hashing.of_text([_of_main(text), hashing.of_arrays(constants)])
 
 
 def _without_logging(module: Any) -> str:

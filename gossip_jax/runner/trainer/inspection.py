@@ -7,17 +7,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 from jax import Array
-from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax._base import keys
 from gossip_jax.runner.config import Resolved, own
 from gossip_jax.runner.tasks.custom import OWN
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import randomness, scoring
-from gossip_jax.runner.trainer.program import Program, signature
-from gossip_jax.runner.trainer.steps.workload import equations
+from gossip_jax.runner.trainer.program import Program
+from gossip_jax.runner.trainer.traces import Trace, equations, signature
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import silent_round
 
@@ -46,29 +44,20 @@ class _Effects(NamedTuple):
 
 
 def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets: PyTree) -> Findings:
-    """Traces the task's functions for a micro-batch's shapes, and for those of the scored batches.
+    """Traces the task's functions for the shapes of a step's batch, and of the scored batches.
 
     Raises:
       ValueError: a function fails, or the scores would not be those of the exported model.
     """
-    task, key, frozen = config.task.own(), keys.run_key(0), program.local_frozen
-    names = set[str]()
-
-    def trace(frozen: PyTree, batch: PyTree, scored: list[PyTree]) -> PyTree:
-        learner = program.learner(frozen)
-        model = learner.init(key)
-        with user_code("the gradient of the task's loss function"):
-            backward = jax.value_and_grad(learner.measured_loss, has_aux=True)
-            (loss, (_, values)), _ = backward(*model, batch, key)
-        scores = [learner.score(*model, examples) for examples in scored]
-        if task.finish is None:
-            names.update(*scores)
-        return model, loss, values, scores
-
-    learner = program.learner(frozen)
+    task, learner = config.task.own(), program.learner(program.frozen)
+    model = program.initial_model.result
+    with user_code("the gradient of the task's loss function"):
+        gradient = program.gradient(batch)
+    (loss, (_, values)), _ = gradient.result
     scored = [one for examples in evaluation_sets for one in scoring.batches_of(learner, examples)]
-    by_shape = {str(jax.tree.map(np.shape, one)): one for one in scored}
-    model, loss, values, scores = jax.eval_shape(trace, frozen, batch, [*by_shape.values()])
+    by_shape = {signature(one): one for one in scored}
+    scores = [program.trace("score", *model, one).result for one in by_shape.values()]
+    names = set[str]().union(*scores) if task.finish is None else set[str]()
     sums = None
     if learner.finish is not None:
         sums = scores[0]
@@ -80,7 +69,7 @@ def inspect(config: Resolved, program: Program, batch: PyTree, *evaluation_sets:
         names.update(learner.finish(jax.tree.map(lambda leaf: np.ones(leaf.shape), sums)))
     effects = _Effects()
     if task.score is None or randomness.paths_of_keys(model[1]):
-        effects = _effects(program, model, batch)
+        effects = _effects(gradient, len(jax.tree.leaves((program.frozen, model[0]))), model[1])
     warnings = [
         f"the task's score {name} is not recorded: add Metric(name={name!r}) to its metrics"
         for name in sorted(names - {metric.name for metric in task.metrics})
@@ -109,15 +98,12 @@ def own_keys(program: Program, streams: frozenset[str]) -> frozenset[str]:
     return frozenset(found)
 
 
-def _effects(program: Program, model: scoring.Model, batch: PyTree) -> _Effects:
-    def loss(state: PyTree, params: PyTree, batch: PyTree, frozen: PyTree, key: jax.Array) -> PyTree:
-        return program.learner(frozen).loss(params, state, batch, key)
-
-    params, state = model
-    jaxpr = jax.make_jaxpr(loss)(state, params, batch, program.local_frozen, keys.run_key(0)).jaxpr
-    of_value, is_read = dce_jaxpr(jaxpr, [True] + [False] * (len(jaxpr.outvars) - 1))
-    leaves = jax.tree.leaves_with_path(state)
-    is_changed = [new is not old for old, new in zip(jaxpr.invars, jaxpr.outvars[1:], strict=False)]
+def _effects(gradient: Trace, first: int, state: PyTree) -> _Effects:
+    """The model's state begins at the argument `first` of the trace."""
+    of_value, is_read = gradient.part(((True, False), False))
+    (_, (places, _)), _ = gradient.is_argument()
+    leaves, is_read = jax.tree.leaves_with_path(state), is_read[first:]
+    is_changed = [place != old for old, place in enumerate(jax.tree.leaves(places), first)]
     changed = [(leaf, is_read[i]) for i, (_, leaf) in enumerate(leaves) if is_changed[i]]
     used = {str(one.params.get("name", one.primitive.name)) for one, _ in equations(of_value)}
     # A key that never advances, by itself or by a counter as in NNX, is a constant of the model.

@@ -18,8 +18,8 @@ from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 
 import gossip_jax as gj
-from gossip_jax._training.training import Loss
 from gossip_jax._training.workers import Mapped
+from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
 from gossip_jax.runner.util.spelling import flag
 
@@ -254,14 +254,11 @@ def on_local_worker(placement: gj.Placement, tree: Any) -> Any:
     return jax.tree.map(lambda leaf: leaf.addressable_data(0), placed)
 
 
-def data_parallel(placement: gj.Placement, loss: Loss) -> Loss:
-    """Returns the same loss with its batch divided among a worker's devices, if it has several."""
-    if not isinstance(placement, ShardedPlacement):
-        return loss
+def data_parallel(placement: gj.Placement, learner: Learner) -> Learner:
+    """Returns the same task with a step's batch divided among a worker's devices, if it has several."""
 
-    def divided(params: Any, state: Any, batch: Any, key: Array) -> tuple[Array, Any]:
-        return loss(
-            params, state, jax.lax.with_sharding_constraint(batch, PartitionSpec(FSDP_AXIS)), key
-        )
+    def divided(params: PyTree, state: PyTree, batch: PyTree, key: Array) -> tuple[PyTree, PyTree]:
+        batch = jax.lax.with_sharding_constraint(batch, PartitionSpec(FSDP_AXIS))
+        return learner.gradient(params, state, batch, key)
 
-    return divided
+    return learner._replace(backward=divided) if isinstance(placement, ShardedPlacement) else learner

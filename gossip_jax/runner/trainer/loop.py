@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -160,10 +161,10 @@ class Loop:
         steps, carry, compiled = self.prepare(runs, watch)
         plans = self.blocks.plans
         epoch = f"epoch {plans[0].epoch}"
-        with setup.group.synchronised_epoch(compiled, plans, epoch):
+        with setup.group.synchronised_epoch(compiled, plans, epoch), ThreadPoolExecutor(1) as sender:
             hooks.on_phase("training")
             began = awake.seconds()
-            take_steps = functools.partial(self._take_steps, steps, carry, end, stopped)
+            take_steps = functools.partial(self._take_steps, steps, carry, end, stopped, sender)
             carry, stepped, wish = self.blocks.reader.beside(
                 take_steps, stopped, lambda: hooks.wish() is Wish.STOP
             )
@@ -231,17 +232,16 @@ class Loop:
         return steps, carry, compiled
 
     def _take_steps(
-        self, steps: Steps, carry: Carry, end: int, stopped: threading.Event
+        self, steps: Steps, carry: Carry, end: int, stopped: threading.Event, sender: Executor
     ) -> tuple[Carry, float, Wish]:
         """Returns the carry at the next pause, the time at which the steps ended, and the wish."""
         polls, blocks, wish = self._polls, self.blocks, Wish.NONE
         report = _LossReport(self._setup, blocks.plans, carry, self._hooks.on_step)
         polls.begin(carry.step, self._read_after + self._read_before)
-        block = blocks.after(carry)
         while carry.step < end and not stopped.is_set():
+            block = blocks.after(carry)
+            blocks.send_next(sender, end)
             carry = steps.take(carry, block, int(min(end, polls.next)))
-            if carry.step < end:
-                block = blocks.after(carry)  # a new one travels while the steps run
             steps.wait(carry)
             report.send(carry, after=_SECONDS_BETWEEN_REPORTS)
             if carry.step == polls.next:

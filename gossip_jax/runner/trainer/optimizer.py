@@ -1,7 +1,7 @@
 """Builds a run's optimizer: the local optimizer, its learning rate, the protocol, and any wrapper."""
 
 import functools
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Hashable, Mapping, Set
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
@@ -44,6 +44,8 @@ class Usage(NamedTuple):
     """Each call that a step makes to one of the functions among the `Inputs`."""
     evaluated: Any = None
     """The structure of the state from which the model is computed, if that is not the trained point."""
+    code: Hashable = ()
+    """Stands for the user's code in the optimizer's step. See `Trace.code`."""
 
 
 GRADIENTS_ONLY = Usage()

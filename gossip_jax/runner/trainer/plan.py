@@ -103,7 +103,7 @@ def _drawing(schedule: gj.CommunicationSchedule, length: int) -> Callable[..., g
         # Without its own jit, whose cache would keep the traced p.
         return inspect.unwrap(training.draw_rounds)(drawn, key, first, length)
 
-    return jax.jit(rounds, compiler_options=xla.quick_to_compile())
+    return jax.jit(rounds, compiler_options=xla.for_small_program())
 
 
 def of_next_epoch(

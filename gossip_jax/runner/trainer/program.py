@@ -13,8 +13,10 @@ from jaxtyping import PyTree
 import gossip_jax as gj
 from gossip_jax._base import keys
 from gossip_jax._training.training import WorkerState
-from gossip_jax.runner.config import Resolved, TrainingConfig
-from gossip_jax.runner.tasks.data import Dataset
+from gossip_jax.runner.config import Resolved, TrainingConfig, own
+from gossip_jax.runner.config.config import FIELDS
+from gossip_jax.runner.tasks import registry
+from gossip_jax.runner.tasks.data import Dataset, batch_shapes, number_of
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, control, layout, measurements
 from gossip_jax.runner.trainer.group import SINGLE_PROCESS, ProcessGroup
@@ -24,6 +26,7 @@ from gossip_jax.runner.trainer.scoring import Model, Scorer
 from gossip_jax.runner.trainer.step import FROZEN, Step
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled
+from gossip_jax.runner.trainer.traces import Trace, Traces, compiled_once, keeper, signature
 from gossip_jax.runner.util import xla
 
 
@@ -32,7 +35,7 @@ class Programs:
 
     def __init__(self, dataset: Dataset, group: ProcessGroup = SINGLE_PROCESS):
         self._dataset, self._group = dataset, group
-        self.digests: dict[Hashable, Any] = {}  # of `Identity`
+        self.digests: dict[Hashable, Any] = {}  # and traces, of `Identity`
         self._programs: dict[tuple[Resolved, int, Usage, tuple[str, ...]], Program] = {}
         self._frozen: dict[tuple[Any, ...], Any] = {}  # by task and devices: programs share them
 
@@ -44,7 +47,7 @@ class Programs:
         values: tuple[str, ...] = (),
     ) -> "Program":
         """Returns the program of such a `Step`. Raises ValueError if the devices do not fit."""
-        key = config.compiled(), updates_per_epoch, usage, values
+        key = config.compiled(), updates_per_epoch, usage._replace(code=()), values
         if key not in self._programs:
             placement = _place(config.training, self._group)
             where = config.source, placement.devices, placement.mesh
@@ -55,8 +58,9 @@ class Programs:
                     capacity.require_frozen_fit(frozen, placement, host)
                 self._frozen[where] = layout.for_all_workers(placement, frozen)
             is_uniform = _is_uniform(config, placement, self._group)
+            traces, frozen = traces_of(config, self._dataset, self.digests), self._frozen[where]
             self._programs[key] = Program(
-                *key[:2], self._dataset, placement, self._frozen[where], is_uniform, usage, values
+                *key[:2], traces, placement, frozen, is_uniform, usage, values, config.output.cache
             )
         return self._programs[key]
 
@@ -75,25 +79,27 @@ class Program:
         self,
         compiled: Resolved,
         updates_per_epoch: int,
-        dataset: Dataset,
+        traces: Traces,
         placement: gj.Placement,
         frozen: Any = None,
         is_uniform: bool = True,
         usage: Usage = GRADIENTS_ONLY,
         values: tuple[str, ...] = (),
+        keeps: bool = False,
     ):
         """Builds the functions.
 
         Args:
           compiled: the result of `Resolved.compiled`.
           updates_per_epoch: the length of an epoch, for the learning-rate schedule.
-          dataset: the task's data.
+          traces: those of the task.
           placement: where the workers run.
           frozen: the task's frozen parameters, on every device. They are always passed as an argument:
             as constants, they would be copied into each compiled program.
           is_uniform: whether all processes compile the same gradient.
           usage: see `Step`.
           values: likewise.
+          keeps: whether later runs of this process may use what is compiled here.
         """
         self._config, self.is_uniform = compiled, is_uniform
         self.placement, self.frozen = placement, frozen
@@ -103,10 +109,17 @@ class Program:
         self.stepping = self.local if compiled.communication.balance or share < 1 else placement
         self.jit = xla.Jits()  # for the small functions that depend on the model's shapes
         self.cohorts = Cohorts(self.stepping, share)
-        self._learner = make_learner(compiled, dataset, frozen)
-        self.step = Step(compiled, self._data_parallel, updates_per_epoch, usage, values)
-        # Apart from the optimizer, so that the compilation cache serves all protocols with it.
-        self._init_model = placement.map(self.step.init_model, in_axes=(None, None))
+        self.traces, self.learner = traces, traces.learner
+        self.keep = keeper(placement, for_process=keeps and traces.is_portable)
+
+        def learner(frozen: PyTree) -> Learner:  # no method: in a cycle, arrays would outlive the run
+            return layout.data_parallel(placement, traces.learner(frozen))
+
+        self.step = Step(compiled, learner, updates_per_epoch, usage, values)
+        # No trace shows all that a user's protocol does in a run. Settings hold no task, with its data.
+        is_own = own.is_own(compiled["protocol"]) or compiled.has_own_compressor
+        settings = compiled.select(name for name in FIELDS if name != "task_object")
+        self._code = object() if is_own else (repr(settings), updates_per_epoch, usage, values)
         self._init = placement.map(self.step.init, in_axes=(0, 0, None), donate_argnums=(0, 1))
         self.sketch = placement.map(control.sketch, in_axes=(0, None))
         self._infinite: measurements.Infinite | None = None
@@ -116,19 +129,56 @@ class Program:
         self.exchanges: dict[Hashable, jax.stages.Compiled] = {}  # those of `Exchanges`
         self.memory: tuple[capacity.Memory, capacity.Host] | None = None  # of the latest check
 
+    def trace(self, name: str, *arguments: PyTree) -> Trace:
+        """Returns that of one of the task's functions. See `Traces`."""
+        return self.traces(name, self.frozen, *arguments)
+
+    @functools.cached_property
+    def initial_model(self) -> Trace:
+        """The trace of the task's `init`."""
+        return self.trace("init", keys.run_key(0))
+
+    def gradient(self, batch: PyTree) -> Trace:
+        """Returns the trace of the task's loss and its gradient, on a part of a step's batch."""
+        part = batch_shapes(batch, number_of(batch) // self._config.training.accumulate)
+        return self.trace("gradient", *self.initial_model.result, part, keys.run_key(0))
+
+    def code_of_steps(self, batch: PyTree) -> Hashable:
+        """Stands for all that is compiled into the steps on batches like this one."""
+        sizes = number_of(batch), number_of(batch) // self._config.training.accumulate
+        counts = (self.trace("count", batch_shapes(batch, size)).code for size in sizes)
+        return self._code, self.gradient(batch).code, *counts
+
     def init(self, key: Array, traced: dict[str, Any]) -> WorkerState:
         """Returns the stacked initial state of all workers."""
-        return self._init(*self.init_model(key, traced), traced)
+        model = self.init_model(key, traced)
+        return compiled_once(self.keep, ("state", self._code), self._init, *model, traced)(
+            *model, traced
+        )
 
     def init_model(self, key: Array, traced: dict[str, Any]) -> Model:
         """Like `init`, without the optimizer's state."""
-        return self._init_model(key, traced.get(FROZEN))
+        trace, learner = self.initial_model, self.learner
+
+        def init(constants: list[Array] | None, frozen: PyTree, key: Array) -> Model:
+            return (
+                learner(frozen).init(key)
+                if constants is None
+                else trace(frozen, key, constants=constants)
+            )
+
+        # It is apart from the optimizer, so that it serves all protocols. Pretrained weights are
+        # arguments, since a program that holds them takes long to compile.
+        constants = self.placement.share(trace.constants) if self.traces.is_portable else None
+        arguments, mapped = (constants, traced.get(FROZEN), key), self.placement.map(init, None)
+        return compiled_once(self.keep, ("model", trace.code), mapped, *arguments)(*arguments)
 
     @functools.cached_property
     def scorer(self) -> Scorer:
         """Scores replicas on this process's devices."""
         frozen = layout.view(self.frozen, self.placement, self.local, is_stacked=False)
-        return Scorer(self.local, self.learner, frozen, self._config.task.metrics)
+        model, metrics = self.initial_model.result, self._config.task.metrics
+        return Scorer(self.local, self.traces, frozen, model, metrics, self.keep)
 
     def to_local(self, tree: Any) -> Any:
         """Returns this process's rows of stacked arrays, as arrays of the placement `local`."""
@@ -156,7 +206,7 @@ class Program:
         """Finds the infinities that `init` returns, once. All processes must call it."""
 
         def of_worker(key: Array, traced: dict[str, Any]) -> WorkerState:
-            model = self.step.init_model(key, traced.get(FROZEN))
+            model = self.learner(traced.get(FROZEN)).init(key)
             return measurements.infinities(self.step.init(*model, traced))
 
         if self._infinite is None:
@@ -169,24 +219,23 @@ class Program:
         """The shapes and dtypes of one worker's state."""
         traced = {name: np.float32(value) for name, value in self._config.traced.items()}
         traced |= {} if self.frozen is None else {FROZEN: self.frozen}
-        stacked = jax.eval_shape(self.init, keys.run_key(0), traced)
-        return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), stacked)
+        count, model = self.placement.num_workers, self.initial_model.result
+
+        def of_worker() -> WorkerState:
+            stacked = jax.tree.map(lambda leaf: leaf.update(shape=(count, *leaf.shape)), model)
+            state = jax.eval_shape(self._init, *stacked, traced)
+            return jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), state)
+
+        return self.keep(("shapes", self._code, signature(model)), of_worker)
 
     def workload(self, batch: PyTree) -> workload.Workload:
         """Classifies a worker's step on batches like this one."""
-
-        def loss(state: WorkerState, batch: PyTree, frozen: PyTree) -> PyTree:
-            part = jax.tree.map(lambda leaf: leaf[: len(leaf) // parts], batch)
-            return self.learner(frozen).loss(state.params, state.model_state, part, keys.run_key(0))
-
-        parts = self._config.training.accumulate
         if (shapes := signature(batch)) not in self._workloads:
-            state = self.worker_state
+            state, parts = self.worker_state, self._config.training.accumulate
             if self._config.exchanges_apart:
                 state = state._replace(opt_state=state.opt_state[0])
-            rest = jax.eval_shape(lambda tree: tree, (batch, self.frozen))  # a stream may have 64 bits
-            traced = jax.make_jaxpr(loss)(state, *rest)
-            self._workloads[shapes] = workload.of(traced.jaxpr, capacity.num_bytes(state), parts)
+            forward, _ = self.gradient(batch).part((True, False))
+            self._workloads[shapes] = workload.of(forward, capacity.num_bytes(state), parts)
         return self._workloads[shapes]
 
     @property
@@ -194,24 +243,22 @@ class Program:
         """The temporary memory of the latest check, summed over the devices that share a memory."""
         return capacity.num_sharing(self.local) * self.memory[0].temporary if self.memory else 0
 
-    def _data_parallel(self, frozen: Any) -> Learner:
-        learner = self.learner(frozen)
-        return learner._replace(with_values=layout.data_parallel(self.placement, learner.measured_loss))
-
-    def learner(self, frozen: Any) -> Learner:
-        """Returns the task's functions, reading these (usually traced) frozen parameters."""
-        return self._learner if frozen is None else make_learner(self._config, None, frozen)
-
     @property
     def local_frozen(self) -> Any:
         """The frozen parameters on the devices of this process's first worker."""
         return layout.on_local_worker(self.placement, self.frozen)
 
 
-def signature(tree: PyTree) -> Hashable:
-    """Returns all that a compiled program knows of its arguments."""
-    leaves, structure = jax.tree.flatten(tree)
-    return structure, *((leaf.shape, leaf.dtype) for leaf in leaves)
+def traces_of(config: Resolved, dataset: Dataset, known: dict[Hashable, Any]) -> Traces:
+    """Returns those of a run's task, which are added to the `known` ones of its dataset."""
+    if (key := ("traces", config.source, *config.select(config.task.options).values())) not in known:
+        if config.data.task is None:  # it has no frozen parameters, and must not keep the dataset
+            learner = make_learner(config, dataset)
+            known[key] = Traces(lambda frozen: learner)
+        else:
+            is_own = not registry.is_built_in(config.data.task)
+            known[key] = Traces(functools.partial(make_learner, config, None), is_portable=is_own)
+    return known[key]
 
 
 def make_learner(config: Resolved, dataset: Dataset | None, frozen: Any = None) -> Learner:

@@ -3,7 +3,7 @@
 import dataclasses
 import itertools
 import operator
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple
 
 import jax
@@ -21,6 +21,7 @@ from gossip_jax.runner.tasks.metric import Metric
 from gossip_jax.runner.tasks.spec import Learner
 from gossip_jax.runner.trainer import capacity, layout
 from gossip_jax.runner.trainer.resident import Rows
+from gossip_jax.runner.trainer.traces import Keep, Traces, compiled_once, signature
 from gossip_jax.runner.util import xla
 
 Model = tuple[PyTree, PyTree]
@@ -94,11 +95,14 @@ class Scorer:
     def __init__(
         self,
         local: gj.Placement,
-        learner: Callable[[PyTree], Learner],
+        traces: Traces,
         frozen: PyTree,
+        model: Model,
         metrics: Sequence[Metric],
+        keep: Keep,
     ):
-        """`local` holds this process's workers and `frozen`, from which `learner` makes the task."""
+        """`local` holds this process's workers and `frozen`. `model` has the shapes of a replica."""
+        self._traces, self._model, self._keep, learner = traces, model, keep, traces.learner
         self._rows, self._frozen, self._metrics = local.workers_per_device, frozen, metrics
         self._learner = learner(frozen)
         self._devices = dataclasses.replace(local, num_workers=len(local.devices))
@@ -116,7 +120,8 @@ class Scorer:
                 zeros = jax.tree.map(jnp.zeros_like, jax.eval_shape(scored))
                 return lax.cond(is_chosen, scored, lambda: zeros)
 
-            size = self._batch_size(total := len(rows.leaves[0]))
+            total = len(rows.leaves[0])
+            size = min(learner(frozen).eval_batch_size or total, total)
             full, rest = divmod(total, size)
             batches = jnp.arange(full) * size, is_chosen[:full]
             found = lax.map(lambda batch: of_batch(batch[0], batch[1], size), batches)
@@ -125,7 +130,7 @@ class Scorer:
             last = of_batch(full * size, is_chosen[full], rest)
             return jax.tree.map(lambda most, one: jnp.concatenate([most, one[None]]), found, last)
 
-        self._is_vmapped = local.mesh is None
+        self._is_vmapped, self._temporary = local.mesh is None, dict[Hashable, int]()
         self._row_of_each_device = xla.Jits()(_row_of_each_device, static_argnums=2)
         self._score, self._score_chosen = self._mapped(score, 2), self._mapped(score_chosen, 3)
         self._copy = self._devices.map(lambda model: model, in_axes=None)
@@ -160,9 +165,15 @@ class Scorer:
             copies = self._copy(layout.for_all_workers(self._devices, model))
         return self._sums(copies, examples, groups).sum(axis=0)
 
-    def activation_bytes(self, model: Model, examples: PyTree) -> tuple[int, int]:
-        """Compiles for a model's shapes, and returns a device's memory for a batch, and its length."""
-        count, (batch, *_) = self._devices.num_workers, batches_of(self._learner, examples)
+    def activation_bytes(self, examples: PyTree) -> tuple[int, int]:
+        """Compiles, and returns a device's memory for the first batch, and its length."""
+        batch = data.take(examples, slice(self._batch_size(data.number_of(examples))))
+        if (shapes := signature(batch)) not in self._temporary:
+            self._temporary[shapes] = self._temporary_bytes(batch)
+        return self._temporary[shapes] + capacity.num_bytes(batch), data.number_of(batch)
+
+    def _temporary_bytes(self, batch: PyTree) -> int:
+        count = self._devices.num_workers
 
         def zeros(leaf: jax.ShapeDtypeStruct) -> ArrayLike:
             if jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
@@ -170,11 +181,10 @@ class Scorer:
             return np.broadcast_to(np.zeros((), leaf.dtype), (count, *leaf.shape))
 
         # Placed like the arguments of `_sums`, which then finds the compiled program.
-        models = self._devices.scatter(jax.tree.map(zeros, model))
+        models = self._devices.scatter(jax.tree.map(zeros, self._model))
         batches = self._place(jax.tree.map(lambda leaf: np.stack([leaf] * count), batch))
-        sizes = self._score.lower(models, batches, self._frozen).compile().memory_analysis()
-        temporary = 0 if sizes is None else sizes.temp_size_in_bytes
-        return temporary + capacity.num_bytes(batch), data.number_of(batch)
+        sizes = self._program(models, batches, batch).memory_analysis()
+        return 0 if sizes is None else sizes.temp_size_in_bytes
 
     def _sums(self, models: Model, examples: Rows | PyTree, groups: list[list[int]]) -> np.ndarray:
         """Scores groups of at most one batch for each device, and returns the sums of each device."""
@@ -193,11 +203,17 @@ class Scorer:
             for group in groups:
                 own = [batches[batch] for batch in (group * count)[:count]]
                 stacked = self._place(jax.tree.map(lambda *leaves: np.stack(leaves), *own))
-                scored = jax.device_get(self._score(models, stacked, self._frozen))
+                program = self._program(models, stacked, own[0])
+                scored = jax.device_get(program(models, stacked, self._frozen))
                 for device in range(len(group)):
                     found[device].append(jax.tree.map(operator.itemgetter(device), scored))
         metrics = None if self._learner.finish else self._metrics
         return np.array(np.broadcast_arrays(*(sums_of(metrics, of_device) for of_device in found)))
+
+    def _program(self, models: Model, batches: PyTree, batch: PyTree) -> jax.stages.Compiled:
+        code = self._traces("score", self._frozen, *self._model, batch).code
+        code = code, self._traces("count", self._frozen, batch).code
+        return compiled_once(self._keep, code, self._score, models, batches, self._frozen)
 
     def _mapped(self, function: Callable[..., Scored], num_stacked: int) -> Mapped:
         """Runs a function on each device. Its last argument is the frozen parameters."""

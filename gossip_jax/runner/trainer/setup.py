@@ -230,18 +230,16 @@ def set_up(
         setup = _with_own_task(setup, program_for)
         program = setup.program
     if inspection.own_flags(config):
-        params, _ = jax.eval_shape(
-            lambda key, frozen: program.learner(frozen).init(key), key, program.local_frozen
-        )
-        inspection.check_own_protocol(config, key, params)
+        inspection.check_own_protocol(config, key, program.initial_model.result[0])
     if group.size > 1:
         _require_same_code(identity, group)
     if config["share_statistics"]:
         statistics.check(config, program.step.turns)
-    state = jax.eval_shape(program.init, key, setup.traced)
+    state = jax.tree.map(lambda one: one.update(shape=(len(workers), *one.shape)), setup.worker_state)
     size, share = capacity.num_bytes(state) // len(workers), capacity.host_share(group, len(workers))
+    in_use = capacity.in_use(program.placement, program.frozen)
     setup = setup._replace(
-        host=capacity.Host(capacity.states_on_host(present, group) * size, share),
+        host=capacity.Host(capacity.states_on_host(present, group) * size, share, in_use),
         local_bytes=len(setup.local_workers) * size,
     )
     with capacity.with_task_remedy(setup.config.data.task, program.frozen):
@@ -313,7 +311,7 @@ def _batch_shapes(parts: Partition, settings: TrainingConfig, worker: int) -> An
 def _with_own_task(setup: Setup, program_for: Callable[..., Program]) -> Setup:
     """Traces a user's functions, and returns the setup with a program that suits them."""
     config, scored = setup.config, (setup.validation, setup.test)
-    found = inspection.inspect(config, setup.program, setup.micro_batch, *scored)
+    found = inspection.inspect(config, setup.program, setup.batch, *scored)
     program = program_for(
         usage.find(config, setup.updates_per_epoch, found.params, found.loss), found.values
     )

@@ -172,10 +172,6 @@ class Step:
             return {"silent": None}
         return {"silent": None, "exchange": counts if has_seeds else counts[1:]}
 
-    def init_model(self, key: Array, frozen: PyTree) -> tuple[PyTree, PyTree]:
-        """Returns the initial parameters and model state."""
-        return self.learner(frozen).init(key)
-
     def init(self, params: PyTree, model_state: PyTree, traced: Traced) -> WorkerState:
         """Returns the state before the first step."""
 

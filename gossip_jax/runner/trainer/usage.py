@@ -3,14 +3,13 @@
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 from jax import Array
-from jax.interpreters.partial_eval import dce_jaxpr
 from jaxtyping import PyTree
 
 from gossip_jax._base import keys
@@ -19,6 +18,7 @@ from gossip_jax.runner.tasks import custom
 from gossip_jax.runner.tasks.loading import user_code
 from gossip_jax.runner.trainer import optimizer
 from gossip_jax.runner.trainer.optimizer import Inputs, Usage, nodes_of
+from gossip_jax.runner.trainer.traces import Trace
 from gossip_jax.runner.util.spelling import flag
 from gossip_jax.schedules.rounds import Round, silent_round
 
@@ -42,6 +42,7 @@ class _Trace(NamedTuple):
     reads_value: bool
     reads_rate: bool  # of the step: a rate that only initialises the state does not count
     calls: tuple[str, ...]
+    code: Hashable
 
 
 def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.ShapeDtypeStruct) -> Usage:
@@ -50,12 +51,16 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     Raises:
       ValueError: the optimizer, the wrapper or the schedule fails, or does not work with the settings.
     """
-    task, usage = config.task.own(), Usage(rate=config["learning_rate"])
+    task = config.task.own()
     custom.check_schedule(task)
-    if not config["plain_task"] and task.wrapper is None and task.eval_params is None:
-        return Usage()
-    if task.optimizer is None and task.wrapper is None and task.eval_params is None:
-        return usage if optimizer.has_float64() else Usage()
+    schedule = task.schedule and Trace(task.schedule, jax.ShapeDtypeStruct((), jnp.int32)).code
+    marks = jax.tree.flatten([config.task.stacked(params), config.task.outputs_first(params)])
+    usage = Usage(rate=config["learning_rate"], code=(schedule, *marks[0], marks[1]))
+    if task.wrapper is None and task.eval_params is None:
+        if not config["plain_task"]:
+            return Usage(code=object())
+        if task.optimizer is None:
+            return usage if optimizer.has_float64() else usage._replace(rate=None)
     inner, trace_for = params, functools.partial(_trace, config, updates_per_epoch, loss)
     if task.wrapper is not None:
         with user_code("the task's wrapper"):
@@ -82,7 +87,10 @@ def find(config: Resolved, updates_per_epoch: int, params: PyTree, loss: jax.Sha
     if usage.is_around and not optimizer.is_alone(config):
         _, protocol = optimizer.make_parts(config, config.traced, updates_per_epoch, usage=usage)
         _require_wrapper_fits(config, own_state, local_state, protocol.turns is not None)
-    return usage._replace(rate=None) if _may_trace_rate(usage, trace, traced) else usage
+    if (of_any_rate := _with_traced_rate(usage, trace, traced)) is not None:
+        usage, traced = usage._replace(rate=None), of_any_rate
+    is_whole = task.eval_params is None and not usage.calls  # else a step runs more than was traced
+    return usage._replace(code=(usage.code, traced.code) if is_whole else object())
 
 
 def stand_ins(value: Array, calls: list[str] | None = None) -> Inputs:
@@ -122,9 +130,9 @@ def _trace(
         return updates, state
 
     scalars = (jax.ShapeDtypeStruct((), dtype) for dtype in (loss.dtype, jnp.int32, jnp.float32))
-    traced, result = jax.make_jaxpr(step, return_shape=True)(*scalars, params)
-    _, (reads_value, reads_count, *_) = dce_jaxpr(traced.jaxpr, [True] * len(traced.out_avals))
-    return _Trace(result, reads_value, reads_count, (*calls,))
+    traced = Trace(step, *scalars, params)
+    _, (reads_value, reads_count, *_) = traced.part(True)
+    return _Trace(traced.result, reads_value, reads_count, (*calls,), traced.code)
 
 
 def _of_optimizer(
@@ -159,12 +167,15 @@ def _with_accepted(usage: Usage, field: str, trace: Callable[[Usage], _Trace]) -
             accepted -= rejected
 
 
-def _may_trace_rate(usage: Usage, trace: Callable[[Usage], _Trace], with_number: _Trace) -> bool:
-    """Returns whether an argument can replace the number, so that one program serves all rates."""
+def _with_traced_rate(
+    usage: Usage, trace: Callable[[Usage], _Trace], with_number: _Trace
+) -> _Trace | None:
+    """Returns the trace with an argument for the number, if one program can serve all rates."""
     try:
-        return not optimizer.has_float64() and trace(usage._replace(rate=None)) == with_number
+        found = None if optimizer.has_float64() else trace(usage._replace(rate=None))
     except Exception:  # whatever the user's code does with a number, and cannot do with a tracer
-        return False
+        return None
+    return found if found and found[:-1] == with_number[:-1] else None
 
 
 def _require_same_shapes(updates: PyTree, params: PyTree, after: PyTree, before: PyTree) -> None:

@@ -21,7 +21,7 @@ from gossip_jax.runner.trainer.loop import Loop
 from gossip_jax.runner.trainer.setup import initial_progress
 from gossip_jax.runner.trainer.steps import workload
 from gossip_jax.runner.trainer.steps.compiled import Compiled, Looped
-from gossip_jax.runner.util import memory
+from gossip_jax.runner.util import memory, shuffling
 from gossip_jax.runner.util.interrupts import Interrupts
 from gossip_jax.runner.util.messages import log, redirected
 from tests.runner.trainer.test_steps import CASES, Stream, by_the_library, lines
@@ -90,7 +90,8 @@ def test_that_comparison_notices_one_wrong_index(monkeypatch):
 def test_the_order_of_examples_is_that_of_jax(size):
     """From 1,626 examples on, JAX sorts twice. Of 70,000 random numbers, some are equal."""
     key, workers = keys.run_key(3), [0, 2, 5]
-    for worker, found in zip(workers, batches.permutations(key, 7, workers, size), strict=True):
+    orders = shuffling.permutations(key, Purpose.SHUFFLE, np.array([(7, one) for one in workers]), size)
+    for worker, found in zip(workers, orders, strict=True):
         expected = jax.random.permutation(keys.derive(key, Purpose.SHUFFLE, 7, worker), size)
         np.testing.assert_array_equal(found, expected)
 

@@ -14,10 +14,12 @@ from typing_extensions import override
 
 import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
+from gossip_jax._training.workers import Mapped
 from gossip_jax.runner.trainer.accumulation import Gradient, wide_dtype
 from gossip_jax.runner.trainer.capacity import Memory, on_device
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Step, Tally
 from gossip_jax.runner.trainer.steps.interface import Block, Carry, Inputs
+from gossip_jax.runner.trainer.traces import Keep
 from gossip_jax.runner.util import awake, xla
 
 
@@ -30,9 +32,16 @@ class Compiled(abc.ABC):
     """
 
     def __init__(
-        self, step: Step, placement: gj.Placement, state: WorkerState, tally: Tally, inputs: Inputs
+        self,
+        step: Step,
+        placement: gj.Placement,
+        state: WorkerState,
+        tally: Tally,
+        inputs: Inputs,
+        keep: Keep = lambda name, make: make(),
     ):
-        """Compiles for arguments like the last three, which may be shapes with shardings."""
+        """Compiles for such arguments, or shapes with shardings, unless `keep` has the programs."""
+        self._keep = keep
         self._step, self._placement, self._has_seeds = step, placement, bool(inputs.shared.key.ndim)
         self._number = functools.cache(lambda number: placement.share(np.int32(number)))
         sharding = inputs.shared.traced["learning_rate"].sharding
@@ -104,11 +113,14 @@ class Compiled(abc.ABC):
         over_workers = placement.pmap if placement.supports_pmap else placement.map
         held = [function]  # `jax.pmap` keeps its function for ever, which must not keep the run
         mapped = over_workers(lambda *arguments: held[0](*arguments), (*first, None, *last), 0)
-        lowered = mapped.lower(*stacked, shared, *[self._index] * num_indices)
+        compiled = self._add(name, mapped, *stacked, shared, *[self._index] * num_indices)
         held.clear()
-        options = xla.compiler_options(placement.devices[0].platform)
-        compiled = self.programs[name] = lowered.compile(compiler_options=options)
         return jax.tree.map(self._placed, compiled.out_info)
+
+    def _add(self, name: str, mapped: Mapped, *arguments: PyTree) -> jax.stages.Compiled:
+        options = xla.compiler_options(self._placement.devices[0].platform)
+        self.programs[name] = self._keep(name, lambda: mapped.lower(*arguments).compile(options))
+        return self.programs[name]
 
     def _run(self, name: str, *arguments: PyTree) -> PyTree:
         results = self.programs[name](*arguments)

@@ -12,13 +12,11 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxtyping import PyTree
 from typing_extensions import override
 
-import gossip_jax as gj
 from gossip_jax._training.training import WorkerState
 from gossip_jax.runner.trainer.accumulation import Gradient
 from gossip_jax.runner.trainer.step import OVER_SEEDS, Shared, Tally, trained_params
 from gossip_jax.runner.trainer.steps.compiled import Split
 from gossip_jax.runner.trainer.steps.interface import Carry, Inputs
-from gossip_jax.runner.util import xla
 
 _LEAST_BYTES = 2**20  # of a gradient's memory; smaller ones may wait in the queue together
 
@@ -130,15 +128,32 @@ class ByRow(InPlace):
             return jax.ShapeDtypeStruct(shape, row.dtype, sharding=row.sharding)
 
         own = trained_params(state), state.model_state, inputs.batches, self._positions
-        gradient = _compile_for_rows(placement, of_row, (own,), (zero, inputs.shared, zero, zero))
+        gradient = self._compile_for_rows("gradient", of_row, (own,), (zero, inputs.shared, zero, zero))
         self._shapes = jax.tree.map(of_all, gradient.out_info)
         put = functools.partial(_put, adds=self._step.config.training.accumulate > 1)
-        stack = _compile_for_rows(placement, put, (self._shapes, gradient.out_info), (zero, zero), 0)
-        self.programs |= {"gradient": gradient, "stack": stack}
+        self._compile_for_rows("stack", put, (self._shapes, gradient.out_info), (zero, zero), 0)
         self._bytes_each = _LEAST_BYTES
         if (sizes := gradient.memory_analysis()) is not None:
             self._bytes_each = sizes.temp_size_in_bytes + sizes.output_size_in_bytes
         return self._shapes
+
+    def _compile_for_rows(
+        self,
+        name: str,
+        function: Callable[..., Gradient],
+        stacked: tuple[PyTree, ...],
+        shared: tuple[PyTree, ...],
+        donated: int | None = None,
+    ) -> jax.stages.Compiled:
+        """Compiles a function that gets all of a device's rows of the stacked arguments."""
+        jitted = jax.jit(function, donate_argnums=donated)
+        if (mesh := self._placement.mesh) is not None:
+            rows = PartitionSpec(self._placement.mesh_axis)
+            specs = (rows,) * len(stacked) + (PartitionSpec(),) * len(shared)
+            mapped = jax.shard_map(function, mesh=mesh, in_specs=specs, out_specs=rows, check_vma=False)
+            # JAX would replicate empty results.
+            jitted = jax.jit(mapped, donate_argnums=donated, out_shardings=NamedSharding(mesh, rows))
+        return self._add(name, jitted, *stacked, *shared)
 
     @override
     def _gradient(self, state: WorkerState, inputs: Inputs, index: Array) -> Gradient:
@@ -174,21 +189,3 @@ def _put(total: Gradient, found: Gradient, row: Array, micro_batch: Array, adds:
     return jax.tree.map(
         lambda old, new: lax.dynamic_update_index_in_dim(old, new, row, 0), total, found
     )
-
-
-def _compile_for_rows(
-    placement: gj.Placement,
-    function: Callable[..., Gradient],
-    stacked: tuple[PyTree, ...],
-    shared: tuple[PyTree, ...],
-    donated: int | None = None,
-) -> jax.stages.Compiled:
-    """Compiles a function that gets all of a device's rows of the stacked arguments."""
-    jitted = jax.jit(function, donate_argnums=donated)
-    if (mesh := placement.mesh) is not None:
-        rows = PartitionSpec(placement.mesh_axis)
-        specs = (rows,) * len(stacked) + (PartitionSpec(),) * len(shared)
-        mapped = jax.shard_map(function, mesh=mesh, in_specs=specs, out_specs=rows, check_vma=False)
-        # JAX would replicate empty results.
-        jitted = jax.jit(mapped, donate_argnums=donated, out_shardings=NamedSharding(mesh, rows))
-    return jitted.lower(*stacked, *shared).compile(compiler_options=xla.compiler_options("cpu"))

@@ -1,10 +1,11 @@
 """Classifies a worker's step by its traced loss, alike on every machine."""
 
 import math
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from jax.extend.core import Jaxpr, JaxprEqn
+
+from gossip_jax.runner.trainer.traces import equations
 
 _LIGHT_OPERATIONS = 2**24  # of one worker's forward pass: its step takes about a millisecond on a core
 _LIGHT_STATE = 2**22  # bytes that a conditional can copy in negligible time
@@ -33,17 +34,6 @@ def of(loss: Jaxpr, state_bytes: int, micro_batches: int = 1) -> Workload:
     is_small = operations <= _LIGHT_OPERATIONS and state_bytes <= _LIGHT_STATE
     is_large = operations > _LARGE_OPERATIONS or state_bytes > _LARGE_STATE
     return Workload(is_small and not (has_convolution or is_unbounded), has_convolution, is_large)
-
-
-def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
-    """Yields all equations, nested ones too, and how often each runs."""
-    for equation in jaxpr.eqns:
-        yield equation, times
-        length = equation.params["length"] if equation.primitive.name == "scan" else 1
-        for value in equation.params.values():
-            for one in value if isinstance(value, tuple) else (value,):
-                if isinstance(inner := getattr(one, "jaxpr", one), Jaxpr):
-                    yield from equations(inner, times * length)
 
 
 def _operations(equation: JaxprEqn) -> int:

@@ -1,0 +1,219 @@
+"""Traces a task's functions once for each shape. The checks, the identity and the steps share that.
+
+Equal traces compute the same, so what was compiled for one run can serve the next in a process.
+"""
+
+import functools
+import itertools
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any, TypeVar
+
+import jax
+import numpy as np
+from jax.core import ShapedArray, eval_jaxpr
+from jax.extend.backend import register_backend_cache
+from jax.extend.core import ClosedJaxpr, Jaxpr, JaxprEqn, Literal
+from jax.interpreters.partial_eval import dce_jaxpr, dce_jaxpr_consts
+from jax.sharding import AbstractMesh
+from jaxtyping import PyTree
+
+from gossip_jax._base import axis
+from gossip_jax._training.workers import Mapped
+from gossip_jax.runner.tasks import hashing
+from gossip_jax.runner.tasks.spec import Learner
+from gossip_jax.runner.util import numerics
+
+T = TypeVar("T")
+
+Keep = Callable[[Hashable, Callable[[], Any]], Any]
+"""A function like `kept`."""
+
+MOST_KEPT = 24
+"""The results that a process keeps for its later runs. A run adds about ten."""
+
+
+class Trace:
+    """A function, traced for the shapes of some arguments, and without the mesh of any run.
+
+    Attributes:
+      jaxpr: takes the `constants`, and then the leaves of the arguments. It has no unused code.
+      constants: the arrays that the function reads beside its arguments.
+      result: the shapes of the result.
+    """
+
+    _structure: Any  # of the result
+
+    def __init__(self, function: Callable[..., PyTree], *arguments: PyTree):
+        """Raises whatever the function raises."""
+        shapes, structure = jax.tree.flatten(jax.tree.map(shape_of, arguments))
+
+        def flat(*leaves: jax.Array) -> list[jax.Array]:
+            results, self._structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
+            return results
+
+        with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):
+            traced = jax.jit(flat).trace(*shapes)
+            closed = traced.lojax.jaxpr
+        self.result = self._structure.unflatten(map(shape_of, traced.out_info))
+        stays = [False] * len(closed.consts) + [True] * len(closed.in_avals)
+        self.jaxpr, is_used, _ = dce_jaxpr_consts(closed.jaxpr, [True] * len(closed.out_avals), stays)
+        self.constants = [*itertools.compress(closed.consts, is_used)]
+
+    def __call__(self, *arguments: PyTree, constants: list[Any] | None = None) -> PyTree:
+        """Computes what the function would, in any context."""
+        constants = self.constants if constants is None else constants
+        return self._structure.unflatten(eval_jaxpr(self.jaxpr, constants, *jax.tree.leaves(arguments)))
+
+    def part(self, is_wanted: PyTree) -> tuple[Jaxpr, list[bool]]:
+        """Returns the code for a prefix of booleans of the result, and which arguments it reads."""
+        return dce_jaxpr(self.jaxpr, jax.tree.leaves(jax.tree.broadcast(is_wanted, self.result)))
+
+    def is_argument(self) -> PyTree:
+        """Returns, for each leaf of the result, its place among those of the arguments, or else -1."""
+        places = {id(one): place for place, one in enumerate(self.jaxpr.invars)}
+        return self._structure.unflatten(places.get(id(one), -1) for one in self.jaxpr.outvars)
+
+    @functools.cached_property
+    def code(self) -> Hashable:
+        """Equal for two traces only if they have the same operations and constants, and no effects."""
+        if self.jaxpr.effects:
+            return object()
+        return _token((_described(self.jaxpr, {}), hashing.of_arrays(self.constants), self._structure))
+
+
+class Traces:
+    """The traces of a task. Each function first takes the frozen parameters.
+
+    Args:
+      make: maps the frozen parameters to the task's functions.
+      is_portable: False if those functions look at the workers or the mesh while they are traced.
+        Programs then trace them again.
+    """
+
+    def __init__(self, make: Callable[[PyTree], Learner], is_portable: bool = True):
+        self._make, self.is_portable, self._made = make, is_portable, dict[Hashable, Trace]()
+
+    def __call__(self, name: str, frozen: PyTree, *arguments: PyTree) -> Trace:
+        """Returns that of `Learner.init`, `gradient`, `score` or `count`. Raises their errors."""
+
+        def function(frozen: PyTree, *arguments: PyTree) -> PyTree:
+            found = getattr(self._make(frozen), name)
+            return found and found(*arguments)
+
+        if (key := (name, signature(jax.tree.map(shape_of, (frozen, arguments))))) not in self._made:
+            self._made[key] = Trace(function, frozen, *arguments)
+        return self._made[key]
+
+    def learner(self, frozen: PyTree) -> Learner:
+        """Returns the task's functions, which run their traces."""
+
+        def traced(name: str) -> Callable[..., PyTree]:
+            return lambda *arguments: self(name, frozen, *arguments)(frozen, *arguments)
+
+        plain = self._make(frozen)
+        if not self.is_portable:
+            return plain
+        count = plain.count and traced("count")
+        return plain._replace(
+            init=traced("init"), backward=traced("gradient"), score=traced("score"), count=count
+        )
+
+
+def shape_of(leaf: Any) -> jax.ShapeDtypeStruct:
+    """Returns the type that tracing gives a value, without its sharding."""
+    found = leaf if isinstance(leaf, jax.ShapeDtypeStruct | ShapedArray) else jax.typeof(leaf)
+    dtype = jax.dtypes.canonicalize_dtype(found.dtype, allow_extended_dtype=True)
+    return jax.ShapeDtypeStruct(found.shape, dtype, weak_type=found.weak_type)
+
+
+def signature(tree: PyTree) -> Hashable:
+    """Returns all that a compiled program knows of its arguments."""
+    leaves, structure = jax.tree.flatten(tree)
+    return structure, *((one.shape, one.dtype, getattr(one, "weak_type", False)) for one in leaves)
+
+
+def equations(jaxpr: Jaxpr, times: int = 1) -> Iterator[tuple[JaxprEqn, int]]:
+    """Yields all equations, nested ones too, and how often each runs."""
+    for equation in jaxpr.eqns:
+        yield equation, times
+        length = equation.params["length"] if equation.primitive.name == "scan" else 1
+        for value in equation.params.values():
+            for one in value if isinstance(value, tuple) else (value,):
+                if isinstance(inner := getattr(one, "jaxpr", one), Jaxpr):
+                    yield from equations(inner, times * length)
+
+
+def kept(key: Hashable, make: Callable[[], T]) -> T:
+    """Returns `make()`, or what it returned for an equal key under the same settings of JAX.
+
+    The key must hold the `Trace.code` of all of a user's code on which the result depends. The result
+    must not refer to a run, whose memory would then stay. `jax.clear_caches` forgets all results.
+    """
+    slot = _results((key, *numerics.here().values(), axis.is_on_cpu(), axis.is_on_gpu()))
+    if not slot:
+        slot.append(make())
+    return slot[0]
+
+
+def keeper(scope: Hashable, for_process: bool) -> Keep:
+    """Returns a function that holds all its results, and `for_process` shares them through `kept`."""
+    made = dict[Hashable, Any]()
+
+    def keep(key: Hashable, make: Callable[[], T]) -> T:
+        if key not in made:
+            made[key] = kept((key, scope), make) if for_process else make()
+        return made[key]
+
+    return keep
+
+
+def compiled_once(
+    keep: Keep, code: Hashable, mapped: Mapped, *arguments: PyTree
+) -> jax.stages.Compiled:
+    """Compiles a function of some `code` for such arguments, unless that has been done."""
+    shardings = (getattr(leaf, "sharding", None) for leaf in jax.tree.leaves(arguments))
+    return keep((code, signature(arguments), *shardings), lambda: mapped.lower(*arguments).compile())
+
+
+@functools.lru_cache(MOST_KEPT)
+def _results(key: Hashable) -> list[Any]:
+    return []
+
+
+@functools.lru_cache(MOST_KEPT)
+def _token(description: Hashable) -> object:
+    """Stands for a description, which takes long to hash."""
+    return object()
+
+
+for _cache in (_results, _token):
+    register_backend_cache(_cache, "gossip_jax")
+
+
+def _described(value: Any, known: dict[int, Hashable]) -> Hashable:
+    """Returns a jaxpr or one of its parameters as a value. `known` holds the jaxprs so far, by ID."""
+    if isinstance(value, tuple):
+        return (*(_described(one, known) for one in value),)
+    if not isinstance(value, Jaxpr | ClosedJaxpr):
+        return value
+    if id(value) not in known:
+        jaxpr, numbers = getattr(value, "jaxpr", value), dict[Any, int]()
+
+        def of_variables(variables: list[Any]) -> Hashable:
+            return tuple(
+                (one.aval, np.asarray(one.val).tobytes())
+                if isinstance(one, Literal)
+                else (one.aval, numbers.setdefault(one, len(numbers)))
+                for one in variables
+            )
+
+        found = [hashing.of_arrays(getattr(value, "consts", ()))]
+        found += [of_variables([*jaxpr.constvars, *jaxpr.invars])]
+        for one in jaxpr.eqns:
+            # The rules of a custom derivative are new in each trace, and have been applied by now.
+            has_rules = one.primitive.name in ("custom_jvp_call", "custom_vjp_call")
+            params = one.params["call_jaxpr"] if has_rules else (*one.params.items(),)
+            variables = of_variables([*one.invars, *one.outvars])
+            found.append((one.primitive, one.ctx, variables, _described(params, known)))
+        known[id(value)] = *found, of_variables(jaxpr.outvars)
+    return known[id(value)]
