@@ -331,7 +331,13 @@ def is_library(filename: str) -> bool:
 def users_classes(kind: type) -> list[type]:
     """Returns those of a class and its bases that a user has defined."""
     bases = (base for base in kind.__mro__ if base.__flags__ & _DEFINED_IN_PYTHON)
-    return [base for base in bases if is_users_module(sys.modules.get(base.__module__))]
+    return [base for base in bases if is_users_module(_with_file(base.__module__))]
+
+
+def _with_file(name: str) -> ModuleType | None:
+    """Returns a module, or for a part of a compiled extension, the parent that has the file."""
+    module, parent = sys.modules.get(name), name.rpartition(".")[0]
+    return _with_file(parent) if parent and not getattr(module, "__file__", None) else module
 
 
 def is_users_module(module: ModuleType | None) -> bool:
